@@ -1,7 +1,8 @@
 """Opens a blob at the registry for a client that has no token.
 
-A runtime that got everything from peers has never been challenged, and most registries require a token for public
-images too. This matters only when the agent prefers the registry to a slow peer.
+Most registries require a token even for public images. A runtime fetches one only after a challenge (a 401), so a
+runtime that got everything from peers has none. The agent needs a token of its own only when it prefers the registry to
+a slow peer.
 """
 
 from __future__ import annotations

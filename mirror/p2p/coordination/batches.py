@@ -22,27 +22,30 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Members
 
 WORD: Final = b"batch\n"
+"""The prefix that marks a message as a batch."""
 QUESTIONS_MAX: Final = 32
+"""The maximum number of questions in one batch."""
 PART_BYTES_MAX: Final = 2048
-"""A larger question is sent alone. Such a question carries a small object."""
+"""The size of the largest question in a batch. A larger one, which carries a small object, is sent alone."""
 
 _Batch = list[tuple[bytes, "asyncio.Future[bytes | None]"]]
 
 
 class Batches:
-    """Wraps `members`, and batches the questions of one event loop iteration. `takes` says whether a member supports
-    batches.
+    """Wraps `members`, and batches the questions that are asked in one iteration of the event loop.
+
+    `takes` says whether a member supports batches.
     """
 
     def __init__(self, members: Members, takes: Callable[[str], bool]) -> None:
         self._members = members
-        self._takes = takes
+        self._supports_batches = takes
         self._pending: dict[tuple[str, float], _Batch] = {}
         self._sending: set[asyncio.Task[None]] = set()
 
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         """Return a member's answer. Raises `gossip.UnansweredError`."""
-        if len(payload) <= PART_BYTES_MAX and self._takes(name):
+        if len(payload) <= PART_BYTES_MAX and self._supports_batches(name):
             loop = asyncio.get_running_loop()
             batch = self._pending.get((name, timeout_s))
             if batch is None:

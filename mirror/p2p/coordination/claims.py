@@ -1,4 +1,8 @@
-"""Asking the coordinators of an object, in order of rank, until one answers; and renewing a lease."""
+"""Sends claims, renewals and releases to an object's coordinators, and answers those of other members.
+
+A claim goes to the coordinators in order of rank until one answers. A coordinator that missed a deadline is *silent*:
+it is asked last until it answers again.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +44,15 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.deadlines import Deadline
 
 SILENT_TRIES_MAX: Final = 60
-"""How often a silent coordinator is asked again. By then gossip knows whether it is a member."""
+"""The maximum number of pings to a silent coordinator. After that many, gossip has decided whether it is still a
+member.
+"""
 YOUNG_S: Final = 5.0
-"""For this long after its start, a coordinator waits for a leader to show up before it grants a lease."""
+"""How long a coordinator counts as newly started. In this time it waits briefly before it grants a lease, because an
+existing leader may not have renewed at it yet.
+"""
 _PING: Final = Release(Scope.CLUSTER, "", End.LOST)
-"""A question that changes nothing, and that every release answers."""
+"""A question that changes no lease, and that agents of every version answer."""
 
 log = logging.getLogger("mirror.herd.claims")
 
@@ -76,16 +84,19 @@ class Coordinator:
         return write(self._leases.answer(member, question, self._clock()))
 
     def leaders(self, object_name: str) -> list[str]:
-        """The leaders of an object, as far as this node coordinates it."""
+        """Return the object's leaders that this node knows as a coordinator."""
         return self._leases.leaders(object_name)
 
 
 class Claims:
-    """How this node claims, renews and releases. Closed by `aclose`.
+    """Claims, renews and releases this node's leases, until `aclose`.
 
-    `closed_s` returns how long a member has been down (`mirror.p2p.peers.probes`), and `until_unreachable` raises
-    `UnavailableError` when it accepts no connection. `late` gets the members whose answer is late, and those that may
-    be asked next. `deadlines` limits the waits, and its `health` is told which coordinators are silent.
+    - `closed_s` returns how long a member has been down (`mirror.p2p.peers.probes`).
+    - `late` is called with the member whose answer is late and the members that may be asked next, so that they are
+      probed.
+    - `until_unreachable` wraps a wait for a member, and raises `UnavailableError` when the member accepts no
+      connection.
+    - `deadlines` limits the waits. Its `health` records which coordinators are silent.
     """
 
     def __init__(
@@ -112,10 +123,11 @@ class Claims:
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
 
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
-        """The verdict of the first coordinator that answers. If none does in two rounds, lead without a lease.
+        """Return the verdict of the first coordinator that answers, or `Lead(escape=True)` if none does in two rounds.
 
-        A `patient` claim gives the first in rank `busy_answer_s`: a second copy of a large object costs more. In a
-        crowd it also allows for the claims of all other nodes, which may be waiting at the same coordinator.
+        Set `patient` for a large object, whose second copy would cost more than waiting. The first coordinator in rank
+        then gets `Timing.busy_answer_s` to answer. In a large zone (`Claim.crowd`) it gets more, because the claims of
+        all other nodes may be queued there too.
         """
         if releasing := self._releasing.get((claim.scope, claim.object)):
             # Otherwise the claim could arrive first, and the release would end the lease that it was granted.
@@ -128,20 +140,20 @@ class Claims:
                 return await self._ask_or_report(first, claim, left_s)
         for ask in (self._ask_briefly, lambda name, claim: self._ask(name, claim, self._timing.busy_answer_s)):
             ranked = self._coordinators(claim)
-            # A leader that a silent coordinator chose has had this long to renew at the next in rank.
-            told_s = min(self._silent_s(ranked[0]), GRACE_S)
+            # If the first coordinator is silent, a leader that it chose has had this long to renew at the next one.
+            silent_wait_s = min(self._silent_s(ranked[0]), GRACE_S)
             left = list(ranked)
             while left:
                 # Choose anew each time: during the last wait, the others were probed.
                 name = min(left, key=lambda name: self._silent_s(name) > 0)
                 left.remove(name)
-                claim = replace(claim, second=name != ranked[0], waited_s=max(_now() - began, told_s))
+                claim = replace(claim, second=name != ranked[0], waited_s=max(_now() - began, silent_wait_s))
                 with suppress(UnansweredError, UnavailableError), self._probe_if_late(name, ranked):
                     return await ask(name, claim)
         return Lead(escape=True)
 
     async def look(self, member: str, look: Look) -> bool | None:
-        """Whether an uploader says that it is too slow; None if it does not answer."""
+        """Ask an uploader whether it is too slow. Return None if it does not answer."""
         seen = await self.ask_uploader(member, look)
         return None if seen is None else seen.slow
 
@@ -155,13 +167,14 @@ class Claims:
         return seen if isinstance(seen, Seen) else None
 
     def hold(self, scope: Scope, object_name: str, offset: int) -> Lease:
-        """A lease that was just granted, renewed from now on."""
+        """Start renewing a lease that was just granted, and return it."""
         return Lease(self, scope, object_name, offset)
 
     def release(self, release: Release, *, renewed: bool = False) -> None:
-        """End a lease. A later claim arrives after the release.
+        """Send a release in the background. A later claim for the same object waits until the release has been sent.
 
-        A lease that was never `renewed` is known only to the coordinator that granted it: the first, unless silent.
+        If the lease was never `renewed`, only the coordinator that granted it knows it. The release then goes only to
+        the first in rank, unless one of the coordinators is silent.
         """
         key, ranked = (release.scope, release.object), self._coordinators(release)
         names = ranked if renewed or any(map(self._silent_s, ranked)) else ranked[:1]
@@ -169,21 +182,21 @@ class Claims:
         task.add_done_callback(lambda done: self._releasing.get(key) is done and self._releasing.pop(key))
 
     async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> str:
-        """Send to these members, by default to the coordinator and all that would replace it.
+        """Send a renewal or release (`word`) to the members `names`, by default to all coordinators of the object.
 
-        Returns the other leader that the first of them to answer knows, or "". If the others counted as well, two
-        leaders could each give way to the other.
+        Return the name of a rival leader, or "". Only the first member in the list that answers is believed.
+        Coordinators may disagree, and two leaders could otherwise each give way to the other.
         """
         names = names or self._coordinators(word)
         # The next renewal waits for this one, so a dead coordinator must not hold it up until the lease expires.
-        asking = (self._ask(name, word, self._timing.answer_s, RENEWED_S / 2) for name in names)
-        verdicts = await asyncio.gather(*asking, return_exceptions=True)
+        requests = (self._ask(name, word, self._timing.answer_s, RENEWED_S / 2) for name in names)
+        verdicts = await asyncio.gather(*requests, return_exceptions=True)
         first = next((verdict for verdict in verdicts if not isinstance(verdict, BaseException)), None)
         return first.leader if isinstance(first, Follow) else ""
 
-    def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+    def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run a coroutine in the background, at most until `aclose`."""
-        task = asyncio.create_task(telling)
+        task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -197,7 +210,11 @@ class Claims:
     async def _ask(
         self, name: str, question: Question | Look, answer_s: float, limit_s: float | None = None
     ) -> Verdict:
-        """Wait `answer_s` and the allowance for this agent's lag, at most `limit_s`. Raises `UnansweredError`."""
+        """Send a question, and return the answer. Raises `UnansweredError`.
+
+        The timeout is `answer_s` plus the allowance for this agent's own lag (`mirror.p2p.peers.health`), but at most
+        `limit_s`.
+        """
         began, limit_s = _now(), limit_s or answer_s + self._timing.allowance_s_max
         try:
             async with self._deadlines.timeout(answer_s):
@@ -223,25 +240,27 @@ class Claims:
             raise
 
     async def _ask_briefly(self, name: str, question: Question) -> Verdict:
-        """Ask a member, and wait for `answer_s`. If it is silent, all questions that wait for it end together.
+        """Ask a member, with the timeout `Timing.answer_s`. On a timeout, end the other waits for that member too.
 
-        They do not if it has answered one of them meanwhile: then only this answer was lost.
+        The other waits continue if the member has answered any question meanwhile, because then only this answer was
+        lost.
         """
         async with self._waits.of(name):
-            together = self._waits.by_name[name]
+            waiting = self._waits.by_name[name]
             try:
                 verdict = await self._ask_or_report(name, question, self._timing.answer_s)
             except UnansweredError:
-                if self._waits.by_name.get(name) is together:
+                if self._waits.by_name.get(name) is waiting:
                     self._waits.end(name)
                 raise
             self._waits.by_name.pop(name, None)
             return verdict
 
     def _probe_if_late(self, late: str, ranked: list[str]) -> Deadline:
-        """If one coordinator's answer is late, probe all of them, so that a pull waits for them only once.
+        """Start a timer that probes the coordinators in `ranked` if the answer of the coordinator `late` is late.
 
-        A crowd names no `ranked` ones at first: its questions would double the queue that makes the answer late.
+        They are probed together, so that a pull waits only once however many are down. In a large zone, the first try
+        passes an empty `ranked`: pings from all nodes would double the queue that makes the answer late.
         """
 
         def probe() -> None:
@@ -277,7 +296,11 @@ class Claims:
 
 
 class Lease:
-    """The right to lead. `progress` returns the offset that has been reached; the download replaces it."""
+    """A lease that this node holds, and renews until `end`.
+
+    `progress` returns the offset that renewals report. The download replaces it with a function that returns its
+    position.
+    """
 
     def __init__(self, claims: Claims, scope: Scope, object_name: str, offset: int) -> None:
         self.progress: Callable[[], int] = lambda: offset

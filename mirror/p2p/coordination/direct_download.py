@@ -1,19 +1,20 @@
 """Leaves a blob to the runtime when the agent is too short of CPU to download it at full speed.
 
 The agent ends its response, and answers the runtime's next request for the blob with 404. The runtime then continues at
-the registry, at the same offset. That costs another copy, which no node can follow. So the blob's coordinator decides:
+the registry, at the same offset. That costs another copy from the registry, and no node can follow the runtime's
+download. So the blob's coordinator decides:
 
 | when | the download |
 |---|---|
-| another node with little CPU has claimed the blob | stays, because one copy matters more than speed |
-| another node has just left the blob to its runtime | stays, for the same reason |
+| another node with little CPU has claimed the blob | stays with the agent, because one copy matters more than speed |
+| another node has just left the blob to its runtime | stays with the agent, for the same reason |
 | the agent leads and has followers | stays until a follower takes the lease (`mirror.p2p.coordination.overtaking`) |
 | a follower has just taken the lease | follows that node, which takes less CPU than the registry |
 | otherwise | goes to the runtime |
 
-An agent without the lease needs no permission, because its download from the registry costs a copy anyway. So when an
-overloaded agent has waited too long for its peers, the runtime falls back in its place. The agent might start too late
-for the runtime, and then both would download the blob.
+An agent without the lease needs no permission, because its own download from the registry would cost a copy anyway. So
+when an overloaded agent has waited too long for its peers, it sends the runtime to the registry and does not go there
+itself. Otherwise the agent might respond only after the runtime has given up, and both would download the blob.
 """
 
 from __future__ import annotations
@@ -36,12 +37,16 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Claims
 
 FALLS_BACK: Final = "containerd/"
-"""The User-Agent of the only client that continues a blob at the next host."""
+"""The User-Agent prefix of containerd, the only client that resumes a blob at its next configured host."""
 LEFT_S_MIN: Final = 2.0
-"""A download that ends sooner stays with the agent."""
+"""The minimum remaining time of a download that is left to the runtime. One that ends sooner stays with the agent."""
 REFUSED_S: Final = 5.0
-"""Requests for the blob are refused until none has come for this long. A kubelet retries a failed pull after 10 s."""
+"""How long the agent keeps refusing a blob after the runtime's last request for it.
+
+It is shorter than the 10 s after which a kubelet retries a failed pull, so that the retry goes through the agent.
+"""
 BLOBS_MAX: Final = 1024
+"""The maximum number of blobs that are remembered as left to the runtime."""
 REASON: Final = "the agent is short of CPU, so the runtime downloads this blob itself"
 
 log = logging.getLogger("mirror.herd")
@@ -50,8 +55,9 @@ log = logging.getLogger("mirror.herd")
 class DirectDownloads:
     """The blobs that this agent has left to its runtime.
 
-    Each blob is left only once. If the runtime cannot reach the registry, its next attempt goes through the agent.
-    `has_registry` says whether the runtime has a working registry of its own for a name. It has none for pushed images.
+    Each blob is left only once, so if the runtime cannot reach the registry, its next attempt goes through the agent.
+    `has_registry` says whether the runtime could pull directly from the registry of that name. For images that were
+    pushed to the cluster it cannot.
     """
 
     def __init__(self, claims: Claims, has_registry: Callable[[str], bool]) -> None:

@@ -1,13 +1,13 @@
 """Keeps the nodes of a chain on the same layers at the same time, in whichever order their runtimes request them.
 
 containerd 2 downloads three layers at a time, and picks different ones on each node. A node that is late for a layer
-has to get it from a node whose link is busy with the next one, and all nodes behind it wait. So an agent also downloads
-a layer that its runtime has skipped, if a neighbour in the chain is downloading that layer now. A node that pulls alone
-downloads nothing extra. Neither does a node whose runtime requests layers in order: it is only behind, and one more
-layer would delay all its followers.
+has to get it from a node whose link is busy with the next layer, and all nodes behind it in the chain wait. So an agent
+also downloads a layer that its runtime has skipped, if a neighbour in the chain is downloading that layer now. A node
+that pulls alone downloads nothing extra. Neither does a node whose runtime requests layers in order: that node is
+merely behind, and one more download would delay all its followers.
 
-The agent fetches at most two such layers of an image, only if the spool can hold them, and never with `verify =
-"always"`. It drops a layer that the runtime does not request.
+The agent fetches at most two extra layers of an image, only if the spool can hold them, and never with `verify =
+"always"`. It drops an extra layer if the runtime does not request it.
 """
 
 from __future__ import annotations
@@ -31,38 +31,55 @@ if TYPE_CHECKING:
     Take = Callable[[Digest], AbstractAsyncContextManager[None]]
 
 PAUSES_S: Final = (0.2, 0.3, 0.6)
-"""The pauses before each poll of the neighbours, after the runtime has requested a layer. Their runtimes choose at
-about the same time.
+"""The pauses before each poll of the neighbours, after the runtime has requested a layer.
+
+They are short because the neighbours' runtimes choose their layers at about the same time.
 """
 LAYERS_MAX: Final = 2
-"""The maximum number of layers per poll, and of extra downloads per image. The orders differ mostly at the start."""
+"""The maximum number of layers per poll, and of extra downloads per image.
+
+A small number is enough, because the runtimes' orders differ mostly in the first layers.
+"""
 NEIGHBOURS_MAX: Final = 2
+"""The maximum number of neighbours that are polled."""
 KEEP_S: Final = 1.0
 """How often the agent checks whether the runtime may still request a layer that was downloaded for it."""
 IMAGES_MAX: Final = 256
+"""The maximum number of images that are tracked. The oldest is dropped first."""
 
 
 @dataclass(slots=True)
 class _Image:
+    """The large layers of one image.
+
+    - `reached`: the highest position in the manifest that the runtime has requested.
+    - `extra_downloads_left`: how many more extra layers may be downloaded.
+    - `asked`: the layers that the runtime has requested.
+    - `extra`: the extra layers that are being downloaded or kept, and that the runtime has not requested yet.
+    """
+
     registry: str
     left: dict[Digest, int]  # layers that are neither requested nor downloaded, with their positions in the manifest
     reached: int = 0
-    takes_left: int = LAYERS_MAX
+    extra_downloads_left: int = LAYERS_MAX
     asked: set[Digest] = field(default_factory=set)
-    taken: set[Digest] = field(default_factory=set)
+    extra: set[Digest] = field(default_factory=set)
     polling: asyncio.Task[None] | None = None
 
     def skipped(self) -> list[Digest]:
-        """Return the first layers that come before a requested one in the manifest."""
-        first = islice(self.left.items(), LAYERS_MAX if self.takes_left else 0)
+        """Return the first layers that the runtime has skipped: it has requested a layer that comes later in the
+        manifest.
+        """
+        first = islice(self.left.items(), LAYERS_MAX if self.extra_downloads_left else 0)
         return [digest for digest, position in first if position < self.reached]
 
 
 class InStep:
-    """Tracks the last image of each repository, while `chains` says that this zone uses chains.
+    """Starts the extra downloads. It tracks the most recent image of each repository.
 
-    `own_part` reports what this node is doing with a layer, and `part_of` what a member is doing. An extra layer is
-    downloaded only while this node has fewer downloads than upload `slots`.
+    - `own_part` returns what this node is doing with a layer, and `part_of` what another member is doing.
+    - `slots` is the number of upload slots. An extra layer starts only while fewer layers than that are downloading.
+    - `chains` says whether this zone uses chains. If it does not, nothing extra is downloaded.
     """
 
     def __init__(
@@ -90,12 +107,15 @@ class InStep:
             self._images.popitem(last=False)
 
     def asked(self, repository: Repository, digest: Digest, take: Take) -> None:
-        """Record that a runtime requested a blob. `take` downloads another layer, and keeps it until its block ends."""
+        """Record that a runtime requested a blob, and start polling the neighbours if it has skipped layers.
+
+        `take` returns a context manager that downloads an extra layer, and keeps the layer until it exits.
+        """
         image = self._images.get(repository)
-        if image is None or not (digest in image.left or digest in image.taken):
+        if image is None or not (digest in image.left or digest in image.extra):
             return
         image.reached = max(image.reached, image.left.pop(digest, 0))
-        image.taken.discard(digest)
+        image.extra.discard(digest)
         image.asked.add(digest)
         if image.polling is not None:
             image.polling.cancel()
@@ -110,14 +130,16 @@ class InStep:
     async def _poll_neighbours(self, image: _Image, take: Take) -> None:
         for pause_s in PAUSES_S:
             await asyncio.sleep(pause_s)
-            coming = self._coming(image, image.asked | image.taken)
-            if len(coming) < self._slots and (digest := await self._find_taken(image, _neighbours(coming))):
+            downloading = self._downloading(image, image.asked | image.extra)
+            if len(downloading) < self._slots and (
+                digest := await self._find_neighbours_layer(image, _neighbours(downloading))
+            ):
                 del image.left[digest]
-                image.takes_left -= 1
-                image.taken.add(digest)
+                image.extra_downloads_left -= 1
+                image.extra.add(digest)
                 self._spawn(self._keep(image, digest, take))
 
-    async def _find_taken(self, image: _Image, neighbours: list[str]) -> Digest | None:
+    async def _find_neighbours_layer(self, image: _Image, neighbours: list[str]) -> Digest | None:
         """Return the first skipped layer that one of the neighbours is downloading."""
         for digest in image.skipped():
             parts = await asyncio.gather(*(self._part_of(name, image.registry, digest) for name in neighbours))
@@ -128,10 +150,10 @@ class InStep:
     async def _keep(self, image: _Image, digest: Digest, take: Take) -> None:
         with suppress(SourceError, OSError):  # the runtime gets the error when it requests the layer
             async with take(digest):
-                while digest in image.taken and self._coming(image, image.asked):  # noqa: ASYNC110 (no event tells it)
+                while digest in image.extra and self._downloading(image, image.asked):  # noqa: ASYNC110 (no event tells it)
                     await asyncio.sleep(KEEP_S)
 
-    def _coming(self, image: _Image, layers: Iterable[Digest]) -> list[Part]:
+    def _downloading(self, image: _Image, layers: Iterable[Digest]) -> list[Part]:
         return [part for digest in layers if (part := self._own_part(image.registry, digest)).taking]
 
     def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
@@ -141,6 +163,6 @@ class InStep:
         return task
 
 
-def _neighbours(coming: Iterable[Part]) -> list[str]:
-    names = dict.fromkeys(name for part in coming for name in (part.giver, *part.readers) if name)
+def _neighbours(downloading: Iterable[Part]) -> list[str]:
+    names = dict.fromkeys(name for part in downloading for name in (part.giver, *part.readers) if name)
     return list(islice(names, NEIGHBOURS_MAX))

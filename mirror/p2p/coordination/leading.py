@@ -1,6 +1,6 @@
-"""The leases of a blob that this node leads: they report its progress, and end when its response does.
+"""Ties a leader's leases to its download: renewals report the download's progress, and the leases end when it does.
 
-A small object is handed to the coordinators, which serve it to other nodes themselves.
+A small object is sent to the coordinators with the release, and they serve it to other nodes themselves.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ def led(
     hands_over: bool = True,
     measured: Callable[[float], None] = lambda _rate: None,
 ) -> Content:
-    """Tie `leases` to `content`, which starts at `offset`. `measured` gets the rate of a large body at its end.
+    """Tie `leases` to `content`, which starts at `offset`, and return `content`.
 
-    A private object is never handed over, because a coordinator serves it to any member that asks.
+    `measured` is called with the rate of a large body when the body is closed. `hands_over` allows sending a small
+    object to the coordinators. It has to be False for a private object, because a coordinator serves any member that
+    asks.
     """
     if leases:
         body, size = content.body, content.descriptor.size
@@ -49,7 +51,9 @@ def led(
 
 
 class _LedBody(ObservedBody):
-    """A body whose progress the leases report, also in the middle of a piece."""
+    """A body that reports its progress to the leases, also in the middle of a chunk, and ends them when it is
+    closed.
+    """
 
     def __init__(
         self, body: Body, leases: Sequence[Lease], offset: int, size: int | None, measured: Callable[[float], None]
@@ -64,7 +68,9 @@ class _LedBody(ObservedBody):
             lease.progress = self._progress
 
     async def hand_over(self, successor: Callable[[int], Awaitable[Content | None]], position: int) -> Content | None:
-        """A `Content.successor` that takes the leases along: this node's followers keep following it."""
+        """Call `successor`, and move the leases to the content that it returns, so that followers keep following this
+        node.
+        """
         rest = await successor(position)
         if rest is None:
             return None

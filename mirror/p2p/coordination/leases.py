@@ -1,19 +1,22 @@
-"""The coordinator's decisions: who leads, and whom the others follow. Pure: time is an argument.
+"""The coordinator's decisions: which node leads, and which node the others follow. No I/O: time is an argument.
 
-All state is soft: the next coordinator learns it from the renewals that it receives.
+No state has to survive: the next coordinator learns the leaders from the renewals that it receives. A follower has
+*lost* the leader if its download broke off or the leader did not respond. The followers then hold a *contest*, in which
+the one with the most bytes gets the lease. An *escape* is a download from the registry without a lease.
 
-| a lease ends | when |
+| condition | the lease ends |
 |---|---|
-| `RENEWED_S` after its last renewal | always |
-| after `DOUBTED_S` without progress | a follower has lost the leader |
-| as soon as a renewal is overdue | `SEVERAL` followers have |
-| `BARREN_S` after its start (in a zone `STARVED_S`) | a follower reports that the leader has no bytes, and none came |
-| as long after the report | the leader has dropped bytes that a follower needs (`mirror.p2p.transfers.spool_window`) |
-| at once | a follower has measured that it would be much faster (`mirror.p2p.coordination.overtaking`) |
+| always | `RENEWED_S` after its last renewal |
+| a follower has lost the leader | after `DOUBTED_S` without progress |
+| `SEVERAL` followers have lost the leader | `MISSED_S` after its last renewal |
+| a follower reports that the leader has no bytes, and none came | `BARREN_S` after its start (in a zone `STARVED_S`) |
+| a follower reports that the leader has dropped bytes that it needs | the same time after that report |
+| a follower has measured that it would be much faster | at once (`mirror.p2p.coordination.overtaking`) |
 
-On a coordinator that is short of CPU, these limits grow by its allowance (`mirror.p2p.peers.health`).
+A leader drops bytes if it keeps only a window of the blob (`mirror.p2p.transfers.spool_window`). On a coordinator that
+is short of CPU, these limits grow by the allowance for its own lag (`mirror.p2p.peers.health`).
 
-A replaced leader may only have been slow. It leads again if it makes progress while its successor has nothing.
+A replaced leader may only have been slow. It leads again if it makes progress while its successor has no bytes.
 """
 
 from __future__ import annotations
@@ -44,87 +47,123 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.messages import Question, Small, Verdict
 
 FIRST_S: Final = 0.1
-"""When a leader first renews, at all its coordinators. Most layers have arrived before that."""
+"""The time from the grant of a lease to its first renewal. Most layers arrive sooner, and so need no renewal."""
 RENEW_S: Final = 0.4
 """How often a leader renews its lease."""
 RENEWED_S: Final = 5.0
 """How long a lease holds without a renewal. A leader that stalls for less keeps it."""
 DOUBTED_S: Final = 2.0
-"""How long it holds without progress after a follower lost the leader: five renewals. They share the leader's link
-with its uploads, so some are late. A leader that renews without progress is stuck."""
+"""How long a lease holds without progress after a follower lost the leader.
+
+This is the time of five renewals, because renewals share the leader's link with its uploads, and some are late. A
+leader that renews without progress is stuck.
+"""
 SEVERAL: Final = 5
+"""The number of followers that have to lose the leader before `MISSED_S` applies.
+
+A single follower may just have a bad route, or have asked at a busy moment.
+"""
 MISSED_S: Final = 0.7
-"""How long it holds without a renewal after `SEVERAL` followers lost the leader. A single one may have a bad path, or
-have asked at a busy moment. A rollout in pieces stands still until a node leads; in a chain, few talk to the leader."""
+"""How long a lease holds without a renewal after `SEVERAL` followers lost the leader.
+
+The time is short because a rollout in pieces stands still until a node leads. It rarely applies in a chain, where few
+nodes talk to the leader.
+"""
 BARREN_S: Final = 8.0
-"""The age at which a leader without bytes is replaced. A shorter time costs more copies from a slow registry. A longer
-one costs more when a leader is stuck, because the waiting nodes then escape one by one."""
+"""The age of a lease at which the cluster's leader is replaced if it has no bytes.
+
+A shorter time costs more copies from a slow registry. A longer time costs more copies when a leader is stuck, because
+the waiting nodes then escape one by one.
+"""
 STARVED_S: Final = 3.0
-"""How long a zone may lack a source before it looks outside, and the age at which a zone's leader without bytes is
-replaced. Its successor downloads from other zones, or waits for them too."""
+"""The age of a lease at which a zone's leader is replaced if it has no bytes.
+
+The successor downloads from other zones, or waits for them too. This is also how long a node searches in its own zone
+before it tries other zones (`mirror.p2p.coordination.plan.Timing.starved_s`).
+"""
 NEARLY_S: Final = 1.0
-"""For this long before a leader without bytes is replaced, its successor waits instead of following it, which would
-delay its next claim. That saves a zone half a second when its leader is stuck, and 0.4 download times where 5 % of 150
-nodes die. It can cost a second copy if the first byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150
---without heir`).
+"""How long before a leader without bytes is replaced one follower is told to wait and claim again.
+
+Following the leader once more would delay that follower's claim for the lease. Waiting saves a zone half a second when
+its leader is stuck, and 0.4 times the download time when 5 % of 150 nodes die. It can cost a second copy if the
+registry's first byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
 """
 AHEAD_BYTES: Final = 8_000_000
-"""A leader that is this far ahead of the follower that lost it is not stuck: its client paused, or their connection
-broke.
+"""How far a leader has to be ahead of a follower that lost it, for the leader not to count as stuck.
+
+With such a lead, the likely cause is that the leader's client paused, or that the follower's connection broke.
 """
 GONE_S: Final = 2.5
-"""How long a lease holds without a renewal when gossip suspects the leader, whose refutation may be late too."""
+"""How long a lease holds without a renewal while gossip suspects the leader. The leader may still refute the
+suspicion.
+"""
 DONE_S: Final = 5.0
 """How long a finished lease is remembered. By then gossip has announced the new holder to all nodes."""
 AGAIN_S: Final = 0.2
-"""When to claim again if a decision is near."""
+"""How long a member is told to wait before it claims again, if a decision is near."""
 CONTEST_S: Final = 0.15
 """How long the claims of followers that lost their leader are collected, before the one with most bytes leads."""
 GRACE_S: Final = 0.5
-"""How long a new coordinator waits for a leader to show up before it chooses one. Leaders renew every `RENEW_S`."""
+"""How long a newly started coordinator waits for an existing leader's renewal before it grants a lease.
+
+It exceeds `RENEW_S`, the interval between renewals.
+"""
 SECOND_GRACE_S: Final = 0.25
-"""How long a coordinator that took over waits for a leader. It learns of each leader `FIRST_S` after the lease was
-granted.
+"""How long a coordinator waits for an existing leader's renewal when it stands in for an unresponsive coordinator.
+
+It exceeds `FIRST_S`, after which a new leader first renews at all coordinators.
 """
 LIMITED_GRACE_S: Final = 0.25
 """How long a node with little CPU waits for the lease of a large blob, so that another node can claim it first."""
 TRIAL_S: Final = 30.0
-"""After one member was allowed to use the registry without the lease, no other is for this long."""
+"""The minimum interval between permissions for different members to use the registry without the lease.
+
+It applies separately to samples (`_Object.allow_trial`) and to a runtime's own download (`_Object.allow_direct`).
+"""
 HANDOVER_S: Final = 2.0
 """How long an overtaken leader has to try following its successor, before it may leave the object to its runtime."""
 REFUSED_S: Final = 5.0
-"""For how long after a refusal other nodes have to ask with a HEAD first."""
+"""How long after the registry refused a leader other nodes without credentials have to check with a HEAD first."""
 CLOSED_S_MAX: Final = 120.0
-"""The longest time for which a registry is not asked, whatever it said."""
+"""The longest time for which members are told not to ask a registry, whatever its Retry-After said."""
 PATIENCE_S: Final = 12.0
-"""After a client has waited this long, its node may fall back to the registry. This lets a few nodes go first, before
-all of them do at `mirror.p2p.coordination.plan.Timing.hold_s`.
+"""How long a client has to wait before its node may escape.
+
+A few nodes thus go first, before all of them escape at `mirror.p2p.coordination.plan.Timing.hold_s`.
 """
 STRANDED_S: Final = 8.0
-"""Replaces `PATIENCE_S` for the only node that cannot follow the leader: two requests got no answer, in 3 s each."""
+"""Replaces `PATIENCE_S` for a node that cannot follow the leader. It covers two requests that time out after 3
+s each.
+"""
 DETOUR_S: Final = 1.5
-"""A node that has waited this long, and cannot reach a leader that makes progress, follows another follower. By then it
-is known whether others lost the leader too.
+"""How long a node has to wait before it is sent to another follower, if it cannot reach a leader that makes progress.
+
+By then the coordinator knows whether other nodes lost the leader too.
 """
 ATTACHED_S: Final = 0.5
-"""A follower has found a source if it does not claim again for this long."""
+"""The time without a new claim after which a follower is assumed to have found a source."""
 FOLLOWERS_MAX: Final = 8
 """How many of the latest followers are remembered."""
 UNANSWERED_MAX: Final = 2
-"""When the registry has not answered this many members, the others do not ask it for as long as their clients wait."""
+"""The number of leaders that get no response from the registry before other members are told not to ask it.
+
+That lasts for `PATIENCE_S`, which is as long as their clients wait.
+"""
 ESCAPES_S: Final = 2.0
-"""The number of fallbacks that are allowed doubles in this period: 1, 2, 4 and so on."""
+"""The period in which the number of allowed escapes doubles: 1, 2, 4 and so on."""
 OBJECTS_MAX: Final = 10_000
 """How many objects are remembered. The least recently used is dropped first."""
 OBJECT_IDLE_S: Final = 60.0
+"""The time without a message about an object after which its state is discarded."""
 
 
 @dataclass(slots=True)
 class Ration:
-    """Allows `first` in the first period after a time of rest, then twice as many in each period.
+    """A quota that grows: it allows `first` uses in the first period, and twice as many in each following period.
 
-    Without it 60 nodes took 60 copies of an image from a registry whose first byte took 14 s, instead of 14 (`python -m
-    tests.benchmark.herd_simulation --nodes 60 --scenes very_late --without ration`).
+    It starts again after 17 periods. Without this quota, 60 nodes took 60 copies of an image from a registry whose
+    first byte took 14 s, instead of 14 copies (`python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late
+    --without ration`).
     """
 
     first: int
@@ -133,7 +172,7 @@ class Ration:
     used: int = 0
 
     def take(self, now: float) -> bool:
-        """Whether one more is allowed now."""
+        """Use up one unit of the quota. Return False if none is left now."""
         periods = int((now - self.begun_at) / self.period_s) if self.used else -1
         if not 0 <= periods <= 16:
             self.begun_at, self.used, periods = now, 0, 0
@@ -145,6 +184,21 @@ class Ration:
 
 @dataclass(slots=True)
 class _Lease:
+    """One member's lease, with the reports of its followers.
+
+    - `offset`, `begun_with`: how many bytes the leader has now, and had when the lease was granted.
+    - `heard_at`, `further_at`: the times of the last renewal, and of the last renewal that showed progress.
+    - `done_at`: when the leader finished the download.
+    - `doubted_at`, `lost_by`: when a follower first reported the leader as lost, and all followers that have.
+    - `stuck`: whether the leader was less than `AHEAD_BYTES` ahead of that follower. Only progress then clears the
+      doubt.
+    - `barren`: whether a follower reported that the leader has no bytes to send.
+    - `passed_at`: when a follower first reported that the leader has dropped bytes that it needs.
+    - `barren_s`: how long the lease lasts in these two cases; see `barren_until`.
+    - `heir`: the follower that waits to take over (`NEARLY_S`).
+    - `followers`: the latest members that were sent to the leader, each with the time.
+    """
+
     leader: str
     begun_at: float
     offset: int
@@ -190,14 +244,18 @@ class _Lease:
         return Follow(other or self.follow(member, now).leader, progress, referred=other is not None)
 
     def detour(self, claim: Claim, now: float) -> Follow | None:
-        """Another follower, for a member that alone cannot reach the leader."""
+        """Return another follower to follow, for a member that cannot reach a leader that makes progress; otherwise
+        None.
+        """
         if claim.waited_s < DETOUR_S or now - self.further_at > 2 * RENEW_S or self.leader not in claim.lost:
             return None
         return self._attached(claim, now)
 
     def late_detour(self, member: str, claim: Claim, now: float) -> Follow | None:
-        """Choose a follower for a newcomer that cannot reach a finished leader. The followers are about to
-        finish too.
+        """Return another follower to follow, for a member without bytes that alone cannot reach a leader that just
+        finished.
+
+        The followers are about to finish too. In all other cases return None.
         """
         self.followers.pop(member, None)
         if self.done_at is None or now - self.done_at > DOUBTED_S or claim.offset or self.lost_by != {member}:
@@ -209,10 +267,12 @@ class _Lease:
         return next((Follow(name) for name in reversed(attached) if name not in claim.lost + claim.absent), None)
 
     def replaces(self, member: str, renewal: Renewal, now: float) -> bool:
-        """Whether another member that fetches the object from the registry could follow this leader instead."""
-        is_well = self.doubted_at is None and now - self.further_at <= 2 * RENEW_S
+        """Whether `member`, which also fetches the object from the registry, should follow this lease's leader
+        instead.
+        """
+        is_healthy = self.doubted_at is None and now - self.further_at <= 2 * RENEW_S
         is_second = renewal.scope is Scope.CLUSTER and member != self.leader
-        return is_second and is_well and renewal.offset < self.offset + AHEAD_BYTES
+        return is_second and is_healthy and renewal.offset < self.offset + AHEAD_BYTES
 
     @property
     def has_nothing(self) -> bool:
@@ -246,6 +306,7 @@ class _Lease:
         return further
 
     def holds(self, now: float, allowance_s: float) -> bool:
+        """Whether the lease is still valid, by the table in the module's docstring."""
         if self.done_at is not None:
             return now - self.done_at <= DONE_S + allowance_s and self.doubted_at is None
         doubted_for_s = now - self.doubted_at if self.doubted_at is not None else 0.0
@@ -256,6 +317,19 @@ class _Lease:
 
 @dataclass(slots=True)
 class _Object:
+    """The coordinator's state for one object in one scope.
+
+    - `deposed`: the lease of a replaced leader, which may get it back.
+    - `small`, `small_at`: the object itself, if its leader sent it, and when.
+    - `refused_until`: until when members without credentials have to check with a HEAD first.
+    - `closed_until`: until when members must not ask the registry. With `registry_closed`, that covers its other
+      objects.
+    - `unanswered`: the leaders that got no response from the registry.
+    - `contest_since`, `contenders`: the start of the contest, and the offset of each member in it.
+    - `tried_by`, `tried_at`: the member that was last allowed to sample the registry, and when.
+    - `direct_at`: when a member was last allowed to leave the object to its runtime.
+    """
+
     known_since: float
     asked_at: float
     barren_s: float
@@ -293,7 +367,9 @@ class _Object:
         return Lead()
 
     def allow_trial(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Follow | Closed:
-        """Let one member at a time sample the registry. `lease` is that of a running download."""
+        """Let one member at a time sample the registry. `lease` is the present lease if its download is still
+        running.
+        """
         if lease is not None and lease.leader not in {claim.slow, member}:
             return Follow(lease.leader)
         if member != self.tried_by and now - self.tried_at < TRIAL_S:
@@ -311,7 +387,7 @@ class _Object:
         return Lead()
 
     def overtake(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Wait:
-        """Grant the lease to the first member that leaves a slow uploader. `lease` is that of a running download."""
+        """Grant the lease to the first member that leaves a slow uploader. `lease` is as for `allow_trial`."""
         if lease is not None and (lease.leader != claim.slow or lease.offset >= claim.slow_below):
             return Wait(AGAIN_S)
         self.lead(member, claim.offset, now)
@@ -320,7 +396,7 @@ class _Object:
         return Lead()
 
     def confirm(self, member: str, offset: int, now: float) -> None:
-        """A member has received its first bytes, so it keeps or regains the lease."""
+        """Record that a member has received its first bytes, so that it keeps or regains the lease."""
         if self.lease is None or self.lease.leader != member or self.lease.done_at is not None:
             self.lead(member, offset, now)
             self.deposed = None
@@ -334,7 +410,9 @@ class _Object:
         self.contenders.clear()
 
     def given(self, claim: Claim, now: float) -> Given | None:
-        """The object itself, if it is here and fresh enough. A stale one has to be fetched again."""
+        """Return the small object itself, if it is stored and fresh enough. A stale object is dropped, to be fetched
+        again.
+        """
         if self.small is None:
             return None
         age_s = self.small.age_s + now - self.small_at
@@ -361,9 +439,11 @@ class _Object:
 
 
 class Leases:
-    """All objects that this node coordinates. `alive` says whether a member is, and `young` whether this node is new.
+    """The leases of all objects that this node coordinates.
 
-    A lease holds for `allowance_s` longer: among busy nodes, renewals and gossip are late.
+    - `alive` says whether gossip considers a member alive.
+    - `young` says whether this node has just started.
+    - `allowance_s` returns the extra time for which leases hold, because renewals and gossip are late among busy nodes.
     """
 
     def __init__(
@@ -373,7 +453,7 @@ class Leases:
         self._alive = alive
         self._young = young
         self._objects: OrderedDict[tuple[Scope, str], _Object] = OrderedDict()
-        self._smalls: deque[tuple[float, _Object]] = deque()  # those that came with the object itself, oldest first
+        self._smalls: deque[tuple[float, _Object]] = deque()  # the small objects, oldest first
 
     def __len__(self) -> int:
         return len(self._objects)
@@ -422,7 +502,8 @@ class Leases:
         if lease is not None and lease.leader == member:
             if lease.doubted_at is None or claim.offset >= lease.offset:
                 return known.still_leads(lease, claim, now)
-            # It crashed and came back with less than it had. Those that lost it have more, and cannot reach it yet.
+            # The leader crashed and came back with fewer bytes. Its former followers have more, and cannot reach it
+            # yet.
             known.contest_since = known.contest_since or now
             known.lease = lease = None
         if lease is not None:
@@ -436,7 +517,8 @@ class Leases:
             return Probe()  # at once: each client needs a challenge of its own before it comes with credentials
         if (rest_s := self._grace_s(claim, known, now)) > 0:
             return Wait(min(AGAIN_S, rest_s))
-        # A node that lost a complete holder is seldom the only one, or the one with most bytes.
+        # Hold a contest even if the member lost a complete holder: other nodes probably did too, and may have more
+        # bytes.
         orphaned = claim.lost or known.contest_since is not None or (lease is not None and lease.done_at is None)
         if orphaned and (waiting := _contend(member, claim, known, now, held=False)):
             return waiting
@@ -454,8 +536,11 @@ class Leases:
         return follow or _behind(lease, member, claim, known, now)
 
     def _grace_s(self, claim: Claim, known: _Object, now: float) -> float:
-        """How much longer to wait for an unknown leader. Leaders renew at all coordinators, so the time in which the
-        one before this did not answer counts too."""
+        """Return how much longer to wait before granting a lease, in case a leader exists or a better one claims.
+
+        Leaders renew at all coordinators. So if the previous coordinator did not answer, the member's wait for it
+        counts too.
+        """
         waited_s = now - known.known_since
         if self._young():
             return GRACE_S - waited_s
@@ -500,7 +585,8 @@ class Leases:
             case End.REFUSED:
                 known.refused_until = now + REFUSED_S
                 if known.lease.offset:
-                    # It was the most advanced. A leader far behind would make the nodes ahead wait, or escape.
+                    # The refused leader had the most bytes, so it enters the contest. A new leader far behind it would
+                    # make the nodes that are ahead wait, or escape.
                     known.contest_since = now
                     known.contenders = {member: known.lease.offset}
             case End.CLOSED:
@@ -513,7 +599,11 @@ class Leases:
 
     @staticmethod
     def _close(member: str, release: Release, known: _Object, now: float) -> bool:
-        """Whether to stop asking the registry. If it did not answer at all, the leader's node may be at fault."""
+        """Handle `End.CLOSED`, and return whether members now have to stop asking the registry.
+
+        If the registry did not respond at all, the leader's own node may be at fault, so `UNANSWERED_MAX` reports are
+        needed.
+        """
         if release.retry_s:
             known.closed_until = now + min(release.retry_s, CLOSED_S_MAX)
             known.registry_closed = release.registry
@@ -564,10 +654,11 @@ def _behind(lease: _Lease, member: str, claim: Claim, known: _Object, now: float
 
 
 def _contend(member: str, claim: Claim, known: _Object, now: float, *, held: bool) -> Wait | None:
-    """The leader was lost, so the member with most bytes leads. Returns None if that is this member.
+    """Enter a member in the contest for a lost leader's lease. Return None if the member has won, and otherwise `Wait`.
 
-    While the lease is still `held`, nothing is decided. Without this rule 60 nodes took 54 copies from a registry whose
-    first byte took 14 s, instead of 14 (`python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late
+    The member with the most bytes wins, unless it fails to claim again in time. `held` says that the old lease still
+    holds, in which case nothing is decided yet. Without the contest, 60 nodes took 54 copies from a registry whose
+    first byte took 14 s, instead of 14 copies (`python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late
     --without contest`).
     """
     if known.contest_since is None:

@@ -1,6 +1,7 @@
-"""The questions to coordinators and their answers: JSON, carried by gossip.
+"""The questions to coordinators and uploaders, and their answers. They are JSON, carried by gossip.
 
-Whatever a member sends is read into these types, or refused with a ValueError.
+The names of the classes and their fields are part of the wire format. Whatever a member sends is parsed into these
+types, or rejected with a ValueError.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 NAME_CHARACTERS_MAX: Final = 4096
 NAMES_MAX: Final = 256
-"""How many members one message can name."""
+"""The maximum number of member names in one field of a message."""
 
 
 class Scope(StrEnum):
@@ -40,7 +41,7 @@ class End(StrEnum):
     REFUSED = "refused"
     """The registry refused the leader's client. That says nothing about other clients."""
     CLOSED = "closed"
-    """The registry is rate limiting (429), or is out of order."""
+    """The registry is rate limiting (429), responds with errors, or does not respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,18 +58,31 @@ class Small:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Asks for the lease of `object` (registry and digest in one string), of which the sender has `offset` bytes.
+    """Asks for the lease of an object.
 
-    `lost` names members that broke off or do not answer, `absent` those that neither have nor fetch the object, and
-    `barren` a leader that answers but has no bytes to send. `known` says that the client has credentials, `waited_s`
-    how long it has waited, and `second` that the coordinator before this one did not answer. `age_max_s` limits the age
-    of a small object. `got` says that the sender leads its zone and has received the first bytes. `crowd` says that
-    its zone is too large for all nodes to ask the leader (`mirror.p2p.coordination.referrals`). `slow` names a leader
-    whose lease the sender takes over, if that leader has fewer than `slow_below` bytes
-    (`mirror.p2p.coordination.overtaking`).
+    The object and the sender:
 
-    With `trial`, the sender only asks for permission to use the registry without the lease: for a sample, or, if `slow`
-    is the sender itself, for its runtime's own download. `limited` says that it gets little CPU (`mirror.core.cpu`).
+    - `object`: the registry and the digest, in one string.
+    - `offset`: how many bytes of the object the sender has.
+    - `known`: the sender's client has credentials, or the registry has accepted it.
+    - `waited_s`: how long the client has waited.
+    - `age_max_s`: the greatest acceptable age of a `Small` in the answer.
+    - `crowd`: the zone is too large for all nodes to ask the leader (`mirror.p2p.coordination.referrals`).
+    - `limited`: the sender gets little CPU (`mirror.core.cpu`).
+
+    What the sender has observed:
+
+    - `lost`: members that broke off or did not respond.
+    - `absent`: members that neither have nor fetch the bytes that the sender needs.
+    - `barren`: a leader that responds, but has no bytes to send.
+    - `second`: this claim does not go to the first coordinator in rank, because that one did not answer.
+    - `got`: the sender leads its zone, and has received the first bytes.
+
+    For leaving a slow source (`mirror.p2p.coordination.overtaking`):
+
+    - `slow`: a slow leader, whose lease the sender takes over if that leader has fewer than `slow_below` bytes.
+    - `trial`: the sender only asks for permission to use the registry without the lease. The permission is for a
+      sample, or, if `slow` names the sender itself, for its runtime's own download.
     """
 
     scope: Scope
@@ -102,8 +116,9 @@ class Renewal:
 class Release:
     """The sender no longer leads.
 
-    `retry_s` is how long not to ask the registry (0: it did not answer at all). With `registry`, that applies to all of
-    its objects.
+    - `retry_s`: with `End.CLOSED`, how long not to ask the registry. 0 means that the registry did not respond at all.
+    - `registry`: `retry_s` applies to all objects of the registry, and not only to this one.
+    - `small`: with `End.DONE`, the object itself, for the coordinator to serve.
     """
 
     scope: Scope
@@ -128,21 +143,25 @@ class Look:
 
 
 Question = Claim | Renewal | Release
-"""To a coordinator."""
+"""A message to a coordinator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lead:
-    """Fetch from the registry, or with a zone's lease from outside the zone. An `escape` has no lease or followers."""
+    """Fetch the object: from the registry, or from outside the zone if the claim was for a zone.
+
+    With `escape`, the receiver gets no lease, and no node is told to follow it.
+    """
 
     escape: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Follow:
-    """This member leads, or it follows and the sender is `referred` to it. If it is full, it names its downloaders.
+    """Download from the member `leader`. If that member has no free upload slot, it names its own downloaders.
 
-    `progress` says that the leader is receiving bytes that the sender lacks, or has them all.
+    - `referred`: `leader` is not the real leader but an earlier follower (`mirror.p2p.coordination.referrals`).
+    - `progress`: the real leader is receiving bytes that the claiming node lacks, or has finished.
     """
 
     leader: str
@@ -164,7 +183,9 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """Do not ask the registry for `seconds`: for this object, or with `registry` for any."""
+    """Do not ask the registry for this object for `seconds`. If `registry` is set, that applies to its other objects
+    too.
+    """
 
     seconds: float
     registry: bool
@@ -172,7 +193,7 @@ class Closed:
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """The object itself."""
+    """The answer to a claim for a small object that the coordinator has: the object itself."""
 
     small: Small
 
@@ -181,8 +202,10 @@ class Given:
 class Seen:
     """The answer to `Look`. Agents up to 0.4.0 send only `slow`.
 
-    The uploader has `ahead` bytes beyond the position, and serves blobs to `downloaders` members. `registry_rate` is
-    the rate of its last download from the object's registry, or 0.
+    - `slow`: the uploader considers itself too slow for this downloader.
+    - `ahead`: how many bytes the uploader has beyond the downloader's position.
+    - `downloaders`: to how many members the uploader is serving blobs.
+    - `registry_rate`: the rate of the uploader's last download from the object's registry, or 0.
     """
 
     slow: bool
@@ -199,14 +222,17 @@ class Noted:
 
 @dataclass(slots=True)
 class Part:
-    """A member's part in an object's rollout, for display (`mirror.p2p.coordination.rollout_view`). It is not a
-    verdict.
+    """What one member is doing in an object's rollout. `mirror.p2p.coordination.rollout_view` requests it over HTTP.
 
-    `taking`: it has `done` bytes so far, from the member `giver` ("": the registry), or in pieces from the members
-    `in_pieces`. `held`: it has all bytes. `size` is 0 while it is unknown.
-    `readers` download from it, and `leaders` lead, as far as it coordinates the object.
-    `givers` are the origins of bytes that its runtime has received and not committed, and `relays` passed those on.
-    `backed`: it serves older bytes from its runtime's file, so a reader may be late or slow at any size.
+    - `taking`: the member is downloading the object, and has `done` bytes so far.
+    - `held`: the member has the whole object.
+    - `giver`: the member that it downloads from, or "" for the registry.
+    - `in_pieces`: the members that send it pieces.
+    - `size`: the object's size, or 0 while that is unknown.
+    - `readers`: the members that download from it.
+    - `leaders`: the object's leaders that it knows as a coordinator.
+    - `givers`: the origins of bytes that its runtime has received and not committed. `relays` passed those bytes on.
+    - `backed`: it serves older bytes from its runtime's file, so a reader may be late or slow, however large the blob.
     """
 
     taking: bool = False
@@ -246,7 +272,7 @@ def read_verdict(data: bytes) -> Verdict:
 
 
 def read_part(data: bytes) -> Part:
-    """Read a member's part in a herd. Raises ValueError."""
+    """Parse a member's `Part`. Raises ValueError."""
     part: Part = _read_as(Part, orjson.loads(data))
     return part
 

@@ -1,13 +1,14 @@
-"""The rule for slow sources: leave a peer that is several times slower than an alternative, the registry included.
+"""Moves a download from a slow peer to an alternative that is several times as fast, which may be the registry.
 
-A low rate alone does not show where the limit is. It may be the uploader, the registry behind it, or this node's own
-link. So a download moves only after a sample from the alternative has been `FACTOR` times as fast, at the same time and
-over the same link. It continues there at the same offset, and `mirror.p2p.peers.rates` remembers the result.
+A low rate alone does not show where the bottleneck is. It may be the uploader, the registry behind it, or this node's
+own link. So this node first downloads a *sample*, a short range of the blob, from the alternative, while the slow
+download continues over the same link. The download moves only if the sample was `FACTOR` times as fast. It continues
+there at the same offset, and `mirror.p2p.peers.rates` remembers the result.
 
 | the uploader | the alternatives, in order | to move, this node |
 |---|---|---|
 | follows another node | that node, if it is ahead | uses an extra upload slot there |
-| leads | a holder, the registry | takes over the lease; the old leader then follows it |
+| leads | a holder, the registry | takes over the lease; the old leader then follows this node |
 | has the whole blob | another holder, the registry | takes the lease, so that other nodes follow this one |
 
 Samples cost bytes, so each needs a reason:
@@ -15,13 +16,14 @@ Samples cost bytes, so each needs a reason:
 | reason | a peer is sampled | the registry is sampled |
 |---|---|---|
 | the uploader has bytes that it has not sent yet | yes | if it was much faster before, here or at the uploader |
-| the uploader is short of CPU, and this node is not | yes | yes; from a leader, any faster sample takes the lease |
-| the download will take very long | yes | unless it was measured recently |
+| the uploader is short of CPU, and this node is not | yes | yes; if the uploader leads, any faster sample is enough |
+| the download will take very long | yes | unless it was recently measured and not much faster |
 
 The blob's coordinator lets one node at a time sample the registry, and refers the others to the node that has moved. A
-holder that shares its link among several downloaders is judged by their total: they will soon be holders themselves.
+holder that shares its link among several downloaders is judged by their total rate, because they will soon be holders
+themselves.
 
-If this agent's own CPU is the limit, the alternative is the runtime (`mirror.p2p.coordination.direct_download`).
+If this agent's own CPU is the bottleneck, the alternative is the runtime (`mirror.p2p.coordination.direct_download`).
 Pieces have their own rules (`mirror.p2p.pieces`).
 """
 
@@ -61,44 +63,71 @@ if TYPE_CHECKING:
     Open = Callable[[Request], Awaitable[Content]]
 
 LEFT_S_MIN: Final = 3.0
-"""A download that ends sooner stays where it is."""
+"""The minimum remaining time of a download that is moved. One that ends sooner stays with its peer."""
 LONG_S: Final = 10.0
+"""The remaining time above which a download counts as very long, which is a reason for a sample."""
 SMALL_LONG_S: Final = 30.0
-"""A download with this much time left is very long. The second value applies if a sample exceeds `SAMPLE_SHARE`."""
+"""Replaces `LONG_S` for a blob so small that a sample would cost more than `SAMPLE_SHARE` of it."""
 GUESS_BYTES_MIN: Final = 64_000_000
-"""A smaller blob is never sampled only because its uploader waits for bytes itself. That is usual in a rollout."""
+"""The size from which a very long download is a reason for a sample, even if the uploader sends all that it has.
+
+In a rollout it is usual that an uploader waits for bytes itself, so smaller blobs are not sampled for that.
+"""
 REGISTRY_BYTES_MIN: Final = 16_000_000
-"""A smaller blob is never sampled at the registry, so a sample costs an eighth of a blob at most."""
+"""The size of the smallest blob that is sampled at the registry. A sample thus costs an eighth of a blob at most."""
 KEPT_UP_S: Final = 3.0
-"""For this long, the download must not have waited for this node's runtime."""
+"""How long a download must have run without waiting for this node's runtime, before it is compared with other
+sources.
+"""
 PAUSE_S: Final = 1.0
+"""The first pause between two comparisons. It doubles each time, and ends early if the download's rate halves."""
 PAUSE_S_MAX: Final = 16.0
-"""The pause between two comparisons doubles from the first value to the second. It ends early if the rate halves."""
+"""The longest pause between two comparisons."""
 PEER_PAUSE_S: Final = 10.0
-"""The pause between two samples from peers, which also doubles."""
+"""The first pause between two samples from peers. It doubles each time."""
 REGISTRY_SAMPLES_MAX: Final = 3
+"""The maximum number of samples from the registry for one request."""
 SAMPLE_SHARE: Final = 0.01
+"""The size of a sample as a fraction of the blob. It is kept between `MEASURED_BYTES_MIN` and `SAMPLE_BYTES_MAX`."""
 SAMPLE_BYTES_MAX: Final = 32_000_000
+"""The size of the largest sample."""
 SAMPLE_S_MAX: Final = 2.0
-"""A sample ends as soon as it is too slow, but the bytes that are in buffers by then are wasted too."""
+"""A sample is limited to the bytes that arrive in this time at the rate that it has to reach.
+
+A sample that is too slow is aborted, but the bytes that are in buffers by then are wasted too.
+"""
 AHEAD_S: Final = 4.0
-"""A peer is asked for the bytes that are due in this time. In a healthy chain it lacks them, and sends nothing."""
+"""How far ahead of the download a sample from a peer starts, in seconds at the download's present rate.
+
+In a healthy chain the peer does not have those bytes yet, so the sample costs nothing.
+"""
 PEER_S: Final = 1.0
+"""How long a peer may take to start sending a sample."""
 REGISTRY_S: Final = 3.0
-"""How long the first bytes of a sample may take."""
+"""How long the registry may take to start sending a sample."""
 RECOVERED_FACTOR: Final = 2.0
-"""If the uploader becomes this much faster during a sample, it had only a bad moment."""
+"""The download stays with its uploader if its rate grows by this factor during a sample. The slowness was temporary."""
 FETCHED_TWICE_SHARE_MAX: Final = 0.15
-"""A leader that is further ahead keeps its lease, because the registry would send those bytes again."""
+"""The largest lead, as a fraction of the blob, that a slow leader may have over the node that takes its lease.
+
+A leader that is further ahead keeps the lease, because the registry would have to send those bytes again.
+"""
 
 log = logging.getLogger("mirror.herd")
 
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """What a download needs to change its source. `open_planned` is `mirror.p2p.coordination.source.Herd.open`.
+    """What a download needs to change its source.
 
-    `waited_at` and `replace_relay` are methods of the transfers. `received_bytes` is the total from all peers.
+    - `open_from`: opens a blob at one of the given peers.
+    - `open_planned`: opens a blob wherever a new plan decides (`mirror.p2p.coordination.source.Herd.open`).
+    - `waited_at`: returns when the request's transfer last had to wait for this node's runtime.
+    - `rate_limit_s`: returns for how much longer the registry must not be asked.
+    - `get_token`: fetches an anonymous token for the registry.
+    - `received_bytes`: returns the total number of bytes received from all peers.
+    - `replace_relay`: replaces the request's relay with a transfer that other nodes can follow, and returns whether it
+      did.
     """
 
     open_from: Callable[[Sequence[Holder], Request, Search], Awaitable[Content]]
@@ -117,7 +146,11 @@ class Routes:
 
 @dataclass(slots=True)
 class _Comparison:
-    """A download at the time `at`. `rate` is its own, and `node_rate` that of all downloads from peers together."""
+    """A snapshot of a download at the time `at`.
+
+    `rate` is the download's own rate, and `node_rate` the total rate of this node's downloads from peers. `came` is the
+    number of bytes that had arrived, and `seen` the uploader's answer.
+    """
 
     content: Content
     stream: Stream
@@ -134,12 +167,12 @@ class _Comparison:
         return self.rate * max(1, self.seen.downloaders)
 
     def has_recovered(self) -> bool:
-        """Whether the download has become much faster since."""
+        """Whether the download has become much faster since this snapshot."""
         return self.stream.came - self.came > RECOVERED_FACTOR * self.rate * max(_now() - self.at, PAUSE_S / 2)
 
 
 class Overtaking:
-    """Applies the rule to one request. Samples run within `compare`, so they end with the download."""
+    """Moves one request's download to a faster source. Samples run within `compare`, so they end with the download."""
 
     def __init__(self, request: Request, routes: Routes) -> None:
         self._is_shared = True
@@ -213,11 +246,11 @@ class Overtaking:
         is_long = download.rate * long_s < left and (holds_back or self._size >= GUESS_BYTES_MIN)
         if not (holds_back or lacks_cpu or is_long):
             return
-        if not has_all and (behind := [*filter(None, map(routes.index.member, content.lineage[1:2]))]):
-            await self._try_peers(behind, download)
+        if not has_all and (uploaders_source := [*filter(None, map(routes.index.member, content.lineage[1:2]))]):
+            await self._try_peers(uploaders_source, download)
             return
         was_faster = self._was_registry_faster(download)
-        has_reason = lacks_cpu or (holds_back and was_faster) or (is_long and self._may_guess(download))
+        has_reason = lacks_cpu or (holds_back and was_faster) or (is_long and self._may_registry_be_faster(download))
         zones = routes.claims.roster().me.zone, content.zone  # bytes from other zones may cost money
         if await self._try_peers([each for each in holders if has_reason or each.zone in zones], download):
             return
@@ -226,13 +259,16 @@ class Overtaking:
             await self._try_registry(download, has_all=has_all, factor=1.0 if lacks_cpu and not has_all else FACTOR)
 
     def _was_registry_faster(self, download: _Comparison) -> bool:
-        """This node's own recent measurement takes precedence over older ones and over the uploader's."""
+        """Whether the registry was much faster when last measured.
+
+        This node's own recent measurement takes precedence over older ones and over the uploader's.
+        """
         rate = self._rates.recent_registry_rate(self._registry, _now())
         if rate is None:
             rate = max(self._rates.last_registry_rate(self._registry), download.seen.registry_rate)
         return rate >= FACTOR * max(download.uploader_rate, download.node_rate)
 
-    def _may_guess(self, download: _Comparison) -> bool:
+    def _may_registry_be_faster(self, download: _Comparison) -> bool:
         return self._rates.recent_registry_rate(self._registry, _now()) is None or self._was_registry_faster(download)
 
     def _may_sample_registry(self) -> bool:
@@ -240,7 +276,10 @@ class Overtaking:
         return is_allowed and self._size >= REGISTRY_BYTES_MIN
 
     async def _try_peers(self, peers: Sequence[Holder], download: _Comparison) -> bool:
-        """Sample one of these peers, and move there if it is much faster. Returns whether the download has moved."""
+        """Sample one of these peers, and move there if it is much faster. Return whether the sample was fast enough.
+
+        The download stays despite a fast sample if its own rate has recovered meanwhile.
+        """
         slow = download.content.holder
         peers = [peer for peer in peers if peer.target.name != slow]
         if not peers or _now() < self._peers_at:
@@ -343,7 +382,10 @@ class Overtaking:
         download.stream.leave()
 
     async def _successor(self, position: int) -> Content | None:
-        """See `Content.successor`. If the faster source fails now, the resume loop finds another one."""
+        """Return the content that continues the download at `position`; see `Content.successor`.
+
+        If the faster source fails now, return None, so that `mirror.core.content.resuming` finds another source.
+        """
         if self._is_left_to_runtime:
             raise NoSourceLeftError(REASON)
         faster, self._faster = self._faster, None

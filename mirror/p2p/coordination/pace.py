@@ -14,13 +14,20 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.messages import Look
 
 AHEAD_BYTES_MAX: Final = 2**62
-"""Stands for a complete blob in a message."""
+"""The largest `Seen.ahead`. It stands for a complete blob, because a message cannot carry infinity."""
 LAG_SHARE: Final = 0.3
-"""Relates the delay of one request to `Health.allowance_s`. With 1 % of a core, a request was delayed by 3 s."""
+"""The estimated delay of one request in this agent's event loop, as a fraction of `Health.allowance_s`.
+
+It is based on a delay of 3 s, measured with 1 % of a core.
+"""
 
 
 class Pace:
-    """`ahead` returns how many bytes of an object, named as in claims, this node has beyond a position."""
+    """Answers downloaders' `Look` questions, and says whether this node is slow or overloaded.
+
+    `ahead` takes an object's name, as in claims, and a position. It returns how many bytes this node has beyond the
+    position.
+    """
 
     def __init__(
         self, ahead: Callable[[str, int], float], clock: Callable[[], float], health: Health | None = None
@@ -30,15 +37,15 @@ class Pace:
         self.health = health or Health()
         self.cpu = CpuWatch()
         self.count_downloaders: Callable[[], int] = int
-        """The peer listener sets this when it is created."""
+        """Returns how many members are downloading from this node. The peer listener sets it when it is created."""
 
     @property
     def bytes_s(self) -> float:
-        """See `Health.pace`."""
+        """The average rate of this node's recent downloads, in bytes per second."""
         return self.health.pace
 
     def note(self, rate: float) -> None:
-        """See `Health.measured`."""
+        """Add a download's rate to the average `bytes_s`."""
         self.health.measured(rate)
 
     def is_slow(self) -> bool:

@@ -1,11 +1,12 @@
-"""Where the next bytes of a blob come from: a holder, the leader, or the registry.
+"""Decides where the next bytes of a blob come from: a holder, the leader, or the registry.
 
 `Plan` is a state machine without I/O, and `Plan.handle` is its whole transition table. It takes an event and the time,
-and returns actions. The last action of a list leads to the next event. `mirror.p2p.coordination.source` carries the
-actions out, in the agent and in the simulation alike.
+and returns actions. The result of the last action in a list is the next event. `mirror.p2p.coordination.source` carries
+the actions out, in the agent and in the simulation alike.
 
-A round without trouble is WAITING, SEEKING (ask the holders), CLAIMING (ask the coordinator), and then LEADING or
-FOLLOWING. A round that finds nothing ends in WAITING again. After `Timing.hold_s` the plan falls back to the registry.
+A plan works in rounds. A normal round passes through WAITING, SEEKING (ask the holders), CLAIMING (ask the
+coordinator), and then LEADING or FOLLOWING. A round that finds no source ends in WAITING again. After `Timing.hold_s`
+the plan falls back to the registry.
 """
 
 from __future__ import annotations
@@ -52,8 +53,9 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.ranking import Search
 
 SWITCH_BYTES_MIN: Final = 8_000_000
-"""A node leaves the registry for a peer only if more than this is left. Less is not worth the pause."""
+"""The number of remaining bytes above which a node leaves the registry for a peer. Fewer are not worth the pause."""
 SWITCH_TRIES_MAX: Final = 3
+"""The maximum number of attempts to leave the registry for a peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,72 +63,85 @@ class Timing:
     """Every duration of a plan, in seconds. Those of the coordinator are in `mirror.p2p.coordination.leases`."""
 
     hold_s: float = 15.0
-    """After this, the node asks the registry whatever the coordinator says. That leaves the registry 10 s before the
-    client is sent elsewhere (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`)."""
+    """How long a plan searches before it asks the registry, whatever the coordinator says. That leaves the registry 10
+    s to respond before the client is told to fall back (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`).
+    """
     progress_hold_s: float = 21.0
-    """Replaces `hold_s` while the blob is spreading in the zone. A blob in pieces is not bound by this: it counts as
-    queued.
+    """Replaces `hold_s` while the blob is spreading in a large zone. A blob in pieces can wait longer for its first
+    bytes, because its download is accepted as queued, which ends the plan.
     """
     patience_s: float = PATIENCE_S
     """How long a client waits for a busy peer, or for the end of a rate limit."""
     out_of_order_s: float = 6.0
     """How long a client waits for a registry that answers with errors. Most such outages are short."""
     starved_s: float = STARVED_S
-    """How long a node gets nothing in its zone before it looks in other zones."""
+    """How long a node searches in its own zone without success before it searches in other zones."""
     promised_s: float = 9.0
     """Replaces `starved_s` while a node of the zone has the blob or leads, but has no free slot or no bytes yet."""
     zones_barren_s: float = 11.0
-    """With several zones, a node reports no sooner that the cluster's leader has no bytes. A successor would wait just
-    as long for a registry that is only slow."""
+    """With several zones, how long a node waits before it reports that the cluster's leader has no bytes. An earlier
+    report would replace a leader whose registry is only slow, and the successor would wait just as long.
+    """
     renew_s: float = RENEW_S
     """How often the leader of a zone checks that it still leads, until it has a source."""
     referred_s: float = 0.02
+    """How long a referred node keeps trying the follower that it was referred to, for each node of its zone.
+
+    It claims again after that time, or when that follower fails. With more frequent claims, the waiting nodes of a
+    large zone would keep a busy coordinator from reading the leader's renewals.
+    """
     referred_s_max: float = 8.0
-    """A referred node claims again only after this long for each node of its zone, or when its source fails. Otherwise
-    the waiting nodes of a large zone would keep a busy coordinator from reading the leader's renewals."""
+    """The upper limit for the total of `referred_s`."""
     lost_s: float = 2.0
     """How long a peer that broke off is not asked again, if it can be reached."""
     pause_s: float = 0.1
     """The mean pause after a round that found nothing. A tenth of the time waited is added, up to `pause_s_max`."""
     pause_s_max: float = 0.5
+    """The upper limit for the mean pause."""
     switch_s: float = 3.0
     """How long a peer may take to start serving a node that leaves the registry. Nothing is read meanwhile."""
     switch_pause_s: float = 5.0
-    """The pause between two such tries: in the first seconds of a rollout all slots are taken."""
+    """The pause between two attempts to leave the registry. It is long because all upload slots are taken in the first
+    seconds of a rollout.
+    """
     absent_s: float = 0.7
-    """The pause if that peer answered 404. A node that overtakes this one does so until it has opened the registry."""
+    """Replaces `switch_pause_s` if the peer answered 404. A node that has taken over this node's lease answers 404
+    until it has opened the blob at the registry.
+    """
 
 
 TIMING: Final = Timing()
 
 
 class State(Enum):
-    """What a plan is waiting for."""
+    """The states of a plan. DONE and FAILED are final."""
 
     WAITING = auto()
-    """The next round."""
+    """Waiting for the next round to start."""
     RENEWING = auto()
-    """The zone's coordinator, which says whether this node still leads the zone."""
+    """Asking the zone's coordinator whether this node still leads the zone."""
     SEEKING = auto()
-    """The holders."""
+    """Asking the holders for the blob."""
     CLAIMING = auto()
-    """A coordinator's verdict."""
+    """Waiting for a coordinator's verdict on a claim."""
     FOLLOWING = auto()
-    """The leader, or a follower that the leader names."""
+    """Asking the node that the coordinator named, or a follower that this node names in turn."""
     STAYING = auto()
-    """The next try at the follower that this node was referred to, without a new claim."""
+    """Pausing before the next try at the follower that this node was referred to, without a new claim."""
     CONFIRMING = auto()
-    """The zone's coordinator, while a peer's response is open: only one leader of a zone may accept one."""
+    """A peer's response is open, and this node confirms its zone's lease before accepting it, so only one
+    leader does.
+    """
     PROBING = auto()
-    """The registry, which refused another client and is asked by HEAD whether it accepts this one."""
+    """Asking the registry by HEAD whether it accepts this client, after it refused another client."""
     LEADING = auto()
-    """The registry, with the lease."""
+    """Opening the blob at the registry, with the lease."""
     FALLBACK = auto()
-    """The registry, without the lease."""
+    """Opening the blob at the registry, without the lease."""
     FETCHING = auto()
-    """A reason to leave the registry, whose bytes are coming."""
+    """Downloading from the registry, and watching for a peer that could take over."""
     SWITCHING = auto()
-    """The peer that may replace the registry. The connection to the registry stays open meanwhile."""
+    """Asking a peer to take over from the registry. The connection to the registry stays open meanwhile."""
     DONE = auto()
     FAILED = auto()
 
@@ -139,20 +154,22 @@ class Wanted:
     digest: Digest
     has_credentials: bool = False
     is_small: bool = False
-    """A node has all of it or nothing."""
+    """The object is so small that a node has either all of it or nothing."""
     is_public: bool = True
-    """Coordinators may hand it to any member that asks."""
+    """Coordinators may serve the object to any member that asks."""
     in_pieces: bool = False
+    """The request accepts pieces in any order."""
     lost: frozenset[str] = frozenset()
-    """The peers that have failed this request already. Those in `slow` were only too slow."""
+    """The peers that have already failed this request."""
     slow: frozenset[str] = frozenset()
+    """The peers in `lost` that were only too slow."""
     starved: bool = False
-    """The request has waited for pieces and got none, so the leader's progress says nothing about the zone's."""
+    """The request has waited for pieces and got none, so the leader's progress does not mean that pieces will come."""
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What this node knows at the moment. None of these blocks or changes anything."""
+    """Functions that return what this node currently knows. None of them blocks or changes anything."""
 
     roster: Callable[[], Roster]
     holders: Callable[[], Sequence[Holder]]
@@ -164,9 +181,9 @@ class View:
     rate_limit_s: Callable[[], float]
     """For how much longer the registry must not be asked for this kind of object."""
     have: Callable[[], int]
-    """How many bytes this node has from the first on. Pieces may arrive while the plan runs."""
+    """How many bytes this node has from the blob's start, without a gap. Pieces may add to it while the plan runs."""
     gets_pieces: Callable[[], bool] = bool
-    """Whether any has begun to arrive since the plan started."""
+    """Whether any piece has begun to arrive since the plan started."""
 
 
 # Events. A coordinator's `Verdict` is one too.
@@ -179,7 +196,9 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class PeersAnswered:
-    """The response of `holder` is open; if that is None, no peer served. `search` says who failed, and how."""
+    """The result of `AskPeers`. `holder` is the peer whose response is open, or None. `search` says which peers
+    failed.
+    """
 
     search: Search
     holder: str | None = None
@@ -188,7 +207,7 @@ class PeersAnswered:
 
 @dataclass(frozen=True, slots=True)
 class RegistryAnswered:
-    """The registry's response is open, or the probe succeeded, unless there is an `error`."""
+    """The result of `OpenRegistry` or `ProbeRegistry`. It succeeded if `error` is None."""
 
     error: SourceError | None = None
 
@@ -200,7 +219,9 @@ class TimedOut:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The registry has `left` more bytes to send. `rival` leads as well, says the coordinator, and can be followed."""
+    """The registry has `left` more bytes to send. `rival` names another leader that this node could follow, or
+    is "".
+    """
 
     left: int
     rival: str = ""
@@ -340,7 +361,7 @@ class Plan:
             case State.WAITING, Tick():
                 return self._seek()
 
-            # A zone's leader that gets nothing for some seconds is replaced.
+            # The zone's lease is checked, because a zone's leader that gets no bytes for some seconds is replaced.
             case State.RENEWING, Lead(escape=True):
                 return [*self._leave_zone(), *self._seek()]
             case State.RENEWING, Lead() | Wait() | TimedOut():
@@ -407,10 +428,10 @@ class Plan:
             case State.LEADING | State.FALLBACK, RegistryAnswered(None):
                 self._old_holders = frozenset(holder.target.name for holder in view.holders())
                 return self._enter(State.FETCHING)
-            # A refusal belongs to this client's credentials, so the next node asks with its own.
+            # A refusal depends on this client's credentials, so the next node asks with its own.
             case _, RegistryAnswered(RefusedError() as refusal):
                 return self._fail(End.REFUSED, refusal)
-            # A peer that did not answer may have had the blob, so it must not be called unknown.
+            # A peer that did not respond may have the blob, so its failure is reported instead of "not found".
             case _, RegistryAnswered(NotFoundError() as unknown):
                 return self._fail(End.REFUSED, self._failure or unknown)
             case State.LEADING | State.FALLBACK, RegistryAnswered(UnavailableError() as error) if error.retry_s:
@@ -421,7 +442,8 @@ class Plan:
             case _, RegistryAnswered(SourceError() as other):
                 return self._fail(End.LOST, other)
 
-            # Two nodes lead when a coordinator was late, or when the first is slow or had dropped the blob's start.
+            # Two nodes lead when a coordinator was late, or when the first leader is slow or has dropped the blob's
+            # start.
             case State.FETCHING, Progress(left) if left <= SWITCH_BYTES_MIN or not self._may_switch():
                 return []
             case State.FETCHING, Progress() if holders := self._new_holders():
@@ -436,7 +458,8 @@ class Plan:
             case State.SWITCHING, PeersAnswered(holder=str() as holder):
                 released = self._release([Scope.CLUSTER], End.LOST)
                 return self._enter(State.DONE, *released, Note(What.FOLLOWED, "peer", holder))
-            # The followers of a node that overtook this one still have this one in their lineage, and refuse it.
+            # If another node overtook this node, its followers still have this node in their lineage, and answer 404.
+            # So ask again as an overtaking node, which earns an extra upload slot.
             case State.SWITCHING, PeersAnswered(search, error=FullError()) if search.absent and self._may_switch():
                 return self._switch(self._switching_to, OVERTAKING_WAIT_S)
             case State.SWITCHING, PeersAnswered(search):
@@ -444,7 +467,7 @@ class Plan:
                 return self._enter(State.FETCHING)
         raise AssertionError(f"{event} cannot happen in {self.state}")
 
-    # What an event says, whichever row applies.
+    # Records the facts in an event, before a row of the table is chosen.
 
     def _learn(self, event: Event) -> None:
         peers = self._peers
@@ -490,12 +513,14 @@ class Plan:
 
     def _seek(self) -> list[Action]:
         patience_s = self._timing.promised_s if self._peers.promised else self._timing.starved_s
-        looks_beyond = self._leads_zone() or self._left_zone or self._waited_s - self._idle_s > patience_s
-        self._scope = Scope.ZONE if self._view.roster().zoned and not looks_beyond else Scope.CLUSTER
+        searches_all_zones = self._leads_zone() or self._left_zone or self._waited_s - self._idle_s > patience_s
+        self._scope = Scope.ZONE if self._view.roster().zoned and not searches_all_zones else Scope.CLUSTER
         return self._ask_peers(State.SEEKING, self._holders())
 
     def _follow(self, verdict: Follow) -> list[Action]:
-        """Ask only the node that the coordinator names, never others that wait: they might be waiting for this one."""
+        """Ask only the node that the coordinator names. Other waiting nodes might themselves be waiting for
+        this node.
+        """
         self._verdict = replace(verdict, progress=verdict.progress and not self._wanted.starved)
         self._peers.followed.add(verdict.leader)
         member = self._view.member(verdict.leader)
@@ -539,7 +564,7 @@ class Plan:
         return self._enter(State.DONE, *self._accepted)
 
     def _lead_zone(self) -> list[Action]:
-        """The leader takes over all the time that its zone has waited, by which other zones grant slots."""
+        """Take the zone's lease. The whole wait so far now counts towards extra upload slots in other zones."""
         self._leases.append(Scope.ZONE)
         self._renewed_s, self._idle_s = self._waited_s, 0.0
         return [Hold(Scope.ZONE), Note(What.LED, "peer"), *self._sleep(0.0)]
@@ -549,7 +574,9 @@ class Plan:
         return self._release([Scope.ZONE], End.LOST)
 
     def _step_down(self) -> list[Action]:
-        """Another node leads the zone, and this one starts to wait for it."""
+        """Give up the zone's lease to another node, and restart the time for which this node searches only in
+        its zone.
+        """
         self._idle_s = self._waited_s
         return self._release([Scope.ZONE], End.LOST)
 
@@ -558,7 +585,7 @@ class Plan:
         return self._enter(State.LEADING, Hold(Scope.CLUSTER), Note(What.LED, "upstream"), OpenRegistry())
 
     def _fall_back(self) -> list[Action]:
-        """Go to the registry without a lease. This is not limited: the runtime would go there itself, at the
+        """Go to the registry without a lease. No quota applies, because otherwise the runtime would go there at the
         same cost.
         """
         return self._enter(State.FALLBACK, Note(What.ESCAPED, "upstream"), OpenRegistry())
@@ -596,7 +623,9 @@ class Plan:
         return max(0.0, self._hold_s - self._waited_s)
 
     def _is_crowd(self) -> bool:
-        """A stream that resumes needs the most advanced source, which is the leader."""
+        """Whether to use the rules for large zones. A stream that resumes does not, because it needs the most advanced
+        source.
+        """
         return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
 
     def _gets_pieces(self) -> bool:
@@ -622,7 +651,9 @@ class Plan:
         return self._switch_tries > 0 and self._waited_s >= self._switch_after_s
 
     def _new_holders(self) -> list[Holder]:
-        """Those that finished after this node went to the registry. The others have had their chance."""
+        """Return the reachable holders that appeared after this node went to the registry. Earlier ones were already
+        tried.
+        """
         return [
             holder
             for holder in self._view.holders()
@@ -644,7 +675,7 @@ class _Peers:
     barren: str = ""
     """The last leader, if it answered and had nothing to serve."""
     soon: bool = False
-    """A holder is worth asking again: it had no free slot or no bytes yet, or it is slow."""
+    """A peer is worth asking again, because it had no free slot or no bytes yet, or is only slow."""
     promised: bool = False
     """A slot, first bytes or another leader can be expected in this zone."""
 

@@ -1,7 +1,7 @@
 """Starts the transfers that a runtime will ask for next, while it downloads an image.
 
-Two rules choose them: `mirror.p2p.transfers.early` the small objects, and `mirror.p2p.coordination.layer_order` the
-large layers.
+`mirror.p2p.transfers.early` chooses the small objects to fetch ahead, and `mirror.p2p.coordination.layer_order` chooses
+the large layers.
 """
 
 from __future__ import annotations
@@ -26,9 +26,13 @@ if TYPE_CHECKING:
 
 
 class ReadAhead:
-    """`start` opens the transfer of a blob, and `is_shared` says whether other nodes may follow it.
+    """Watches a runtime's requests, and starts transfers ahead of them.
 
-    Nothing is fetched that this node `holds`, or that the client may not have: `check` raises then.
+    - `start` opens the transfer of a blob.
+    - `is_shared` says whether other nodes may follow that transfer.
+    - `holds` says whether this node already has a blob, which is then not fetched.
+    - `check` raises if the client may not have a blob, which is then not fetched either.
+    - `in_step` chooses the large layers. If it is None, only small objects are fetched ahead.
     """
 
     def __init__(
@@ -42,7 +46,7 @@ class ReadAhead:
         in_step: InStep | None,
     ) -> None:
         self.sizes = ExpectedSizes(self._expect)
-        """Every manifest passes through here, which starts the read-ahead."""
+        """Learns blob sizes from the manifests that are served. Each manifest that it sees can start a read-ahead."""
         self._transfers = transfers
         self._start = start
         self._is_shared = is_shared
@@ -52,7 +56,7 @@ class ReadAhead:
         self._early = EarlyFetches()
 
     def asked(self, request: Request) -> None:
-        """A client asks for an object that the store lacks."""
+        """Record that a client requested an object that the store lacks, which may start transfers of other blobs."""
         if request.kind is Kind.BLOB and request.user_agent.startswith(RUNTIMES):
             self._early.asked(request.repository, request.digest, partial(self._fetch_small, request))
             if self._in_step is not None:
@@ -70,7 +74,9 @@ class ReadAhead:
                 self._in_step.expect(request.repository, large)
 
     async def _fetch_small(self, request: Request, digest: Digest) -> None:
-        """The transfer lingers for a moment without a reader."""
+        """Start a small blob's transfer, and close it at once. The transfer stays open for a moment without a
+        reader.
+        """
         if not self._holds(digest):
             wanted = await self._authorized(request, digest)
             if await self._transfers.can_keep(wanted):
@@ -78,7 +84,7 @@ class ReadAhead:
 
     @asynccontextmanager
     async def _keep_large(self, request: Request, digest: Digest) -> AsyncGenerator[None, None]:
-        """Within the block, the blob is fetched and stays, if the spool has space for all of it."""
+        """Fetch a layer and keep it until the block ends, if the spool has space for all of it."""
         wanted = await self._authorized(request, digest)
         async with AsyncExitStack() as stack:
             if not self._holds(digest) and self._is_shared(wanted) and self._transfers.has_room(wanted):

@@ -1,8 +1,8 @@
-"""Which node a follower asks first in a large zone. Pure.
+"""Decides which node a follower asks first in a large zone. There is no I/O.
 
-A leader that all nodes ask spends its CPU on refusing them, and then looks dead. So the coordinator sends it only the
-first `FAN_OUT` followers, and refers as many to each of those, and so on. A follower is only referred to one that
-claimed before it, so no two wait for each other.
+If all nodes asked the leader, it would spend its CPU on refusing them, and would then look dead. So the coordinator
+sends only the first `FAN_OUT` followers to the leader. It refers `FAN_OUT` later followers to each of those, and so on.
+A follower is only referred to one that claimed before it, so no two followers wait for each other.
 """
 
 from __future__ import annotations
@@ -13,10 +13,16 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
 FAN_OUT: Final = 8
-"""It exceeds `mirror.p2p.pieces.uploader.STREAMS_MAX`, so that the leader learns that many nodes want the blob, and
-`mirror.p2p.coordination.leases.SEVERAL`, so that enough nodes notice when it is lost."""
+"""The number of followers that are sent to one node.
+
+It exceeds `mirror.p2p.pieces.uploader.STREAMS_MAX`, so that the leader learns that many nodes want the blob. It also
+exceeds `mirror.p2p.coordination.leases.SEVERAL`, so that enough nodes notice when the leader is lost.
+"""
 REMEMBERED_MAX: Final = 128
-"""How many followers can get referrals. That is enough for a thousand nodes; with more, each of them gets more."""
+"""The maximum number of followers to which other followers are referred.
+
+That is enough for a thousand nodes. In a larger zone, more than `FAN_OUT` followers are referred to each of them.
+"""
 
 
 class Referrals:
@@ -28,14 +34,20 @@ class Referrals:
         self._leaders: set[str] = set()
 
     def refer(self, member: str, failed: Collection[str]) -> str | None:
-        """The follower that a member should ask, or None for the leader. It skips those that `failed` the member."""
+        """Return the follower that a member should ask, or None if it should ask the leader.
+
+        `failed` lists the nodes that the member could not download from. They are skipped.
+        """
         position = self._position(member) // FAN_OUT - 1
         while position >= 0 and (self._names[position] in failed or self._names[position] in self._leaders):
             position = position // FAN_OUT - 1
         return self._names[position] if position >= 0 else None
 
     def leads(self, member: str) -> None:
-        """A follower was granted the lease. If it loses that again, it still waits for the registry's bytes."""
+        """Record that a follower was granted the lease, so that no node is referred to it any more.
+
+        Even if it loses the lease, it keeps waiting for the registry and does not follow the new leader.
+        """
         if member in self._names:
             self._leaders.add(member)
 

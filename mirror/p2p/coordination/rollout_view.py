@@ -1,15 +1,15 @@
 """Shows a rollout: which node downloads a blob from which, and how far each is.
 
 A node knows only its own uploaders and readers. So a *survey* asks this node, the blob's coordinators and some holders,
-and then the members that those name. The request goes to the peer listener, with a MAC as for content:
+and then the members that their answers name. The request goes to the peer listener, with a MAC as for content:
 
     GET /-/herd?digest=sha256:...&registry=docker.io    the member's `messages.Part`, as JSON
 
-The same request asks relays for the origins of suspect bytes (`HerdWatch.relayed`), and neighbours in a chain for their
-progress (`mirror.p2p.coordination.layer_order`).
+The same request has two other uses. It asks relays for the origins of suspect bytes (`mirror.p2p.peers.quarantine`),
+and it asks neighbours in a chain for their progress (`mirror.p2p.coordination.layer_order`).
 
-A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `LOOK_S`. A node runs one
-survey in `TURN_S`, however many clients watch.
+A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `LOOK_S`. A node starts at
+most one survey every `TURN_S`, however many clients watch.
 """
 
 from __future__ import annotations
@@ -39,15 +39,25 @@ if TYPE_CHECKING:
 
 PATH: Final = "/-/herd"
 ASKED_MAX: Final = 512
-"""In a tree with two children to a node this finds 1,024 nodes, because half of them are leaves."""
+"""The number of members after which a survey stops.
+
+In a tree with two children per node this finds 1,024 nodes, because the leaves are named by their uploaders.
+"""
 AT_ONCE: Final = 16
+"""The number of members that are asked at the same time."""
 HOLDERS_ASKED_MAX: Final = 16
-"""Holders upload too, but only a few of a thousand do."""
+"""The maximum number of holders that a survey starts with. Of a thousand holders, only a few are uploading."""
 ANSWER_S: Final = 1.0
+"""How long one member may take to answer."""
 LOOK_S: Final = 5.0
+"""The time after which a survey asks no further members."""
 ROUNDS_MAX: Final = 3
-"""Relays may name further relays. Each round takes up to `ANSWER_S`, and a pull waits for it."""
+"""The maximum number of rounds in which relays are asked, because a relay may name further relays.
+
+Each round takes up to `ANSWER_S`, and a pull waits for the result.
+"""
 TURN_S: Final = 1.0
+"""The minimum interval between the starts of two surveys."""
 
 
 class Givers(Protocol):
@@ -68,7 +78,11 @@ class Members(Index, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """Reports this node's part in a rollout. `leaders` asks its coordinator, and `given` its quarantine."""
+    """Reports this node's part in a rollout.
+
+    `leaders` returns the leaders that this node knows as a coordinator. `given` returns a blob's origins and relays,
+    from `mirror.p2p.peers.quarantine`.
+    """
 
     node: Node
     journal: Journal
@@ -78,8 +92,8 @@ class Parts:
 
     def of(self, registry: str, digest: Digest) -> Part:
         """How this node takes part now. A blob that comes from two registries is shown as one rollout."""
-        answers = [entry for entry in self.journal.running() if entry.digest == str(digest)]
-        readers = dict.fromkeys(entry.reader for entry in answers if entry.face in {"peer", PIECE} and entry.reader)
+        responses = [entry for entry in self.journal.running() if entry.digest == str(digest)]
+        readers = dict.fromkeys(entry.reader for entry in responses if entry.face in {"peer", PIECE} and entry.reader)
         given = self.given(digest)
         part = Part(
             held=self.node.holds(content_key(digest)),
@@ -96,7 +110,7 @@ class Parts:
                 if (gaps := transfer.gaps) and gaps.last_source and not gaps.in_order:
                     part.in_pieces = tuple(sorted({*gaps.sources.values(), gaps.last_source}))
                 return part
-        for entry in answers:
+        for entry in responses:
             part.size = entry.size or 0
             if entry.face == "client" and entry.source in {"peer", "peer_in_flight", "upstream"} and not part.held:
                 part.taking, part.giver, part.done = True, entry.holder, entry.bytes
@@ -117,10 +131,14 @@ class HerdWatch:
         self._result: dict[str, Any] = {}
 
     async def look(self, registry: str, digest: Digest) -> dict[str, Any]:
-        """The nodes of a blob's rollout by name, each with its uploader (the key `giver`; "" is the registry).
+        """Survey a blob's rollout, and return it as JSON. A recent survey of the same blob is reused.
 
-        `in_pieces` names the members that send it pieces now. If `answers` is false, only the node's uploader is known.
-        `unasked` counts the nodes for which there was no time.
+        `unasked` counts the nodes for which there was no time. `nodes` is sorted by name, and has the fields of `Part`,
+        notably:
+
+        - `giver`: the node's uploader, or "" for the registry.
+        - `in_pieces`: the members that are sending it pieces.
+        - `answers`: false if the node did not answer or was not asked. Only its uploader is then known.
         """
         async with self._surveying:
             loop = asyncio.get_running_loop()
@@ -156,14 +174,16 @@ class HerdWatch:
         key = object_name(registry, digest).encode()
         holders = (holder.target.name for holder in islice(self._cluster.holders(digest), HOLDERS_ASKED_MAX))
         parts: dict[str, Part | None] = {self._me.name: self._own_part(registry, digest)}
-        first = chain(_named(parts.values()), roster.in_cluster(key), roster.in_zone(key), holders)
+        first = chain(_members_named_in(parts.values()), roster.in_cluster(key), roster.in_zone(key), holders)
         queue = [name for name in dict.fromkeys(first) if name not in parts]
         until = asyncio.get_running_loop().time() + LOOK_S
         while queue and len(parts) < ASKED_MAX and asyncio.get_running_loop().time() < until:
             batch, queue = queue[:AT_ONCE], queue[AT_ONCE:]
-            answers = await asyncio.gather(*(self._ask(name, path) for name in batch))
-            parts.update(zip(batch, answers, strict=True))
-            queue += [name for name in dict.fromkeys(_named(answers)) if name not in parts and name not in queue]
+            responses = await asyncio.gather(*(self._ask(name, path) for name in batch))
+            parts.update(zip(batch, responses, strict=True))
+            queue += [
+                name for name in dict.fromkeys(_members_named_in(responses)) if name not in parts and name not in queue
+            ]
         nodes = self._nodes(parts)
         size = max((part.size for part in parts.values() if part), default=0)
         unasked = sum(name in nodes for name in queue)
@@ -217,7 +237,7 @@ def _path(registry: str, digest: Digest) -> str:
     return f"{PATH}?{urlencode({'digest': digest, 'registry': registry})}"
 
 
-def _named(parts: Iterable[Part | None]) -> Iterable[str]:
+def _members_named_in(parts: Iterable[Part | None]) -> Iterable[str]:
     """The members that these parts name."""
     for part in parts:
         if part is not None:

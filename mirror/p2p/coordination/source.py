@@ -1,4 +1,8 @@
-"""The herd as a source. It carries out the actions of a `Plan`, which makes every decision."""
+"""The source that downloads a blob together with the other nodes that want it.
+
+A `Plan` decides where the bytes come from, and this module carries out its actions. It also connects the download to
+the rules for slow peers (`overtaking`) and for an agent that is short of CPU (`direct_download`).
+"""
 
 from __future__ import annotations
 
@@ -41,11 +45,11 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.download import AskUploader
 
 PROGRESS_S: Final = 0.1
-"""How often the plan hears of bytes that come from the registry."""
+"""The minimum interval between `plan.Progress` events during a download from the registry."""
 CPU_CHECK_S: Final = 1.0
 """How often a leader that is short of CPU considers leaving the download to its runtime."""
 OVERLOADED_S: Final = 10.0
-"""An overloaded agent that has waited this long for its peers does not fall back itself (see `direct_download`)."""
+"""The wait for peers after which an overloaded agent leaves the fallback to its runtime (see `direct_download`)."""
 AVOIDING_S: Final = 5.0
 """How long a request looks for another source before it uses a holder that is known to be slow."""
 
@@ -67,11 +71,12 @@ class Givers(Protocol):
 
 
 class Herd:
-    """The source of every transfer; see the package's docstring.
+    """The source of every transfer: it opens a blob at a holder, at the leader or at the registry.
 
-    `hands_over` says whether coordinators may hand the small objects of a registry to any member, and `out_of_reach`
-    whether a member cannot serve this node (`mirror.p2p.peers.probes`). The other arguments are for leaving a slow
-    uploader; see `Routes` and `DirectDownloads`.
+    - `hands_over` says whether coordinators may serve the small objects of a registry to any member.
+    - `out_of_reach` says whether a member cannot serve this node (`mirror.p2p.peers.probes`).
+    - `waited_at`, `get_token`, `received_bytes` and `replace_relay` are described at `Routes`.
+    - `has_registry` is described at `DirectDownloads`.
     """
 
     def __init__(
@@ -133,14 +138,19 @@ class Herd:
     crowded = released.Method("first_release.crowded")
 
     def expect(self, request: Request, digests: Iterable[Digest]) -> None:
-        """Accept a hint from programs written for earlier releases. A blob is claimed when it is requested."""
+        """Do nothing. The method remains for programs written for earlier releases; a blob is now claimed when
+        requested.
+        """
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object. This costs the registry little, so it needs no lease."""
         return await self._alone.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """Open the object or its rest. Any other range needs no lease, and comes from a holder or the registry."""
+        """Open the whole object, or its rest from an offset, through a plan.
+
+        Any other range needs no lease, and comes from a holder or the registry.
+        """
         self._direct.check(request)
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
             return await self._alone.open(request)
@@ -194,10 +204,10 @@ class Herd:
             lambda: max(offset, request.gaps.come) if request.gaps else offset,
             partial(_gets_pieces, request.gaps, request.gaps.pieces.here) if request.gaps else bool,
         )
-        steps = Plan(wanted, view, asyncio.get_running_loop().time(), self._rng, self._timing)
+        blob_plan = Plan(wanted, view, asyncio.get_running_loop().time(), self._rng, self._timing)
         overtaking = Overtaking(request, self._routes)
         driver = _Driver(
-            steps,
+            blob_plan,
             wanted.name,
             view.have,
             request,
@@ -211,8 +221,9 @@ class Herd:
         )
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
-        if steps.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
-            # A stream's rival may lack the offset at which this node took over. For a large blob it is worth a try.
+        if blob_plan.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
+            # If this stream resumed at an offset, a rival leader may lack those bytes. A large blob tries the rival
+            # anyway.
             follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
             content.successor = partial(_switch, driver, overtaking, content.positions.stop, follows_rival)
         else:
@@ -251,7 +262,7 @@ class Holders:
 
 
 class Unshared:
-    """The herd as the source of one response that no other node can follow."""
+    """Wraps the herd for a response that no other node can follow, and that must therefore keep no lease."""
 
     def __init__(self, herd: Herd) -> None:
         self._herd = herd
@@ -268,11 +279,11 @@ class Unshared:
 
 
 class _Driver:
-    """The I/O of one plan."""
+    """Carries out the actions of one plan, and feeds their results back to it as events."""
 
     def __init__(
         self,
-        steps: Plan,
+        blob_plan: Plan,
         name: str,
         have: Callable[[], int],
         request: Request,
@@ -292,7 +303,7 @@ class _Driver:
         self._checked: tuple[float, int] | None = None  # the time and the position of the last CPU check
         self._ask_uploader = ask_uploader
         self.leases: dict[Scope, Lease] = {}
-        self._plan = steps
+        self._plan = blob_plan
         self._name = name
         self._have = have
         self._request = request
@@ -410,7 +421,8 @@ class _Driver:
 
     async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
         size, crowd = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
-        # A second copy of a large blob costs more than waiting for a late coordinator. So does one for all of a crowd.
+        # Waiting for a late coordinator costs less than a second copy of a large blob, or a copy for each node of a
+        # large zone.
         is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
         patient = self._plan.state is State.CLAIMING and is_costly
         is_limited = self._pace.cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN

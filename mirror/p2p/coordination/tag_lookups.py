@@ -1,15 +1,17 @@
 """Resolves a tag at the registry once for all nodes of a zone that ask at the same time.
 
 One node leads, as for a blob, and the others wait for its answer while it renews its lease. After `PATIENCE_S` they
-give up, a few at a time; if the cluster knows the tag, all do after `KNOWN_HOLD_S`. Nodes share answers, never
-failures: when the leader is refused or gets no answer, each node asks for itself at once.
+stop waiting and ask the registry themselves, a few at a time. If the cluster already knows an image for the tag, all of
+them stop after `KNOWN_HOLD_S`. Nodes share answers, never failures: when the leader is refused or gets no answer, each
+node asks the registry itself at once.
 
-The answer is shared with its age, which the tag's policy limits (`leases.DONE_S` at most). A node that knows that the
-tag was invalidated gets no answer from before that.
+An answer is shared together with its age. The tag's policy limits that age, and it is never above `leases.DONE_S`. A
+node that knows that the tag was invalidated gets no answer from before the invalidation.
 
-Clients with credentials share answers, and so do clients without. Credentials are not compared: each node has its own
-token, and a password must not reach other members. So a client with wrong credentials may get another client's answer,
-as the policy of an open registry allows. Nothing is shared for a protected registry (`mirror.pull.tag_resolution`).
+Clients with credentials share answers among themselves, and so do clients without. Credentials are not compared,
+because each node has its own token, and a password must not reach other members. So a client with wrong credentials may
+get another client's answer. That is accepted for a registry that is not protected. For a protected registry nothing is
+shared (`mirror.pull.tag_resolution`).
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Claims
 
 KNOWN_HOLD_S: Final = 2.0
-"""Less makes more nodes ask a slow registry. More delays every node when the leader's request hangs."""
+"""How long a node waits for the leader's answer if the cluster already knows an image for the tag.
+
+With a shorter time, more nodes ask a slow registry. A longer time delays every node when the leader's request hangs.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +70,11 @@ class SharedTags:
         self._rng = rng
 
     async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> Meaning:
-        """The registry's answer to this node or, unless `age_max_s` is 0, to another. Raises `SourceError`."""
+        """Resolve the request's tag, or return another node's recent result. Raises `SourceError`.
+
+        `age_max_s` is the greatest acceptable age of another node's result; with 0, nothing is shared. `invalidated_at`
+        identifies the tag's last invalidation. Only nodes that pass the same value share results.
+        """
         loop = asyncio.get_running_loop()
         name = _name(request, invalidated_at)
         begun_at, hold_s = loop.time(), KNOWN_HOLD_S if self._is_known(request) else TIMING.hold_s
@@ -85,16 +94,18 @@ class SharedTags:
                 case Lead(escape=False):
                     return Meaning(await self._lead(request, name))
                 case Follow():
-                    rest_s = pause_s(waited_s, self._rng)
+                    sleep_s = pause_s(waited_s, self._rng)
                 case Wait(seconds):
-                    rest_s = min(seconds, hold_s) * self._rng.uniform(0.9, 1.1)
+                    sleep_s = min(seconds, hold_s) * self._rng.uniform(0.9, 1.1)
                 case _:
                     break
-            await asyncio.sleep(rest_s)
+            await asyncio.sleep(sleep_s)
         return Meaning(await self._upstream.resolve(request))
 
     async def _ask(self, request: Request) -> Descriptor:
-        """The leader's request. An unknown tag has no image to fall back on, so a short backoff is waited out."""
+        """Resolve the tag as the leader. If the cluster knows no image to fall back on, wait out a short backoff and
+        retry.
+        """
         now = asyncio.get_running_loop().time
         begun_at = now()
         while True:
@@ -123,8 +134,8 @@ class SharedTags:
 def _name(request: Request, invalidated_at: int) -> str:
     """The lease's name. It includes the accepted media types, because they can select another manifest."""
     accept = blake2b(request.accept.encode(), digest_size=8).hexdigest()
-    who = "anybody" if request.authorization is None else "somebody"
-    return f"{request.repository}:{request.reference} {accept} {who} {invalidated_at}"
+    client_kind = "anybody" if request.authorization is None else "somebody"
+    return f"{request.repository}:{request.reference} {accept} {client_kind} {invalidated_at}"
 
 
 def _write(descriptor: Descriptor) -> bytes:

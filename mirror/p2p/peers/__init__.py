@@ -1,1 +1,8 @@
-"""Downloads from other nodes and uploads to them: ranking, health, connections, authentication, slots, quarantine."""
+"""Downloads from other nodes and uploads to them. Read `source` first.
+
+- Downloading: `source`, `ranking`, `hedging`, `client`, `connection`.
+- Detecting dead and slow peers: `health`, `probes`, `sample`, `download`, `deadlines`, `rates`.
+- Detecting wrong bytes: `quarantine`, `audit`.
+- Uploading: `upload_slots`, `upload_rate`.
+- The protocol and its authentication: `headers`, `mac`, `tls`.
+"""

@@ -1,7 +1,8 @@
-"""Checks whether a suspect holder really has wrong bytes: it downloads the holder's copy and hashes it.
+"""Checks whether a suspect holder really has wrong bytes, by downloading the holder's copy and hashing it.
 
-The retry of a failed pull comes from another source if there is one, so it proves nothing about the first. An audit
-runs beside the retry and keeps no bytes. It either blames the holder or clears it (`mirror.p2p.peers.quarantine`).
+A holder is suspect when the runtime did not commit a blob that came from it (`mirror.p2p.peers.quarantine`). The
+runtime's retry is served from another source if there is one, so the retry proves nothing about the suspect. An audit
+runs beside the retry and keeps no bytes. If its download completes, it either blames the holder or clears it.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Audits:
         self._downloading = asyncio.Lock()
 
     def start(self, request: Request) -> None:
-        """Audit the suspect holders of the requested blob, unless that is under way."""
+        """Start auditing the suspect holders of the requested blob, unless an audit of that blob is already running."""
         digest = request.digest
         if digest in self._running or not (suspects := self._suspects(digest)):
             return

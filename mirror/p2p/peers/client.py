@@ -1,4 +1,6 @@
-"""The HTTP client for peers: GET and HEAD, and responses with a Content-Length whose plain bodies can be spliced.
+"""The HTTP client for peers. It sends GET and HEAD, and accepts only responses that have a Content-Length.
+
+Without TLS, a body can be spliced: the kernel moves it from the socket without copying it into this process.
 
 Every failure of a peer is an `UnavailableError`. It is an `UnreachableError` if the network may be at fault.
 """
@@ -29,17 +31,20 @@ PeerResponse = Response
 
 HEAD_BYTES_MAX: Final = 16 * 1024
 IDLE_S: Final = 30.0
-"""How long a connection waits for its next use: less than `mirror.core.http_server.listener.KEEP_ALIVE_S`, so that it
-is rarely the peer who closes it.
+"""How long an idle connection is kept for reuse.
+
+It is shorter than the peer's `mirror.core.http_server.listener.KEEP_ALIVE_S`, so the peer rarely closes a connection
+just when this node reuses it.
 """
 IDLE_MAX: Final = 128
 """The limit for idle connections to all peers together. Beyond it, the oldest one is closed."""
 
 
 class PeerClient:
-    """Asks peers, and keeps connections to them until `aclose`.
+    """Sends requests to peers, and keeps idle connections to them until `aclose`.
 
-    `tls` is for peers that speak TLS. `timeout` limits the waits for a handshake and for a response.
+    `tls` has the certificates for peers that use TLS. `timeout` works like `asyncio.timeout`, and limits the waits for
+    a handshake and for a response.
     """
 
     def __init__(self, tls: PeerTls | None = None, timeout: Timeout = asyncio.timeout, timing: Timing = TIMING) -> None:
@@ -65,18 +70,20 @@ class PeerClient:
     ) -> PeerResponse:
         """Send a request to the peer at `url` (`http[s]://<address>:<port>`), and wait for the first bytes of the body.
 
-        With `connect_s` it uses a new connection, which may take that long. `connected` receives the time that a new
-        connection took. Raises `UnavailableError`.
+        If `connect_s` is set, the request uses a new connection, and `connect_s` is the timeout for connecting.
+        `connected` is called with the seconds that a new connection took.
+
+        Raises `UnavailableError`, or `OSError` if this node has run out of file descriptors.
         """
-        place = read_place(url)
+        endpoint = read_place(url)
         try:
             request = write_request(method, path, [("Host", url.partition("//")[2]), *headers.items()])
         except ValueError as error:
             raise UnavailableError(str(error)) from error
         try:
             return await self._pool.request(
-                place,
-                lambda: self._connect(place, connect_s or self._timing.connect_s, connected),
+                endpoint,
+                lambda: self._connect(endpoint, connect_s or self._timing.connect_s, connected),
                 lambda connection: self._exchange(connection, request),
                 reuse=connect_s is None,
             )
@@ -93,15 +100,15 @@ class PeerClient:
 
     keep = released.Method("peer_connection.keep")
 
-    async def _connect(self, place: Place, within_s: float, connected: Callable[[float], None]) -> Connection:
+    async def _connect(self, endpoint: Place, within_s: float, connected: Callable[[float], None]) -> Connection:
         context = None
-        if place[0] == "https":
+        if endpoint[0] == "https":
             if self._tls is None:
                 raise UnavailableError("it speaks TLS, for which this agent has no certificate")
             context = self._tls.client_context()
         clock = asyncio.get_running_loop().time
         began = clock()
-        connection = Connection(await open_socket(place, within_s))
+        connection = Connection(await open_socket(endpoint, within_s))
         if context is not None:
             async with self._timeout(self._timing.handshake_s):
                 # The name is not checked: any certificate of the cluster's CA is a member's.

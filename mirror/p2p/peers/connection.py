@@ -26,7 +26,7 @@ CONNECT_S: Final = TIMING.connect_s
 HANDSHAKE_S: Final = TIMING.handshake_s
 SILENCE_S: Final = TIMING.first_bytes_s
 BODY_SILENCE_S: Final = TIMING.body_silence_s
-"""The defaults, under their released names."""
+"""This and the three constants above are defaults of `Timing`, under the names that earlier releases exported."""
 
 
 class UnreachableError(UnavailableError):
@@ -47,7 +47,10 @@ def read_place(url: str) -> Place:
 
 
 async def open_socket(place: Place, within_s: float) -> socket.socket:
-    """A connected non-blocking socket. Raises `UnreachableError`, and `OSError` if this node cannot make one."""
+    """Return a non-blocking socket that is connected to the endpoint `place`.
+
+    Raises `UnreachableError` if connecting fails or takes over `within_s`, and `OSError` if no socket can be created.
+    """
     _, address, port = place
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     plain = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -67,10 +70,10 @@ async def open_socket(place: Place, within_s: float) -> socket.socket:
 
 
 async def _connect(plain: socket.socket, address: str, port: int) -> None:
-    """Raises `OSError`.
+    """Connect a non-blocking socket to a numeric address. Raises `OSError`.
 
-    uvloop's `sock_connect` first resolves even a numeric address in a thread. On a busy node that alone can take
-    seconds, and the peer would count as unreachable before any packet was sent.
+    This avoids uvloop's `sock_connect`, which first resolves even a numeric address in a thread. On a busy node that
+    alone can take seconds, and the peer would count as unreachable before any packet was sent.
     """
     with suppress(BlockingIOError):
         plain.connect((address, port))

@@ -1,4 +1,8 @@
-"""Deadlines for peers that allow for this agent's own lag (`mirror.p2p.peers.health`), and waits that end early."""
+"""Timeouts for waits on peers.
+
+`Deadlines` extends each timeout by the *allowance*: extra time while this agent's own event loop lags
+(`mirror.p2p.peers.health`). `Waits` ends all waits for a peer early once the peer is known to be gone.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,11 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.health import Health
 
 RESOLUTION_S: Final = 0.002
-"""Event loops round timers to milliseconds."""
+"""The remaining time below which a deadline counts as expired. Event loops round timers to milliseconds."""
 
 
 class Deadlines:
-    """Starts deadlines. It measures the event loop's lag only while one is running, so an idle agent stays idle."""
+    """Starts deadlines. The event loop's lag is measured only while a deadline runs, so an idle agent stays idle."""
 
     def __init__(self, health: Health) -> None:
         self.health = health
@@ -26,7 +30,7 @@ class Deadlines:
         self._poll_at: float | None = None
 
     def after(self, seconds: float, expired: Callable[[], object]) -> Deadline:
-        """Call `expired` after `seconds` and the allowance, unless the deadline's `with` block ends before."""
+        """Call `expired` after `seconds` plus the allowance, unless the returned deadline's `with` block ends first."""
         deadline = Deadline(seconds, expired, self._allowance_s, self._running)
         if self._poll_at is None:
             self._poll()
@@ -40,7 +44,9 @@ class Deadlines:
                 yield deadline
 
     def _allowance_s(self, now: float) -> float:
-        """Measure first: after a stall, a deadline can come due before the poll."""
+        """Record the current lag, then return the allowance. After a stall, a deadline can fire before `_poll`
+        has run.
+        """
         if self._poll_at is not None and now > self._poll_at:
             self.health.lagged(now - self._poll_at, now)
             self._poll_at = now
@@ -55,7 +61,7 @@ class Deadlines:
 
 
 class Deadline:
-    """One deadline, which is in `running` until it ends. `seconds` is its length without the allowance."""
+    """One deadline. `seconds` is its length without the allowance. It stays in the set `running` until it ends."""
 
     def __init__(
         self,
@@ -81,7 +87,7 @@ class Deadline:
         self._running.discard(self)
 
     def change(self, seconds: float) -> None:
-        """Give it another length, counted from its start. This does nothing once it has ended."""
+        """Change the deadline's length to `seconds`, counted from its start. This does nothing once it has ended."""
         if self in self._running:
             self.seconds = seconds
             self._timer.cancel()
@@ -98,7 +104,10 @@ class Deadline:
 
 
 class Waits:
-    """The tasks that wait for peers. When one learns that a peer is gone, the others need not find it out again."""
+    """Tracks the tasks that wait for each peer, so that all of them can stop when one learns that the peer is gone.
+
+    `reason` returns the error message for a peer's name.
+    """
 
     def __init__(self, reason: Callable[[str], str]) -> None:
         self._reason = reason
@@ -106,7 +115,7 @@ class Waits:
 
     @asynccontextmanager
     async def of(self, name: str) -> AsyncGenerator[None, None]:
-        """Wraps a wait. After `end` it raises `UnavailableError`, with the `reason` for that name."""
+        """Wrap a wait for the peer `name`. If `end` is called for that peer, the block raises `UnavailableError`."""
         waits, wait = self.by_name.setdefault(name, set()), asyncio.timeout(None)
         waits.add(wait)
         try:

@@ -1,12 +1,12 @@
-"""The one watcher of a download from a peer. It reports to `mirror.p2p.peers.health`, and cuts the download when told
-to.
+"""Watches a download from a peer, and aborts (*cuts*) it if `mirror.p2p.peers.health` finds the peer down or too slow.
 
-| evidence | applies | the download is cut if |
+| observation | when it is checked | the download is cut if |
 |---|---|---|
-| it starts with a trickle, or stalls | when the peer has the whole blob | the peer fails a probe |
-| its rate, while the reader keeps up | when another source could continue | it is too low several times in a row |
+| few bytes at the start, or a stall | the peer has the whole blob | the peer fails a probe |
+| the rate, while the reader keeps up | another source could take over | the rate is too low several times in a row |
 
-The watcher also reports steady rates to `mirror.p2p.coordination.overtaking`, which compares them with other sources.
+The *reader* is whatever consumes the body on this node. The watcher also reports steady rates to
+`mirror.p2p.coordination.overtaking`, which compares them with other sources.
 """
 
 from __future__ import annotations
@@ -31,20 +31,35 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.health import Health, Probe
 
     AskUploader = Callable[[str, int, float, float], Awaitable[bool | None]]
-    """Takes a peer's name, the position, the rate and `Health.pace`. Returns whether the peer says it is too slow."""
+    """Asks an uploader whether it is too slow, and returns its answer, or None if there is none.
+
+    The arguments are the uploader's name, the position in the blob, the download's rate, and `Health.pace`.
+    """
     Doubt = Callable[[Probe, Callable[[str], None]], None]
-    """Probes the peer, and calls back with the reason if it is down."""
+    """Probes the peer. If the peer is down, calls the second argument with the reason."""
     Compare = Callable[[int, float, bool], Coroutine[Any, Any, None]]
-    """Takes the position, a steady rate, and whether this node was waiting for the peer all the time."""
+    """Compares a download's rate with other sources.
+
+    The arguments are the position in the blob, the steady rate, and whether this node waited for the peer the whole
+    time.
+    """
 
 FULL_SHARE: Final = 0.25
-"""A receive buffer that has this share of its size unread counts as full. The kernel's own overhead uses up to half."""
+"""The fraction of a socket's receive buffer that has to be unread for the buffer to count as full.
+
+It is this low because the kernel's own overhead uses up to half of the buffer.
+"""
 
 
 class DownloadWatch:
-    """Checks `answer`, which has the blob's `positions`, until it is over. If the watch cut it, `error` says why.
+    """Checks the response `answer` from the peer `name` periodically, until the response is over.
 
-    Without `doubt` the peer is never probed, and without `ask_uploader` its rate is judged by the floor rate.
+    If `doubt` is None, the peer is never probed. The attributes are:
+
+    - `error`: why the watcher cut the download, or None.
+    - `positions`: the byte range of the blob that the response carries. The caller sets it.
+    - `ask_uploader`: asks the peer whether it is too slow. If None, `Timing.floor_bytes_s` is the lowest accepted rate.
+    - `compare`: receives the download's steady rates, if set.
     """
 
     def __init__(self, name: str, answer: PeerResponse, health: Health, doubt: Doubt | None) -> None:
@@ -65,7 +80,7 @@ class DownloadWatch:
         self._timer = None if answer.over else self._loop.call_later(health.timing.trickle_s, self._check)
 
     def judge_rate(self, piece: Callable[[], Piece]) -> None:
-        """Judge the rate too, from now on. `piece` returns the piece that the reader is taking, or no bytes."""
+        """Judge the rate too, from now on. `piece` returns the chunk that the reader is consuming, or empty bytes."""
         self._piece = piece
         self._download.rate_since, self._download.rate_from = self._loop.time(), self._answer.came
 
@@ -87,16 +102,20 @@ class DownloadWatch:
         if self._piece is None or came >= len(self.positions):
             return
         piece = self._piece()
-        is_slow = came - unread_on(piece.socket) < before if isinstance(piece, SocketPiece) else bool(piece)
+        reader_is_behind = came - unread_on(piece.socket) < before if isinstance(piece, SocketPiece) else bool(piece)
         if self.compare is not None:
-            self._report(self.compare, came, waits_for_peer=not (is_slow or self._is_full(piece)))
+            self._report(self.compare, came, waits_for_peer=not (reader_is_behind or self._is_full(piece)))
         if self._judging and not self._judging.done():
             return
-        if (rate := health.rate(download, now, reader_is_slow=is_slow, can_ask=bool(self.ask_uploader))) is not None:
+        if (
+            rate := health.rate(download, now, reader_is_slow=reader_is_behind, can_ask=bool(self.ask_uploader))
+        ) is not None:
             self._judging = asyncio.create_task(self._judge(rate, self.positions.start + came))
 
     def _is_full(self, piece: Piece) -> bool:
-        """Whether bytes pile up on this node. Then the limit is its runtime, its disk or its CPU, and not the peer."""
+        """Whether unread bytes pile up on this node. Then its runtime, disk or CPU limits the rate, and not the
+        peer.
+        """
         unread = self._answer.unread
         if not unread or not isinstance(piece, SocketPiece):
             return unread > 0

@@ -1,18 +1,25 @@
-"""The headers that peers use among themselves. Names in them are percent-encoded.
+"""The HTTP headers that agents send to each other. Member names in them are percent-encoded.
 
-- `Skvaller-Load: 3/4`, in every response: other uploads use 3 of the 4 upload slots.
-- `Skvaller-Waited: 6`, in a request: how many seconds its client has waited for a slot, at any peer.
-- `Skvaller-Alternatives: node-b,node-c`, with a 503 when there is no slot: members that are downloading the object from
-  this one, and other holders. They are names, never addresses, so no node can be sent outside the cluster.
-- `Skvaller-Protection: registry.corp,*.corp`, in a request: the registries whose images the downloader serves only to
-  authorized clients (`mirror.p2p.cluster.protection`).
-- `Skvaller-Lineage: node-b,node-a`, for an object in flight: the nodes that its bytes pass through, nearest first. No
-  node accepts bytes that pass through itself.
-- `Skvaller-Givers: upstream`, likewise: the origins of its bytes so far. If the bytes turn out to be wrong, the
-  downloader asks again, because more origins may have been added (`mirror.p2p.peers.quarantine`).
-- `Skvaller-Takes-Pieces: 1`, in a request for a blob: the downloader can use pieces (`mirror.p2p.pieces`). With a 503:
-  it has to, because many nodes want the blob.
-- `Skvaller-Only-Reader: 1`, with a stored blob that no other node is downloading: the downloader needs to keep no copy.
+In requests:
+
+- `Skvaller-Waited: 6`: how many seconds the downloader has waited for an upload slot, at any peer.
+- `Skvaller-Protection: registry.corp,*.corp`: the registries whose images the downloader serves only to authorized
+  clients (`mirror.p2p.cluster.protection`).
+- `Skvaller-Takes-Pieces: 1`: the downloader can download this blob in pieces (`mirror.p2p.pieces`).
+
+In responses:
+
+- `Skvaller-Load: 3/4`: other uploads use 3 of the uploader's 4 upload slots.
+- `Skvaller-Alternatives: node-b,node-c`, with a 503 when there is no free slot: members that are downloading the object
+  from the uploader, and other holders. They are names, never addresses, so no node can be sent outside the cluster.
+- `Skvaller-Lineage: node-b,node-a`, for an object that the uploader is still downloading: the nodes that its bytes pass
+  through, nearest first. A downloader that finds its own name there rejects the response.
+- `Skvaller-Givers: upstream`, for such an object too: the origins of its bytes so far, which are holders or the
+  registry. If the bytes turn out to be wrong, the downloader asks for this list again, because it may have grown
+  (`mirror.p2p.peers.quarantine`).
+- `Skvaller-Takes-Pieces: 1`, with a 503: the downloader has to use pieces, because many nodes want the blob.
+- `Skvaller-Only-Reader: 1`: no other node is downloading this stored blob from the uploader, so the downloader does not
+  need to keep a copy for others.
 """
 
 from __future__ import annotations
@@ -33,13 +40,16 @@ LOAD_HEADER: Final = "Skvaller-Load"
 WAITED_HEADER: Final = "Skvaller-Waited"
 ALTERNATIVES_HEADER: Final = "Skvaller-Alternatives"
 ALTERNATIVES_MAX: Final = 8
+"""The maximum number of names in `Skvaller-Alternatives`."""
 PROTECTION_HEADER: Final = "Skvaller-Protection"
 LINEAGE_HEADER: Final = "Skvaller-Lineage"
 GIVERS_HEADER: Final = "Skvaller-Givers"
 ONLY_READER_HEADER: Final = "Skvaller-Only-Reader"
 TAKES_PIECES_HEADER: Final = "Skvaller-Takes-Pieces"
 LINEAGE_MAX: Final = 32
+"""The maximum number of names that are read from `Skvaller-Lineage` or `Skvaller-Givers`."""
 ID_HEADER: Final = "Skvaller-Request"
+"""Carries the request's ID, so that its traces on different nodes can be matched."""
 READER_HEADER: Final = "Skvaller-Member"
 """Names the member that sends the request."""
 MEMBER_CHARACTERS_MAX: Final = 253
@@ -76,7 +86,9 @@ class Load:
 
     @classmethod
     def parse(cls, text: str | None) -> Load | None:
-        """Read the header; None if it is missing or invalid, because it is only a hint."""
+        """Parse the header's value. A missing or invalid value returns None and is no error, because the load is only a
+        hint.
+        """
         match = _LOAD.fullmatch(text or "")
         return cls(int(match[1]), int(match[2])) if match else None
 

@@ -1,21 +1,23 @@
-"""One verdict on each peer: up, slow or down. Pure: evidence comes in by method calls, and time is an argument.
+"""Keeps one verdict on each peer: up, slow or down. There is no I/O: callers report evidence, and time is an argument.
 
 - *Up*: there is no evidence against the peer.
-- *Slow*: a download from it failed or was too slow in the last `avoid_s`, or it does not answer as a coordinator. It
-  is asked last.
-- *Down*: a probe failed, or took far longer than another peer's. Until a probe succeeds, it is asked only if nothing
-  else works.
+- *Slow*: a download from the peer recently failed or was too slow, or the peer does not answer as a coordinator. It is
+  asked last.
+- *Down*: a *probe* (a test connection or test download) failed, or took far longer than another peer's. Until a probe
+  succeeds, the peer is tried only if no other source works.
 
-`mirror.p2p.peers.probes` sends the probes, `mirror.p2p.peers.download` reports downloads and
-`mirror.p2p.coordination.claims` coordinators.
+`mirror.p2p.peers.probes` reports the probes, `mirror.p2p.peers.download` reports on downloads, and
+`mirror.p2p.coordination.claims` reports on coordinators. A peer *trickles* if it responds but sends very few bytes.
 
-A rate alone says little: a whole rollout may wait for its registry, or share a slow network. So in a rollout the
-downloader asks the uploader, which is too slow only if it holds back bytes that it has, and other peers recently sent
-much more to one of the two. The floor rate applies where neither is known.
+A low rate alone does not show that a peer is slow: a whole rollout may wait for its registry, or share a slow network.
+So in a rollout the downloader asks the uploader. The uploader is too slow only if it has many bytes that it has not
+sent yet, and one of the two nodes recently downloaded much faster. If there is no rate to compare with, or the uploader
+does not answer, the fixed minimum `Timing.floor_bytes_s` applies.
 
-An agent that gets little CPU reads its answers late, and the other nodes of a busy pool are usually just as late. So
-the deadlines for answers and probes grow with the recent lag of this agent's own event loop (`allowance_s`). The idea
-is the local health multiplier of Lifeguard (Dadgar, Phillips and Currey, 2018).
+An agent that gets little CPU reads responses late, and the other nodes of a busy pool are usually just as late. So the
+deadlines for responses and probes grow with the recent lag of this agent's own event loop. The extra time is the
+*allowance* (`Health.allowance_s`). The idea is the local health multiplier of Lifeguard (Dadgar, Phillips and Currey,
+2018).
 """
 
 from __future__ import annotations
@@ -29,111 +31,159 @@ from mirror.p2p.peers.rates import Rates
 
 NEVER: Final = float("-inf")
 FAILURES_IN_A_ROW: Final = 3
-"""When this many peers went down and none has answered since, the cause is probably not theirs."""
+"""The number of peers that go down in a row, with no response from any peer in between, before this node suspects its
+own network (`Health.distrusts_all`).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The limits by which a peer is judged. Lenient ones make a dead end cost more; strict ones blame busy peers."""
+    """The limits by which a peer is judged. Lenient limits waste time on dead peers; strict limits reject busy
+    peers.
+    """
 
     lag_poll_s: float = 0.05
     """How often the event loop's lag is measured while something waits for a peer."""
     lag_s_min: float = 0.02
-    """A timer may be this late on an idle agent. Only the rest counts as lag."""
+    """How late a timer may fire on an idle agent. Only the delay beyond this counts as lag."""
     pause_s: float = 0.1
-    """This much lag in total is ignored. It is one garbage collection or import, and no sign of a busy node."""
+    """The total lag that is ignored. One garbage collection or import causes this much, even on a node that is not
+    busy.
+    """
     lag_memory_s: float = 10.0
+    """How long a measured lag counts towards the allowance."""
     lag_factor: float = 4.0
+    """The allowance is this multiple of the total recent lag."""
     allowance_s_max: float = 10.0
-    """Deadlines grow by `lag_factor` times the lag of the last `lag_memory_s`, up to this limit. It has to stay below
-    the time after which a request goes to the registry anyway (15 s)."""
+    """The largest allowance. It has to stay below the time after which a request goes to the registry anyway (15 s)."""
 
     connect_s: float = 1.0
+    """The timeout for opening a TCP connection."""
     handshake_s: float = 2.0
-    """The limits for a TCP connection, and for the TLS handshake: a round trip, and the other side's signature."""
+    """The timeout for the TLS handshake, which takes a round trip and a signature by the peer."""
     first_bytes_s: float = 3.0
-    """How long a peer may take to answer with its first bytes. A stopped process still accepts connections (its kernel
-    does), so only this limit detects it."""
+    """How long a peer may take to respond with its first bytes. The kernel still accepts connections for a stopped
+    process, so the connection timeout does not detect one.
+    """
     body_silence_s: float = 15.0
-    """How long a body may be silent. The peer may be waiting for bytes itself, and dropping it would affect all nodes
-    that follow this one. `mirror.p2p.peers.download` drops a stopped or slow peer much sooner."""
+    """How long a response body may deliver no bytes. The limit is long because the peer may be waiting for bytes
+    itself, and dropping it would affect all nodes that follow this node. `mirror.p2p.peers.download` drops a stopped or
+    slow peer much sooner.
+    """
 
     hedge_s_min: float = 0.05
+    """The shortest wait before a second peer is asked too. A lower value doubles the requests on a fast network."""
     hedge_s_max: float = 1.0
-    """The bounds of the wait before a second peer is asked. A lower minimum doubles the requests on a fast network for
-    nothing. A higher maximum lets a peer that hangs cost each pull more."""
+    """The longest wait before a second peer is asked too. With a higher value, a hung peer delays each pull more."""
     hops_s: float = 1.5
-    """How long a search goes on after a peer was full or had no bytes yet. By then another node may lead."""
+    """The time limit for a search among peers once one of them had no free slot or no bytes yet. After this time
+    another node may be the leader, so the coordinator should be asked again.
+    """
     hops_s_max: float = 10.0
-    """How long any other search goes on."""
+    """The time limit for any other search among peers."""
 
     late_factor: float = 4.0
+    """A response is late after this multiple of the 90th percentile of response times. Its peer is then probed."""
     late_s_min: float = 0.2
+    """The shortest time after which a response is late."""
     late_s_max: float = 1.0
-    """A peer is probed when its response takes `late_factor` times the 90th percentile, within these bounds."""
+    """The longest time after which a response is late."""
     probe_factor: float = 2.0
-    """The first probe may take this many times as long as a late response, so a peer that is briefly busy passes it."""
+    """The first probe's timeout, as a multiple of the time after which a response is late. The margin lets a peer pass
+    that is briefly busy.
+    """
     round_trips: float = 12.0
+    """A probe's timeout is extended by this multiple of the time that it took to connect.
+
+    Behind a saturated link a probe needs several slow round trips. A peer that hangs or loses large packets connects at
+    once, and so gets almost no extension.
+    """
     round_trips_s_max: float = 2.0
-    """A probe gets `round_trips` times its connection's handshake on top, up to this limit. Behind a full link it needs
-    several slow round trips, while a peer that hangs or loses large packets connects at once."""
+    """The largest extension that `round_trips` gives."""
     probe_s_max: float = 5.0
-    """The limit for later probes. It exceeds the limits for connecting and answering, so the log says which failed."""
+    """The timeout for later probes. It exceeds the timeouts for connecting and responding, so the log says which of the
+    two failed.
+    """
     reprobe_s_min: float = 1.0
+    """The first pause between probes of a peer that is down. It doubles after each failed probe."""
     reprobe_s_max: float = 30.0
-    """The pause between probes of a peer that is down doubles from the first to the second."""
+    """The longest pause between probes of a peer that is down."""
 
     trickle_s: float = 0.25
+    """The time from the start of a download to its first check, which detects a trickle."""
     check_s: float = 0.5
-    """A download is first checked after `trickle_s`, then every `check_s`. That is more than twice the time for which
-    a reader lets bytes gather (`mirror.core.content.socket_to_file`), so bytes that stay unread mean a slow reader."""
+    """The interval between later checks of a download. It is more than twice the time for which a reader lets bytes
+    collect in the socket (`mirror.core.content.socket_to_file`), so bytes that stay unread mean a slow reader.
+    """
     stall_s: float = 1.0
-    """The peer is probed when a download has received nothing for this long."""
+    """How long a download may receive nothing before its peer is probed."""
     slower_factor: float = 16.0
+    """In a `Probe.COMPARE`, a peer's sample may take this multiple of the time that another peer's sample took."""
     sample_s_min: float = 0.5
+    """The shortest timeout for that sample. It corresponds to 130 kB/s."""
     sample_s_max: float = 2.0
-    """The sample may take `slower_factor` times as long as the other peer's, within these bounds (130 and 32 kB/s)."""
+    """The longest timeout for that sample. It corresponds to 32 kB/s."""
     recompare_s: float = 10.0
-    """How long a peer that passed is not compared again: the reader is slow, or the peer is busy."""
+    """The minimum interval between two comparisons of one peer. If a peer passed and its downloads still trickle, the
+    reader is slow or the peer is busy.
+    """
     needed_s: float = 60.0
     """How long a peer may trickle without going down, once a request had no other source."""
 
     rate_s: float = 1.5
+    """The interval over which a download's rate is measured."""
     slow_rates: int = 2
-    """A download is ended after this many low rates in a row, each measured for `rate_s`. One rate is not enough,
-    because a connection on a full link has bad moments.
+    """The number of low rates in a row after which a download is ended. One low rate is not enough, because a
+    connection on a saturated link has bad moments.
     """
     pace_factor: float = 4.0
-    """A rate is too low when other peers send this many times as much. In a healthy rollout they differ by two at most.
-    Raising it keeps slow nodes at the head of a chain; lowering it makes nodes switch all the time.
+    """A rate is too low when recent downloads (`Health.pace`) were more than this many times as fast.
+
+    In a healthy rollout, rates differ by a factor of two at most. Raising this value keeps slow nodes at the head of a
+    chain; lowering it makes nodes switch sources all the time.
     """
     floor_bytes_s: float = 256_000
-    """The lowest rate if there is none to compare with. Raising it leaves more peers that are only busy."""
+    """The lowest accepted rate if there is no rate to compare with. Raising it abandons more peers that are
+    only busy.
+    """
     buffered_bytes: int = 1_000_000
-    """An uploader may be this far ahead without holding anything back, because the bytes are in buffers on the way."""
+    """How many bytes may be in buffers between two nodes. An uploader that is only this far ahead holds nothing
+    back.
+    """
     steady_factor: float = 3.0
-    """A rate is compared with other sources only if two checks in a row differ by less than this factor."""
+    """A rate is steady, and is compared with other sources, if two measurements in a row differ by less than this
+    factor.
+    """
     fair_s: float = 5.0
-    """An uploader that served another node fast enough within this time is not slow itself. The downloader that
-    complains then has a bad path or a full link. Each downloader asks twice in this time.
+    """How long an uploader does not consider itself slow after it served some downloader fast enough.
+
+    A downloader that complains in this time probably has a bad route or a saturated link. Each downloader reports its
+    rate at least twice in this time.
     """
 
     answer_s: float = 0.5
-    """How long a coordinator may take before the next in rank is asked. It is late after a fifth to a half of that."""
+    """How long a coordinator may take before the next in rank is asked. After a fifth to a half of this time its answer
+    is late, and it is probed.
+    """
     busy_answer_s: float = 1.5
-    """How long a coordinator may take if none answered in `answer_s`, or if the blob is large. Giving up costs a second
-    copy.
+    """How long a coordinator may take if none answered within `answer_s`, or if the blob is large. The limit is longer
+    because giving up costs a second copy from the registry.
     """
     claim_s: float = 0.02
-    """In a large zone that grows by this much for each node: three claims, at a coordinator with 5 % of a core."""
+    """In a large zone, the time that is added to `busy_answer_s` for each node. A coordinator with 5 % of a core needs
+    this long for the node's three claims.
+    """
     reask_s: float = 5.0
-    """How often a silent coordinator is asked whether it answers again."""
+    """The interval at which an unresponsive coordinator is checked for recovery."""
 
     avoid_s: float = 10.0
+    """How long a peer counts as slow after a failed download."""
     avoid_corrupt_s: float = 300.0
-    """How long a peer is slow after a failed download, and after one with wrong bytes."""
+    """How long a peer counts as slow after a download with wrong bytes."""
     forget_s: float = 60.0
-    """How often expired evidence is dropped. Where nodes come and go, names are not used again."""
+    """How often expired evidence is dropped. It would pile up where nodes come and go, because their names are not
+    reused.
+    """
 
 
 TIMING: Final = Timing()
@@ -148,18 +198,33 @@ class Verdict(Enum):
 
 
 class Probe(IntEnum):
-    """The kinds of probe, by the bytes that each downloads. A larger one also shows what a smaller one does."""
+    """The kinds of probe. Each value is the number of bytes that the probe downloads (its *sample*).
+
+    A larger probe also detects the faults that a smaller one detects.
+    """
 
     CONNECT = 0
+    """Only opens a connection."""
     SAMPLE = 16 * 1024
-    """More than the largest packet (9,000 bytes), and small enough to arrive in a few round trips."""
+    """Checks that large packets arrive. The sample exceeds the largest packet (9,000 bytes), but takes few
+    round trips.
+    """
     COMPARE = 64 * 1024
-    """Downloaded from another peer too. A rate limiter often lets some tens of kilobytes pass at once."""
+    """Compares the peer's speed with another peer's. The sample is larger, because a rate limiter often lets some tens
+    of kilobytes pass at once.
+    """
 
 
 @dataclass(slots=True)
 class Download:
-    """The evidence about one download: how many bytes `came` and when the last did, and the rate being measured."""
+    """The evidence about one download from the peer `name`.
+
+    - `came`: the number of bytes that have arrived.
+    - `moved_at`: when a check last found new bytes; infinite once the current stall has caused a probe.
+    - `rate_since`, `rate_from`: the time and the value of `came` at the start of the current rate measurement.
+    - `reader_was_slow`: whether this node's reader fell behind during that measurement.
+    - `slow_rates`: the number of low rates in a row.
+    """
 
     name: str
     came: int = 0
@@ -194,7 +259,9 @@ class Health:
         self._down_in_a_row = 0
         self._swept_at = self._fair_at = self._slow_until = NEVER
         self.pace = 0.0
-        """Bytes a second of this node's recent downloads, weighted towards the last; 0 if there were none."""
+        """The moving average of this node's download rates in rollouts, in bytes per second; 0 before the first
+        measurement.
+        """
 
     def verdict(self, name: str, now: float) -> Verdict:
         """The verdict on a peer."""
@@ -206,7 +273,7 @@ class Health:
     # This agent's own lag.
 
     def lagged(self, late_s: float, now: float) -> None:
-        """A timer of this agent fired `late_s` late."""
+        """Record that a timer of this agent fired `late_s` late."""
         if late_s > self.timing.lag_s_min:
             self._lags.append((now, late_s - self.timing.lag_s_min))
             self._lag_s += self._lags[-1][1]
@@ -228,7 +295,10 @@ class Health:
     # Probes.
 
     def start_probe(self, name: str, size: int, now: float) -> bool:
-        """Whether a probe is due, which then counts as started. It is not due just after an equal or larger one."""
+        """Return whether a probe of `size` bytes is due, and if so record it as started.
+
+        A probe is not due shortly after an equal or larger probe of the same peer.
+        """
         self._sweep(now)
         pause_s = self.timing.recompare_s if size == Probe.COMPARE else self.timing.reprobe_s_min
         if any(now - self._probed_at.get((name, kind), NEVER) < pause_s for kind in (size, *Probe) if kind >= size):
@@ -237,36 +307,41 @@ class Health:
         return True
 
     def probe_passed(self, name: str) -> None:
-        """The peer is not down."""
+        """Record that a peer passed a probe, so it is no longer down."""
         self._down.pop(name, None)
         self.responded()
 
     def probe_failed(self, name: str, reason: str, began_at: float, *, counts: bool = True) -> None:
-        """A probe got no answer. One that repeats another at once is no further evidence, and never `counts`."""
+        """Record a failed probe, which marks the peer as down.
+
+        `counts` is False for a probe that immediately repeats another. Its failure does not count towards `stays_down`.
+        """
         before = self._down.get(name)
         self._down_in_a_row += before is None
         self._go_down(name, reason, began_at, trickles=False, failures=int(counts or before is None))
 
     def probe_trickled(self, name: str, reason: str, began_at: float, now: float) -> None:
-        """A sample took longer than `sample_s`. That is still good enough from a peer that is `needed`."""
+        """Record that a sample took longer than `sample_s`. The peer goes down, unless it was recently `needed`."""
         if self._is_needed(name, now):
             self.probe_passed(name)
         else:
             self._go_down(name, reason, began_at, trickles=True, failures=1)
 
     def sample_s(self, other_s: float) -> float:
-        """How long a sample may take when another peer's took `other_s`.
+        """Return how long a sample may take when another peer's sample took `other_s`.
 
-        A rate alone says little: this node's link may be full, or the whole network slow. That affects both samples.
+        The limit is relative because a saturated link of this node, or a slow network, delays both samples.
         """
         return min(max(self.timing.slower_factor * other_s, self.timing.sample_s_min), self.timing.sample_s_max)
 
     def responded(self) -> None:
-        """Some peer answered a request, so this node's own network works."""
+        """Record that some peer responded, which shows that this node's own network works."""
         self._down_in_a_row = 0
 
     def needed(self, name: str, now: float) -> None:
-        """A request has no other source, so a trickle from this peer is better than nothing."""
+        """Record that a request has no source but this peer. For `Timing.needed_s`, a trickle does not make the peer
+        down.
+        """
         self._sweep(now)
         self._needed_until[name] = now + self.timing.needed_s
         if self.trickles(name):
@@ -289,24 +364,26 @@ class Health:
         return name in self._down and self._down[name].trickles
 
     def stays_down(self, name: str) -> bool:
-        """Whether a later probe failed too. The first can fail because the peer is busy for a moment."""
+        """Whether a peer is down and has failed more than one probe. A single failure may mean that it was briefly
+        busy.
+        """
         return name in self._down and self._down[name].failures > 1
 
     @property
     def distrusts_all(self) -> bool:
-        """Whether `FAILURES_IN_A_ROW` peers went down in a row. Any other peer then has to pass a probe before it is
-        asked.
+        """Whether `FAILURES_IN_A_ROW` peers went down in a row. No peer is then asked until some peer responds or
+        passes a probe.
         """
         return self._down_in_a_row >= FAILURES_IN_A_ROW
 
     # Coordinators.
 
     def unanswered(self, name: str, since: float) -> None:
-        """The peer has not answered as a coordinator since that time."""
+        """Record that the peer has not answered as a coordinator since the time `since`."""
         self._silent_since[name] = min(self._silent_since.get(name, since), since)
 
     def answers_again(self, name: str) -> None:
-        """The peer answered as a coordinator, or has left the cluster."""
+        """Record that the peer answered as a coordinator, or has left the cluster."""
         self._silent_since.pop(name, None)
 
     def silent_s(self, name: str, now: float) -> float:
@@ -316,8 +393,9 @@ class Health:
     # Downloads.
 
     def progressed(self, download: Download, came: int, now: float) -> Probe | None:
-        """Record that `came` bytes have arrived. Returns the probe that the peer has to pass, if it has the
-        whole blob.
+        """Record that `came` bytes have arrived in total. Return the probe to send if the download trickles or stalls.
+
+        The caller sends the probe only if the peer has the whole blob.
         """
         is_first = download.moved_at == NEVER
         if is_first or came != download.came:
@@ -330,9 +408,11 @@ class Health:
         return Probe.SAMPLE
 
     def rate(self, download: Download, now: float, *, reader_is_slow: bool, can_ask: bool) -> float | None:
-        """The rate to judge, once every `rate_s`. There is none if the reader or this agent may have caused it.
+        """Return the download's rate once every `Timing.rate_s`, and None in between.
 
-        A lagging agent blames only an uploader that neither sends nor answers.
+        The result is also None if the reader was slow or this agent lags, because the rate then says nothing about the
+        peer. The exception: a lagging agent returns a rate of 0 if it can ask the uploader (`can_ask`), so that it
+        still leaves an uploader that neither sends nor answers.
         """
         download.reader_was_slow |= reader_is_slow
         if download.rate_since is None or now - download.rate_since < self.timing.rate_s:
@@ -344,17 +424,21 @@ class Health:
         return rate if counts else None
 
     def measured(self, rate: float) -> None:
-        """A download in a rollout had this rate."""
+        """Add the rate of a download in a rollout to the average `pace`."""
         self.pace = (self.pace + rate) / 2 if self.pace else rate
 
     def should_leave(self, download: Download, rate: float, says_slow: bool | None, now: float) -> bool:
-        """Whether to end a download. `says_slow` is the uploader's answer (`too_slow`), or None if there was none."""
+        """Record a measured rate, and return whether to end the download.
+
+        `says_slow` is the result of the uploader's own `too_slow`, or None if the uploader was not asked or did not
+        answer.
+        """
         is_slow = rate < self.timing.floor_bytes_s if says_slow is None else says_slow and not self.is_lagging(now)
         download.slow_rates = download.slow_rates + 1 if is_slow else 0
         return download.slow_rates >= self.timing.slow_rates
 
     def download_failed(self, name: str, reason: str, now: float, *, corrupt: bool = False) -> None:
-        """A download from the peer was refused, broke off, was abandoned as too slow, or was `corrupt`."""
+        """Record that a download was refused, broke off or was too slow. `corrupt` says that it had wrong bytes."""
         self._sweep(now)
         until = now + (self.timing.avoid_corrupt_s if corrupt else self.timing.avoid_s)
         if until >= self._avoided.get(name, (NEVER, ""))[0]:
@@ -368,7 +452,11 @@ class Health:
     # This node as an uploader.
 
     def too_slow(self, ahead: float, rate: float, their_pace: float, now: float) -> bool:
-        """Whether a downloader should leave this node, which sends at `rate` and has `ahead` more bytes."""
+        """Return whether a downloader should leave this node for another source.
+
+        `rate` is the download's rate, and `their_pace` the downloader's `pace`. `ahead` is the number of bytes that
+        this node has and the downloader has not received.
+        """
         timing, pace = self.timing, max(self.pace, their_pace)
         if rate >= (pace / timing.pace_factor if pace else timing.floor_bytes_s):
             self._fair_at = now
@@ -379,11 +467,16 @@ class Health:
         return holds_back
 
     def holds_back(self, ahead: float, rate: float) -> bool:
-        """Whether an uploader that sends at `rate` and has `ahead` more bytes could send faster, given its source."""
+        """Whether an uploader that sends at `rate` is so many bytes `ahead` that its own source cannot be the
+        bottleneck.
+        """
         return ahead > rate * self.timing.rate_s + self.timing.buffered_bytes
 
     def is_slow_itself(self, now: float) -> bool:
-        """Whether to send new downloaders elsewhere. Otherwise all that leave slow nodes meet at other slow nodes."""
+        """Whether this node recently proved to be a slow uploader, and should send new downloaders elsewhere.
+
+        Otherwise the downloaders that leave one slow node would gather at other slow nodes.
+        """
         return now < self._slow_until
 
     def _is_needed(self, name: str, now: float) -> bool:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 HEDGE_S_MIN: Final = TIMING.hedge_s_min
 HEDGE_S_MAX: Final = TIMING.hedge_s_max
-"""The defaults, under their released names."""
+"""This and `HEDGE_S_MIN` are defaults of `Timing`, under the names that earlier releases exported."""
 OBSERVED: Final = 64
 """The number of response times that are remembered."""
 
@@ -38,7 +38,7 @@ class Patience:
 
     @property
     def usual_s(self) -> float:
-        """The 90th percentile; 0 before the first answer."""
+        """The 90th percentile of the recent response times; 0 before the first response."""
         ordered = sorted(self._took_s)
         return ordered[len(ordered) * 9 // 10] if ordered else 0.0
 
@@ -50,9 +50,11 @@ class Patience:
 
 
 class Race(Generic[Asked, Given]):
-    """At most two requests at a time. On exit, the losers are cancelled, or their answers passed to `let_go`.
+    """Runs at most two requests at a time, as an async context manager.
 
-    A caller that is cancelled during the exit cannot return the winner's answer, so that is passed to `let_go` too.
+    `ask` sends one request, `let_go` releases an unused response, and `patience` computes the hedge delay. On exit,
+    unfinished requests are cancelled, and responses that `next` did not return are passed to `let_go`. If the caller is
+    cancelled during the exit, it cannot use the winning response, so that response is released too.
     """
 
     def __init__(
@@ -90,11 +92,14 @@ class Race(Generic[Asked, Given]):
         return len(self._running)
 
     def start(self, asked: Asked) -> None:
-        """Start a request."""
+        """Start a request to `asked`, which is passed to `ask`."""
         self._running[asyncio.create_task(self._timed(asked))] = asked
 
     async def next(self, *, may_hedge: bool) -> tuple[Asked, asyncio.Task[Given]] | None:
-        """The next request that ends, with its task. None means that it is time to start another, if `may_hedge`."""
+        """Wait until a request ends, and return its target and its task.
+
+        With `may_hedge`, return None if the only running request is late. The caller should then start a second one.
+        """
         assert self._running, "a request is started first"
         delay_s = self._patience.wait_s if may_hedge and len(self._running) == 1 else None
         done, _ = await asyncio.wait(self._running, timeout=delay_s, return_when=asyncio.FIRST_COMPLETED)
@@ -107,6 +112,6 @@ class Race(Generic[Asked, Given]):
     async def _timed(self, asked: Asked) -> Given:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
-        given = await self._ask(asked)
+        result = await self._ask(asked)
         self._patience.note(loop.time() - started_at)
-        return given
+        return result

@@ -1,16 +1,18 @@
-"""Probes of the network paths to peers. `mirror.p2p.peers.health` keeps the results, and all requests share them.
+"""Probes the network paths to peers. `mirror.p2p.peers.health` keeps the results, and all requests share them.
 
 A peer that gossip reports as alive can still be unreachable: its host lost power a moment ago, a firewall blocks its
-port, or small packets arrive and large ones do not. A request only sees that its response is late. That starts a probe:
+port, or small packets arrive and large ones do not. A request only sees that its response is late. A *probe* then tests
+the path, usually by downloading a *sample* of zero bytes (`mirror.p2p.peers.sample`):
 
 | trigger | probe |
 |---|---|
-| a coordinator's answer is late | connect (`knock`); the peer may be busy, and this node's link full |
+| a coordinator's answer is late | only connect (`knock`), because the peer or this node's link may be busy |
 | a response is late, or a download stalls | download a sample that is larger than any packet |
-| a download trickles | download a larger sample from the peer and from another peer, and compare the times |
+| a download starts very slowly | download a larger sample from the peer and from another peer, and compare the times |
 
-If the probe fails, the peer is down and its path is *closed*. All requests that wait for it end at once, its downloads
-resume from other sources, and no new request is sent. It is probed again in the background until it passes.
+If the probe fails, the peer is down and its path is *closed*. Requests that wait for the peer end at once, its stalled
+downloads resume from other sources, and it gets no new requests for content. The peer is probed again in the background
+until it passes.
 """
 
 from __future__ import annotations
@@ -42,10 +44,14 @@ log = logging.getLogger("mirror.peers")
 
 @dataclass(slots=True, eq=False)
 class _Path:
-    """A peer that is being probed: the sample's `size`, the running `probe`, and the `watch` that repeats it.
+    """The state of a peer that is being probed.
 
-    `cuts` end the downloads that have stalled or trickle, and are called if the probe fails. `recovered` ends the
-    watch's pause: while a peer has a watch, no other starts, so a new failure would go unnoticed until then.
+    - `size`: the size of the largest sample that has been requested.
+    - `watch`: the task that repeats the probe until the peer passes.
+    - `probe`, `probed_at`, `deadline`: the running probe, its start time and its timeout.
+    - `cuts`: callbacks that abort the peer's stalled or very slow downloads. They are called if a probe fails.
+    - `recovered`: wakes `watch` from its pause when the peer is up again. A peer has only one such task, so a new
+      failure would go unnoticed while that task sleeps.
     """
 
     name: str
@@ -59,10 +65,10 @@ class _Path:
 
 
 class Paths:
-    """The paths to peers, by name.
+    """Probes the paths to peers, and says which peers can be asked. Peers are identified by name.
 
     `fetch_sample(name, size, connect_s)` downloads a sample, and raises `UnavailableError` if that fails. `members`
-    names the peers that one can be compared with.
+    returns the peers whose speed can serve as a comparison.
     """
 
     def __init__(
@@ -90,7 +96,7 @@ class Paths:
 
     @property
     def late_s(self) -> float:
-        """After how long a response is late, judged by the recent ones."""
+        """The time after which a response is late, computed from recent response times."""
         timing = self._timing
         return min(max(timing.late_factor * self._answers.usual_s, timing.late_s_min), timing.late_s_max)
 
@@ -99,7 +105,11 @@ class Paths:
         return self.health.down()
 
     def is_open(self, name: str) -> bool:
-        """Whether a request may be sent to a peer now. After several dead ends, the peer has to pass a probe first."""
+        """Whether a request may be sent to a peer now.
+
+        After several peers went down in a row (`Health.distrusts_all`), this returns False and starts a probe of the
+        peer.
+        """
         if self.health.reason(name):
             return False
         if self.health.distrusts_all:
@@ -137,9 +147,10 @@ class Paths:
 
     @asynccontextmanager
     async def waiting(self, name: str, others: Callable[[], Sequence[str]]) -> AsyncGenerator[None, None]:
-        """Wraps the wait for a peer's response. Raises `UnavailableError` when the peer is or goes down.
+        """Wrap the wait for a peer's response. Raises `UnavailableError` when the peer is or goes down.
 
-        If the response is late, the `others` that hold the same blob are probed too: they may be needed next.
+        If the response is late, the peer is probed. So are the peers that `others` returns: they hold the same blob,
+        and may be needed next.
         """
         if reason := self.health.reason(name):
             raise UnavailableError(reason)
@@ -151,11 +162,15 @@ class Paths:
         self.health.responded()
 
     def until_unreachable(self, name: str) -> AbstractAsyncContextManager[None]:
-        """Wraps the wait for a coordinator. Raises `UnavailableError` only if it accepts no connection."""
+        """Wrap the wait for a coordinator. Raises `UnavailableError` only if a probe fails with `UnreachableError`."""
         return self._questions.of(name)
 
     def carries(self, name: str, answer: PeerResponse, *, complete: bool = True) -> DownloadWatch:
-        """Watch a download. Only a peer whose blob is `complete` is probed: another may wait for bytes itself."""
+        """Start watching the download `answer` from a peer.
+
+        `complete` says that the peer has the whole blob. Only then is it probed, because otherwise it may be waiting
+        for bytes itself.
+        """
         return DownloadWatch(name, answer, self.health, partial(self._doubt, name) if complete else None)
 
     async def reopen(self, names: Iterable[str]) -> bool:
@@ -207,7 +222,7 @@ class Paths:
     def _probe(
         self, path: _Path, size: int, within_s: float | None, connect_s: float | None = None, *, counts: bool = True
     ) -> Awaitable[object]:
-        """Wait for the running probe of a peer, or for a new one. That starts at once, while the path has a watch."""
+        """Return an awaitable for the peer's running probe. If none is running, start one before returning."""
         if path.probe is None:
             connect_s = connect_s or self._timing.connect_s
             path.probe = asyncio.create_task(self._run_probe(path, size, within_s, connect_s, counts=counts))
@@ -216,7 +231,9 @@ class Paths:
     async def _run_probe(
         self, path: _Path, size: int, within_s: float | None, connect_s: float, *, counts: bool
     ) -> None:
-        """Download a sample `within_s`, and then compare if `size` asks for it."""
+        """Download a sample with the timeout `within_s`, unless that is None. For `Probe.COMPARE`, then compare
+        speeds.
+        """
         name, health = path.name, self.health
         began = path.probed_at = _now()
         was_down = bool(health.reason(name))
@@ -258,7 +275,10 @@ class Paths:
             path.recovered.set()
 
     async def _compare(self, name: str, connect_s: float) -> str:
-        """Download the larger sample in a time that another peer's sample sets. Returns why that failed, or ""."""
+        """Download the larger sample from this peer and from a random other peer, whose time sets the timeout.
+
+        Return "" if this peer's sample arrived in time, and otherwise a message that says how slow it was.
+        """
         others = [other for other in self._members() if other != name and not self.health.reason(other)]
         other = random.Random().choice(others) if others else None  # noqa: S311 - any will do
         began = _now()
@@ -271,12 +291,12 @@ class Paths:
 
         with suppress(TimeoutError):
             async with self.deadlines.timeout(self._timing.sample_s_max) as deadline:
-                setting = asyncio.create_task(set_limit(deadline))
+                comparison = asyncio.create_task(set_limit(deadline))
                 try:
                     await self._fetch_sample(name, Probe.COMPARE, connect_s)
                     return ""
                 finally:
-                    setting.cancel()
+                    comparison.cancel()
         return f"it sent too little in {_now() - began:.1f} s" + (f", and {other} enough" if other else "")
 
 

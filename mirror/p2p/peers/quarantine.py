@@ -1,22 +1,24 @@
-"""Which sources served wrong bytes. Only a wrong hash excludes a source.
+"""Tracks the sources that served wrong bytes, or may have. Only a wrong hash excludes a source.
 
-A blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits. If the runtime downloads
-a whole blob, does not commit it and asks for it again, the bytes may have been wrong. The disk may also have been full,
-or the user may have cancelled the pull. So the blob is only *in doubt*:
+A blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits the blob to its store. If
+the runtime downloads a whole blob, does not commit it and asks for it again, the bytes may have been wrong. But the
+disk may also have been full, or the user may have cancelled the pull. So the blob is only *in doubt*:
 
-- Its next deliveries are hashed.
-- Its origins are *suspects*. They are used after all other sources, so that wrong bytes fail one pull and not two.
+- The agent hashes the blob on its next deliveries.
+- The blob's *origins*, the complete holders or the registry that its bytes came from, are *suspects*. They are used
+  after all other sources, so that wrong bytes fail one pull and not two.
 - `mirror.p2p.peers.audit` hashes each suspect's copy, and then clears the suspect or blames it.
 
-A delivery starts with a request for the whole blob. Ranges can complete one, as when a runtime resumes or downloads in
-parallel, but a client that reads only ranges makes no delivery. Neither do clients that keep their images outside this
-node's store, such as podman.
+A *delivery* is one download of a blob by the runtime, and starts with a request for the whole blob. Range requests can
+complete a delivery, as when a runtime resumes or downloads in parallel. A client that reads only ranges makes no
+delivery. Neither does a client that keeps its images outside this node's store, such as podman.
 
-A *blamed* source is not asked for that digest for `BLAME_S`, nor for any digest once it has `DIGESTS_MAX` wrong ones.
-Only origins (a complete holder, or the registry) are blamed, never a *relay* that passed the bytes on. A relay may have
-switched sources after it named its origins, so the relays are asked for them again before the retry.
+A *blamed* source is not asked for that digest for `BLAME_S`, nor for any digest while it is blamed for `DIGESTS_MAX` of
+them. Only origins are blamed, never a *relay*, which here is any node that passed the bytes on while downloading them.
+A relay may have switched sources after it named its origins, so the relays are asked for their origins again before the
+retry.
 
-Time is an argument of the constructor; nothing here does I/O but log.
+The clock is an argument of the constructor. The only I/O here is logging.
 """
 
 from __future__ import annotations
@@ -38,27 +40,36 @@ if TYPE_CHECKING:
     from mirror.stores import StoreEvent
 
 COMMIT_S: Final = 0.5
-"""How long a runtime may take to commit before another request for the object counts as a retry. Too short costs a
-needless hash; too long lets a quick retry get the same bytes again."""
+"""How long a runtime may take to commit before another request for the object counts as a retry.
+
+With a shorter time, blobs are hashed needlessly. With a longer one, a quick retry gets the same wrong bytes again.
+"""
 SUSPECT_S: Final = 600.0
 """How long a delivery that was not committed is remembered, and its origins are suspect."""
 BLAME_S: Final = 300.0
+"""How long a source is not asked for a digest after it served wrong bytes for it."""
 LISTS_MAX: Final = 64
-"""For how many responses of one digest the lists of origins are followed as they grow. Older ones are merged."""
+"""The maximum number of responses in one delivery whose `Lists` are kept separately.
+
+These lists are shared with the transfers, so later additions show up in them. Older lists are merged into a fixed copy.
+"""
 DIGESTS_MAX: Final = 3
-"""How many wrong digests make a bad member: one may be a bad sector, three are a bad disk."""
+"""The number of digests with wrong bytes at which a member is excluded altogether.
+
+One wrong digest may be a bad sector, but three suggest a bad disk.
+"""
 CASES_MAX: Final = 1024
-"""How many deliveries are remembered. The oldest is dropped first."""
+"""The maximum number of digests whose last delivery is remembered. The oldest is dropped first."""
 
 log = logging.getLogger("mirror.suspicion")
 
 
 Lists: TypeAlias = tuple[list[str], list[str]]
-"""Origins and relays."""
+"""The names of a response's origins, and the names of its relays."""
 
 
 class Given(NamedTuple):
-    """The origins of a blob, and its relays."""
+    """The origins of a blob (`givers`), and its relays."""
 
     givers: frozenset[str] = frozenset()
     relays: frozenset[str] = frozenset()
@@ -82,7 +93,7 @@ class TrustedIndex:
         return self._quarantine.suspects(digest, self._index.holders(digest))
 
     def may_give(self, name: str, digest: Digest) -> bool:
-        """Whether a member may be asked for a digest, holder or not."""
+        """Whether `name` is a member that is neither suspect nor blamed for the digest. It need not be a holder."""
         member = self.member(name)
         return member is not None and bool(self._quarantine.trusted(digest, [member]))
 
@@ -91,11 +102,17 @@ class TrustedIndex:
 class _Case:
     """The last delivery of one digest, and the suspects of earlier ones.
 
-    `lists` has the origins and relays of each response, and may grow after it has ended: other nodes may still
-    read the transfer. `relays` passed on the suspects' bytes. The `cleared` holders were audited and are correct.
-
-    A delivery is complete when the `whole` blob was requested, its end was sent, and the last response has ended: a
-    runtime that downloads ranges in parallel may get the end first.
+    - `since`: the time from which `SUSPECT_S` is counted.
+    - `lists`: the origins and relays of each response. They may grow after the response has ended, because other nodes
+      may still read the transfer.
+    - `whole`: whether the whole blob was requested.
+    - `delivered_at`: when the last response ended, once the whole blob was requested and its final byte sent. Each
+      later response updates it, because a runtime that downloads ranges in parallel may get the final byte first.
+    - `verified`: whether the agent verified every response.
+    - `committed`: whether the store reported the blob before the delivery ended.
+    - `suspects`, `relays`: the origins of failed deliveries, and the relays that passed on their bytes.
+    - `cleared`: the holders whose copies passed an audit.
+    - `relays_asked`: whether the relays have been asked for their origins.
     """
 
     since: float
@@ -111,7 +128,7 @@ class _Case:
     relays_asked: bool = False
 
     def begin(self) -> None:
-        """Another delivery begins."""
+        """Reset the fields that describe one delivery."""
         self.lists = []
         self.whole = False
         self.delivered_at = None
@@ -131,8 +148,9 @@ class _Case:
 
 
 class Quarantine:
-    """Tracks suspect and blamed sources. `answering_since` returns when the runtime came up, or None while it
-    is down.
+    """Tracks suspect and blamed sources.
+
+    `answering_since` returns the time at which the runtime came up, or None while the runtime is down.
     """
 
     def __init__(
@@ -145,7 +163,9 @@ class Quarantine:
         self._blamed: dict[str, dict[Digest, float]] = {}
 
     def gives(self, digest: Digest, lists: Lists, *, partial: bool = False) -> None:
-        """A response to the runtime starts: the whole blob, or a `partial` range. The lists may grow afterwards."""
+        """Record the start of a response to the runtime. `partial` says that it is a range. `lists` may grow
+        afterwards.
+        """
         case = self._case(digest, keep=True)
         if not case.in_doubt:  # a large blob may take most of `SUSPECT_S`
             case.since = self._clock()
@@ -158,7 +178,11 @@ class Quarantine:
             case.lists[:2] = [([*{*oldest[0], *second[0]}], [*{*oldest[1], *second[1]}])]
 
     def gave(self, digest: Digest, lists: Lists, *, to_end: bool, verified: bool, partial: bool = False) -> None:
-        """A response to the runtime has ended. A range adds to the earlier responses."""
+        """Record the end of a response to the runtime. A range (`partial`) belongs to the same delivery as earlier
+        responses.
+
+        `to_end` says that the blob's final byte was sent, and `verified` that the agent checked the hash.
+        """
         self.gives(digest, lists, partial=partial)
         case = self._cases[digest]
         case.verified &= verified
@@ -168,7 +192,11 @@ class Quarantine:
             self.committed(digest)
 
     def doubted(self, digest: Digest, *, from_start: bool) -> bool:
-        """The runtime requests a blob that the store lacks. Returns whether to hash it."""
+        """Record that the runtime requests a blob that the store lacks, and return whether the agent should hash the
+        blob.
+
+        `from_start` says that the request starts at the first byte, and so begins a new delivery.
+        """
         case = self._case(digest)
         if case.delivered_at is not None and case.delivered_at > self._clock() - COMMIT_S:
             return case.in_doubt  # it may be committed yet
@@ -188,7 +216,10 @@ class Quarantine:
         return case.in_doubt
 
     def given(self, digest: Digest) -> Given:
-        """The origins that this node reports as a relay: the blamed ones, or else the suspects, or else all."""
+        """Return the origins that this node reports when it is asked as a relay.
+
+        These are the blamed origins if there are any, or else the suspects, or else all origins of the last delivery.
+        """
         if to_blame := frozenset(name for name in list(self._blamed) if digest in self._still_blamed(name)):
             return Given(to_blame)
         case = self._case(digest)
@@ -201,12 +232,14 @@ class Quarantine:
         return set() if were_asked else set(case.relays)
 
     def told(self, digest: Digest, givers: Iterable[str], *, all_said: bool = True) -> None:
-        """The relays named these origins. `all_said` is ignored: an audit decides who is to blame."""
+        """Add the origins that the relays named (`givers`) to the suspects. `all_said` is ignored: an audit decides the
+        blame.
+        """
         case = self._case(digest)
         case.suspects |= set(givers) - case.cleared
 
     def clear(self, digest: Digest, name: str) -> None:
-        """A suspect's copy has the right hash."""
+        """Record that a suspect's copy has the right hash, so that it is no longer suspect."""
         log.info("the copy of %s on %s is correct", digest, name)
         case = self._case(digest)
         case.suspects.discard(name)
@@ -222,7 +255,7 @@ class Quarantine:
             self._cases.pop(event.digest, None)
 
     def committed(self, digest: Digest) -> None:
-        """The runtime's store has the blob, so its last delivery was correct."""
+        """Record that the runtime's store has the blob, which shows that the last delivery was correct."""
         case = self._case(digest)
         if case.delivered_at is None:
             case.committed = True
@@ -230,7 +263,11 @@ class Quarantine:
             del self._cases[digest]
 
     def blame(self, digest: Digest, givers: Iterable[str], relays: Iterable[str] = ()) -> None:
-        """Bytes from these origins have the wrong hash. With several origins, or relays, all are only suspects."""
+        """Record that bytes from the origins `givers` have the wrong hash.
+
+        A single origin that sent the bytes directly is blamed. With several origins, or with relays, the culprit is
+        unknown, and the origins only become suspects.
+        """
         names, given = sorted(set(givers)), Given(frozenset(givers), frozenset(relays))
         if len(names) > 1 or given.relays:
             case = self._case(digest, keep=True)
@@ -247,20 +284,22 @@ class Quarantine:
             self._blamed.setdefault(names[0], {})[digest] = self._clock() + BLAME_S
 
     def blames_upstream(self, digest: Digest) -> bool:
-        """Whether the registry sent wrong bytes for a blob."""
-        return not self._may("upstream", digest)
+        """Whether the registry is blamed for this digest, or for so many others that it is excluded altogether."""
+        return not self._is_allowed("upstream", digest)
 
     def trusted(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:
         """The holders that are neither suspect nor to blame for the digest."""
         suspects = self._case(digest).suspects
-        return [each for each in holders if each.target.name not in suspects and self._may(each.target.name, digest)]
+        return [
+            each for each in holders if each.target.name not in suspects and self._is_allowed(each.target.name, digest)
+        ]
 
     def suspects(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:
         """The holders that are suspect for the digest, but not blamed."""
         suspects = self._case(digest).suspects
-        return [each for each in holders if each.target.name in suspects and self._may(each.target.name, digest)]
+        return [each for each in holders if each.target.name in suspects and self._is_allowed(each.target.name, digest)]
 
-    def _may(self, name: str, digest: Digest) -> bool:
+    def _is_allowed(self, name: str, digest: Digest) -> bool:
         blamed = self._still_blamed(name)
         return digest not in blamed and len(blamed) < DIGESTS_MAX
 
@@ -272,7 +311,7 @@ class Quarantine:
         return blamed
 
     def _case(self, digest: Digest, *, keep: bool = False) -> _Case:
-        """The digest's case. If there is none, an empty one, which is remembered only with `keep`."""
+        """Return the digest's case, or a new empty one. A new case is remembered only if `keep` is set."""
         now = self._clock()
         while self._cases and next(iter(self._cases.values())).since <= now - SUSPECT_S:
             self._cases.popitem(last=False)

@@ -1,12 +1,11 @@
-"""Which holder to ask first. Pure.
+"""Decides which holder to ask first. There is no I/O: the clock and the randomness are arguments.
 
-Holders come first that are up, not suspected by gossip, not full and in this node's zone. Among equals, the less loaded
-of two random ones wins, which spreads load almost as well as knowing every load (Mitzenmacher, "The power of two
-choices in randomized load balancing", 2001). A holder's load is this node's downloads from it, plus the other uploads
-that it reported recently.
+Holders are sorted by four criteria, most important first: the holder is up, gossip does not suspect it, it has a free
+upload slot, and it is in this node's zone. Among equals, the less loaded of two random holders wins, which spreads load
+almost as well as knowing every load (Mitzenmacher, "The power of two choices in randomized load balancing", 2001). A
+holder's load is this node's downloads from it, plus the other uploads that it reported recently.
 
-A holder that is not up (`mirror.p2p.peers.health`) is asked last rather than never, because it may be the only one
-left.
+A holder that is not up (`mirror.p2p.peers.health`) is ranked last rather than left out, because it may be the only one.
 """
 
 from __future__ import annotations
@@ -30,21 +29,30 @@ if TYPE_CHECKING:
 
 AVOID_S: Final = TIMING.avoid_s
 AVOID_CORRUPT_S: Final = TIMING.avoid_corrupt_s
-"""The defaults, under their released names."""
+"""This and `AVOID_S` are defaults of `Timing`, under the names that earlier releases exported."""
 LOAD_FRESH_S: Final = 5.0
-"""How long a peer's report of its load applies. A layer of 100 MB takes about a second."""
+"""How long a peer's report of its load applies. Loads change quickly: a layer of 100 MB takes about a second."""
 SWEEP_S: Final = 60.0
-"""How often old reports are dropped. Where nodes come and go, names are not used again."""
+"""How often old load reports are dropped. They would pile up where nodes come and go, because names are not reused."""
 
 
 @dataclass(slots=True)
 class Search:
-    """One search for a holder, in one `zone` or (None) in any, for a client that has already waited for `waited_s`.
+    """The inputs and findings of one search for a peer that can serve a blob.
 
-    The search records the peers that broke off or did not answer (`lost`), have nothing for this node (`absent`), or
-    have nothing yet (`barren`). It ends at a peer that serves the blob only `in_pieces`. `ask_uploader` lets the
-    download's watcher ask the peer whether it is too slow. `progress` and `referred` are what the coordinator said
-    (`mirror.p2p.coordination.messages.Follow`).
+    The caller sets:
+
+    - `zone`: the zone to search in, or None for any zone.
+    - `waited_s`: how long the client has already waited.
+    - `ask_uploader`: lets the download's watcher ask the peer whether it is too slow.
+    - `progress`, `referred`: copied from the coordinator's answer (`mirror.p2p.coordination.messages.Follow`).
+
+    The search records:
+
+    - `lost`: the peers that broke off or did not respond.
+    - `absent`: the peers that cannot serve the blob to this node.
+    - `barren`: the peers that have no bytes of the blob yet.
+    - `in_pieces`: the peer that ended the search because it serves the blob only in pieces.
     """
 
     zone: str | None = None
@@ -60,7 +68,13 @@ class Search:
 
 @dataclass(frozen=True, slots=True)
 class Opinion:
-    """What decides a holder's rank. `load` is the share of its upload slots that is in use, and can exceed 1."""
+    """The inputs to a holder's rank, for display.
+
+    - `near`: whether the holder is in this node's zone.
+    - `avoided_s`, `avoided_because`: for how many more seconds a failed download counts against it, and why that
+      failed.
+    - `load`: the fraction of its upload slots that is in use. It can exceed 1.
+    """
 
     near: bool
     avoided_s: float
@@ -88,23 +102,25 @@ class PeerRanking:
         self._swept_at = clock()
 
     def begin(self, holder: Holder) -> None:
-        """A download from the holder starts."""
+        """Record the start of a download from the holder."""
         self._busy[holder.target.name] += 1
 
     def end(self, holder: Holder) -> None:
-        """A download from the holder has ended, with or without success."""
+        """Record the end of a download from the holder, with or without success."""
         self._busy[holder.target.name] -= 1
         if not self._busy[holder.target.name]:
             del self._busy[holder.target.name]
 
     def hear(self, holder: Holder, load: Load) -> None:
-        """The holder reported its load, in a response whose own download has not begun yet."""
+        """Record the load that a holder reported in a response. Call this before `begin` for that response's
+        download.
+        """
         others = max(0, load.uploads - self._busy[holder.target.name])
         self._reports[holder.target.name] = _Report(others, load.slots, self._clock())
         self._sweep()
 
     def fail(self, holder: Holder, error: UnavailableError) -> None:
-        """A request to the holder failed."""
+        """Record that a request to the holder failed."""
         self.health.download_failed(
             holder.target.name, str(error), self._clock(), corrupt=isinstance(error, CorruptError)
         )

@@ -1,7 +1,7 @@
-"""Remembers how fast registries were, and which peers were too slow. Pure: time is an argument.
+"""Remembers how fast registries were, and which peers were too slow. There is no I/O, and time is an argument.
 
-`mirror.p2p.coordination.overtaking` uses these rates to decide whether another source is worth a sample. After it has
-left a peer, they keep the next downloads away from that peer.
+`mirror.p2p.coordination.overtaking` uses these rates to decide whether another source is worth a *sample*, a short test
+download. Once a download has left a slow peer, the rates also keep the next downloads away from that peer.
 """
 
 from __future__ import annotations
@@ -9,14 +9,17 @@ from __future__ import annotations
 from typing import Final
 
 FACTOR: Final = 3.0
-"""A source is left for one that is this many times as fast. A sample is discarded, so it is faster than a real
-download. A lower factor replaces healthy sources."""
+"""How many times as fast another source has to be before a download switches to it.
+
+A sample's bytes are discarded, so a sample is faster than a real download. A lower factor would replace healthy
+sources.
+"""
 RECENT_S: Final = 60.0
 """How long a rate is trusted without a new measurement."""
 MEASURED_BYTES_MIN: Final = 2_000_000
-"""The time of a shorter download depends more on buffers and round trips than on the rate."""
+"""The smallest download whose rate is recorded. The time of a shorter one depends mostly on buffers and round trips."""
 AVOIDED_S_MIN: Final = 0.5
-"""A slow holder is still used for an object that it sends within this time."""
+"""The download time up to which a slow holder is still preferred to a faster registry."""
 ENTRIES_MAX: Final = 256
 """The maximum number of registries, and of slow peers. The oldest entry is dropped first."""
 

@@ -22,7 +22,9 @@ PATH: Final = "/-/sample"
 SAMPLE_BYTES: Final = Probe.SAMPLE.value
 SAMPLE_BYTES_MAX: Final = 1024 * 1024
 APART_HEADER: Final = "Skvaller-Body-Apart"
-"""Says that the body starts a packet of its own. Agents of 0.1.0 send it in one packet with the head."""
+"""Says that the peer sends a response's body in other packets than its head. Agents of 0.1.0 send both in one
+packet.
+"""
 
 _NUMBER = re.compile(r"\d{1,7}", re.ASCII)
 

@@ -1,6 +1,7 @@
-"""The peers as a source: the gossiped index names the holders of an object, and they are asked over HTTP.
+"""The peers as a source: the gossiped index names the holders of an object, and this module asks them over HTTP.
 
-`mirror.p2p.peers.ranking` puts them in order, and `mirror.p2p.peers.health` says which of them can be asked.
+`mirror.p2p.peers.ranking` puts the holders in order, and `mirror.p2p.peers.health` says which of them can be asked. A
+peer is *full* if it has no free upload slot. It then names other peers to ask (`mirror.p2p.peers.upload_slots`).
 """
 
 from __future__ import annotations
@@ -70,37 +71,47 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.peers")
 
 TRIES_MAX: Final = 4
-"""How many holders are asked for one object."""
+"""The maximum number of holders that `Peers.resolve` and `Peers.open` ask for one object."""
 CANDIDATES_MAX: Final = 16
-"""From how many holders those are chosen. A full peer moves the ones that it names to the front."""
+"""The maximum number of holders that a search starts with. The peers that a full peer names are put in front of
+them.
+"""
 
 OTHERS_PROBED: Final = 3
 """The number of other holders that are probed when one is late. The cause may be this node's own network."""
 
 HOPS_MAX: Final = 40
-"""How many peers are asked on the way down a chain or tree. A chain has `mirror.p2p.peers.upload_slots.CHAIN_MAX`
-nodes, a tree's depth is the logarithm of its size, and some nodes are asked twice.
+"""The maximum number of requests in `Peers.open_from`, which follows referrals down a chain or tree.
+
+A chain has up to `mirror.p2p.peers.upload_slots.CHAIN_MAX` nodes, a tree's depth is the logarithm of its size, and some
+nodes are asked twice.
 """
 HOPS_S: Final = TIMING.hops_s
 HOPS_S_MAX: Final = TIMING.hops_s_max
-"""The defaults, under their released names."""
+"""This and `HOPS_S` are defaults of `Timing`, under the names that earlier releases exported."""
 
 EXTRA_SLOT_WAIT_S: Final = 30.0
-"""An agent adds this to the wait that it reports for a tiny blob, and for a small one while it lags. That earns it an
-upload slot beyond the usual ones: the upload costs the peer little more than a refusal, and a retry takes longer."""
+"""The seconds that are added to `Skvaller-Waited` for a tiny blob, and also for a small blob while this agent lags.
+
+A peer grants extra upload slots to a request that has waited. Such a small upload costs the peer little more than a
+refusal, and a retry would take longer.
+"""
 
 PART_BYTES_MAX: Final = 128 * 1024
-"""The limit for a member's description of its part in a rollout, which has a few hundred names at most."""
+"""The maximum size of a response to `Peers.ask_part`. Such a response has a few hundred names at most."""
 
 T = TypeVar("T", bound="Content | Descriptor")
 
 
 class Peers:
-    """Content from other nodes (a `Source`), by digest only. Requests carry this node's `name`, for display.
+    """A `Source` of content from other nodes, by digest only.
 
-    `fetched` gets a peer's zone and the number of bytes that came from it. `protection` returns the rules for private
-    images that this node enforces, and `members` the names of all other members. Sources that share a `ranking`
-    have to share their `paths` too, or each counts this agent's lag, and cannot probe a peer that the other found down.
+    - `name` is this node's name, which requests carry.
+    - `fetched` is called with a peer's zone and the number of bytes that came from the peer.
+    - `protection` returns the rules for private images that this node enforces.
+    - `members` returns the names of all other members.
+    - `paths` has to be shared by all instances that share a `ranking`. Otherwise each instance records this agent's lag
+      again, and none can probe a peer that another instance found down.
     """
 
     def __init__(
@@ -160,8 +171,9 @@ class Peers:
     async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
         """Open the digest at one of these holders, or at a peer that they name. `search` records what was found.
 
-        A full peer names its downloaders. A peer that expects its first bytes is asked again after the others. Raises
-        `FullError` or `NotYetError` if a peer only lacked a slot or bytes, otherwise the last `SourceError`.
+        A full peer names the nodes that download from it, and those are asked next. A peer that is still waiting for
+        its first bytes is asked again after the others. Raises `FullError` or `NotYetError` if a peer only lacked a
+        slot or bytes, and otherwise another `SourceError`.
         """
         clock = asyncio.get_running_loop().time
         began = clock()
@@ -169,7 +181,8 @@ class Peers:
         def ask(holder: Holder) -> Awaitable[Content]:
             return self.open_at(holder, request, search.waited_s + clock() - began, search.ask_uploader)
 
-        # A blob that is verified first has arrived whole when the peer has answered, so hedging would fetch it twice.
+        # Unless the caller hashes a blob, a small one is downloaded and verified before `open_at` returns. Hedging
+        # would then fetch it twice.
         hedges = request.hashes and request.kind is Kind.BLOB
         if request.slot_at:
             holders = [holder for holder in holders if holder.target.name == request.slot_at] or holders
@@ -183,7 +196,8 @@ class Peers:
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
         """Ask a member about its part in a rollout (`mirror.p2p.coordination.rollout_view`). Raises `UnavailableError`.
 
-        With `anyway` it is asked even if it is down. The connection is closed, because the pool is for content.
+        With `anyway`, the member is asked even if it is down. The connection is closed afterwards, so that it takes no
+        space in the pool of connections for content.
         """
         ask = self._ask_directly if anyway else self._send
         answer = await ask("GET", holder, path, {"Connection": "close"})
@@ -225,25 +239,27 @@ class Peers:
         *,
         hedges: bool,
     ) -> T:
-        """The first successful answer of these holders and of the peers that full ones name; see `open_from`.
+        """Return the first successful response of these holders, or of the peers that full holders name; see
+        `open_from`.
 
-        If it `hedges`, a late peer races with the next one. That stops once a peer was full or had nothing yet, because
-        the peers that it names may be waiting for bytes themselves.
+        At most `tries` requests are sent. With `hedges`, the next peer is asked too when one is late. Hedging stops
+        once a peer was full or had no bytes yet, because the peers that it names may be late only because they wait for
+        bytes themselves.
         """
         failure: UnavailableError | None = None
-        soon: FullError | NotYetError | None = None
+        retryable: FullError | NotYetError | None = None
         candidates = self._candidates(holders)
-        heard_of = {holder.target.name for holder in candidates}
+        seen = {holder.target.name for holder in candidates}
         clock = asyncio.get_running_loop().time
         began = clock()
         async with Race(ask, _discard, self._patience) as race:
             while True:
                 candidates = [holder for holder in candidates if self.paths.is_open(holder.target.name)]
-                limit_s = self._timing.hops_s if soon else self._timing.hops_s_max
-                goes_on = bool(candidates and tries) and clock() - began <= limit_s
-                if not (goes_on or race.running):
+                limit_s = self._timing.hops_s if retryable else self._timing.hops_s_max
+                can_try_more = bool(candidates and tries) and clock() - began <= limit_s
+                if not (can_try_more or race.running):
                     break
-                may_hedge = hedges and goes_on and not soon and not self._is_lagging()
+                may_hedge = hedges and can_try_more and not retryable and not self._is_lagging()
                 answered = await race.next(may_hedge=may_hedge) if race.running else None
                 if answered is None:
                     if race.running:
@@ -259,18 +275,18 @@ class Peers:
                     search.absent.add(holder.target.name)
                     request.missed.add(holder.target.name)
                 except NotYetError as error:
-                    soon = error
+                    retryable = error
                     search.barren.add(holder.target.name)
                     candidates.append(holder)
                 except FullError as error:
                     request.trace.note(What.FULL, "peer", holder.target.name)
-                    soon = error
+                    retryable = error
                     if error.in_pieces:
                         search.in_pieces = holder
                         raise
                     named = [other for other in candidates if other.target.name in error.alternatives]
-                    new = [name for name in error.alternatives if name not in heard_of | request.left_out]
-                    heard_of.update(new)
+                    new = [name for name in error.alternatives if name not in seen | request.left_out]
+                    seen.update(new)
                     named += [
                         each for each in map(self._index.member, new) if each and search.zone in (None, each.zone)
                     ]
@@ -279,7 +295,7 @@ class Peers:
                     failure = self._note(holder, request, error)
                     search.lost.add(holder.target.name)
                     request.missed.add(holder.target.name)
-        raise soon or failure or self._no_holder_error(request, holders)
+        raise retryable or failure or self._no_holder_error(request, holders)
 
     def _is_lagging(self) -> bool:
         return self.paths.health.is_lagging(asyncio.get_running_loop().time())
@@ -309,7 +325,9 @@ class Peers:
         return answer.headers
 
     async def _fetch_sample(self, name: str, size: int, connect_s: float) -> None:
-        """See `mirror.p2p.peers.probes`. A member that has left passes every probe."""
+        """Run one probe for `Paths`; a `size` of 0 only connects. A member that has left passes, which ends its
+        probing.
+        """
         if (holder := self._index.member(name)) is None:
             return
         if size:
@@ -344,14 +362,16 @@ class Peers:
         return content
 
     def _content(self, holder: Holder, request: Request, answer: PeerResponse) -> Content:
-        """Read a response's head. Raises `NotFoundError` if its bytes would come from this node itself."""
+        """Turn a response into `Content`. Raises `NotFoundError` if its bytes pass through this node, or through too
+        many.
+        """
         descriptor, positions, _ = read_head(request, answer)
         if len(positions or ()) != answer.length and answer.status != 416:
             raise UnavailableError("the peer sent more than the requested range")
         lineage = (holder.target.name, *read_names(answer.headers.get(LINEAGE_HEADER), LINEAGE_MAX))
         if self._index.me().name in lineage or len(lineage) > LINEAGE_MAX:
             raise NotFoundError(f"{holder.target.name} has its bytes from this node, or from very far")
-        givers = read_names(answer.headers.get(GIVERS_HEADER), LINEAGE_MAX) or lineage[:1]
+        origins = read_names(answer.headers.get(GIVERS_HEADER), LINEAGE_MAX) or lineage[:1]
         source = "peer" if answer.headers.get(SOURCE_HEADER, "store") == "store" else "peer_in_flight"
         return Content(
             descriptor,
@@ -359,11 +379,11 @@ class Peers:
             answer,
             "peer",
             holder.target.name,
-            list(givers),
+            list(origins),
             zone=holder.zone,
             source=source,
             lineage=lineage,
-            relays=[name for name in lineage if name not in givers],
+            relays=[name for name in lineage if name not in origins],
             only_reader=source == "peer" and answer.headers.get(ONLY_READER_HEADER) == "1",
         )
 
@@ -428,7 +448,7 @@ class Peers:
         return await self._client.ask(holder.url, method, path, headers, connect_s, connected=connected)
 
     def _note(self, holder: Holder, request: Request, error: UnavailableError) -> UnavailableError:
-        """Record a failure, and return it with the holder's name."""
+        """Record a holder's failure, and return a new error whose message includes the holder's name."""
         name = holder.target.name
         self._ranking.fail(holder, error)
         if isinstance(error, UnreachableError):
@@ -439,9 +459,11 @@ class Peers:
 
 
 class LastResort:
-    """The registries, and when they fail, the peers that were passed over: those that are down, then the `suspects`.
+    """Wraps the registries, and falls back to peers that are normally skipped when a registry fails.
 
-    A blob that has suspects is in doubt, so the caller hashes it (`mirror.p2p.peers.quarantine`).
+    It first tries the holders that were down and now pass a probe. It then tries the holders that `suspects` returns,
+    which may have wrong bytes. That is safe because the caller hashes a blob that has suspects
+    (`mirror.p2p.peers.quarantine`).
     """
 
     def __init__(
@@ -452,11 +474,11 @@ class LastResort:
         self._suspects = suspects
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object at the registry, or at one of those peers if that fails."""
+        """Describe an object at the registry, or at a normally skipped peer if the registry fails."""
         return await self._first(request, self._upstream.resolve, self._peers.resolve)
 
     async def open(self, request: Request) -> Content:
-        """Open an object at the registry, or at one of those peers if that fails."""
+        """Open an object at the registry, or at a normally skipped peer if the registry fails."""
         return await self._first(request, self._upstream.open, self._peers.open)
 
     async def _first(
@@ -518,17 +540,17 @@ class PeerBody(ObservedBody):
 
     @property
     def came(self) -> int:
-        """See `Stream`."""
+        """The number of bytes that have arrived, whether or not they have been read."""
         return self._body.came if isinstance(self._body, PeerResponse) else self.taken
 
     def leave(self) -> None:
-        """See `Stream`."""
+        """End the download early without counting that against the peer."""
         if isinstance(self._body, PeerResponse) and not self._body.over:  # else its connection may be reused
             self.left = True
             self._body.cut()
 
     def leave_if_slow(self) -> None:
-        """See `Stream`."""
+        """From now on, end the download if its rate is too low."""
         if self._watch is not None:
             self._watch.judge_rate(lambda: self._piece)
 

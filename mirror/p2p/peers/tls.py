@@ -1,11 +1,12 @@
 """Optional mutual TLS between peers, with certificates that can be renewed without a restart.
 
-All members have certificates of one CA, which serves only this cluster: any certificate of it is a member's, whatever
-its name. Every request also carries the MAC of the cluster secret.
+All members have certificates from one CA, which serves only this cluster. Any certificate from that CA is accepted as a
+member's, whatever name it has. Every request also carries the MAC of the cluster secret.
 
 The files are checked for each new connection, and read again if they have changed. If they cannot be read or do not
-match, the last good ones stay in use, because a renewal writes them one after the other. Each new
-connection then tries again: a lack of descriptors or permissions can pass while the files stay the same.
+match each other, the last good ones stay in use, because a renewal writes the files one after the other. Each new
+connection then tries to read them again, because a lack of file descriptors or permissions can end without any change
+to the files.
 """
 
 from __future__ import annotations

@@ -24,9 +24,11 @@ if TYPE_CHECKING:
 ROUND_S: Final = 0.5
 """The approximate time in which each upload sends one slice."""
 TURN_BYTES_MAX: Final = 1024 * 1024
+"""The size of the largest slice."""
 TURN_BYTES_MIN: Final = 4 * 1024
+"""The size of the smallest slice, except at the end of a chunk."""
 SAVED_S: Final = 0.05
-"""Unused capacity can still be used for this long, because the event loop is sometimes late."""
+"""How long unused capacity stays available. This lets uploads catch up when the event loop was late."""
 
 
 class UploadRate:
@@ -96,7 +98,10 @@ class _PacedBody:
 
 
 def _parts(piece: Piece, rate: UploadRate) -> Iterator[tuple[Piece, int]]:
-    """Split a piece into slices, and yield each with its size. The piece gets their progress and any failure."""
+    """Split the chunk `piece` into slices, and yield each with its size.
+
+    For a file or socket chunk, the bytes sent and any failure are copied from each slice back to `piece`.
+    """
     if isinstance(piece, bytes):
         start = 0
         while start < len(piece):

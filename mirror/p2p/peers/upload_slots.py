@@ -1,15 +1,16 @@
 """Upload slots: how many blobs a node serves to its peers at a time. ASGI middleware of the peer listener.
 
-More uploads would only slow each other down. So a full node answers 503 at once, and names other nodes to ask: first
-those that read the same blob from it, because they can forward it while it arrives. The nodes thus form a chain, in
-which each sends the blob once. In a large zone they form a tree, in which each sends it twice, unless they exchange
-pieces (`mirror.p2p.pieces`). The status is never 429, which runtimes retry at once.
+More uploads would only slow each other down. So a node without a free slot answers 503 at once, and names other nodes
+to ask. It first names its *readers*, the members that are downloading the same blob from it, because they can forward
+the blob while it arrives. The nodes thus form a chain, in which each node sends the blob once. In a large zone they
+form a tree, in which each node sends it twice, unless they exchange pieces (`mirror.p2p.pieces`). The status is never
+429, which runtimes retry at once.
 
 - Manifests are small and need no slot.
-- The first reader of a blob that this node is still downloading needs none. It mostly waits, and refusing it would cost
-  a second copy from the registry.
+- The first reader of a blob that this node is still downloading needs no slot. That upload mostly waits for bytes, and
+  refusing it would cost a second copy from the registry.
 - A reader that has waited gets an extra slot, so that slow readers cannot starve it.
-- A node that this one gets the blob from receives a 404 at once. It would wait for its own bytes.
+- A member through which this node is downloading the blob gets a 404 at once, because it would wait for its own bytes.
 """
 
 from __future__ import annotations
@@ -44,24 +45,41 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 CHILDREN_MAX: Final = 2
-"""The readers of one blob in a tree. With `k` of them, a large rollout takes about `k` times as long as one upload."""
+"""The number of readers that a node accepts for one blob in a tree, not counting extra slots.
+
+With `k` readers per node, a large rollout takes about `k` times as long as one upload.
+"""
 FAR_CHILDREN_MAX: Final = 1
-"""How many of them may be in other zones: the nodes of this zone have no other source."""
+"""How many readers of one blob may be in other zones. The rest is kept for this zone's nodes, which have no other
+source.
+"""
 CHAIN_MAX: Final = 32
-"""The largest zone that forms a chain. In a longer one, a node that fails or is slow delays too many others."""
+"""The number of nodes in the largest zone that forms a chain. In a longer chain, one slow node delays too many
+others.
+"""
 WAIT_S: Final = 3.0
-"""A reader earns one extra slot each time it has waited this long. A lower value weakens the limit in a slow network,
-and a higher one brings readers closer to their fallback to the registry."""
+"""The waiting time for which a reader earns one extra slot.
+
+A lower value weakens the limit in a slow network. A higher value brings readers closer to their fallback to the
+registry.
+"""
 OVERTAKING_WAIT_S: Final = 90.0
-"""A node that overtakes a slow reader reports this wait (`mirror.p2p.coordination.overtaking`). That earns it a slot
-beside the slow one, also from another zone.
+"""The waiting time that a node reports when it bypasses a slow peer to read from that peer's source.
+
+This earns the node a slot beside the slow peer, even from another zone (`mirror.p2p.coordination.overtaking`).
 """
 WAITED_DIGITS_MAX: Final = 4
-"""No reader waits for hours, so a longer number is ignored."""
+"""The maximum number of digits in `Skvaller-Waited`. No reader waits for hours, so a longer number is ignored."""
 ANSWERS_MAX: Final = 64
-"""The limit on open responses, unless there are more slots. It applies to extra slots and parallel ranges too."""
+"""The maximum number of open responses, including extra slots and parallel ranges.
+
+If more slots than this are configured, their number is the limit.
+"""
 FORWARDS_MAX: Final = 256
-"""How many unfinished blobs have a reader without a slot. A runtime downloads three layers of each image at a time."""
+"""The maximum number of blobs, still being downloaded here, whose first reader needs no slot.
+
+The limit is generous, because a runtime downloads only three layers of each image at a time.
+"""
 
 
 class SlotsObserver(RefusalObserver, Protocol):
@@ -85,7 +103,7 @@ class Surroundings:
     slow: Callable[[], bool]
     """Whether a reader recently found this node too slow. New readers then try other nodes first."""
     chains: Callable[[], bool] = lambda: False
-    """See `goes_in_chains`."""
+    """Whether this node's zone is small enough to form chains (`goes_in_chains`)."""
     holds: Callable[[Digest], bool] = lambda _digest: True
     """Whether this node's store has a blob."""
 
@@ -164,7 +182,7 @@ class UploadSlots:
         return (reader != "" and reader in blob.readers) or self.load.uploads < self._slots + extra
 
     def _has_enough(self, blob: _Blob, reader: str, extra: int) -> bool:
-        """Whether a blob has as many readers as it may. A member that reads it already may open further ranges."""
+        """Whether a blob already has its maximum number of readers. A present reader may always open further ranges."""
         near, readers = self._surroundings.near, set(blob.readers)
         if reader in readers:
             return False
@@ -172,7 +190,8 @@ class UploadSlots:
         if not near(reader) and len(alike) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
             return True
         if self._surroundings.chains():
-            # A follower that retries was too far behind the only reader, so it starts a new chain.
+            # The only reader keeps no copy. If a redirected member comes back, it was too far behind to follow that
+            # reader, so it may start a new chain.
             return len(alike - {blob.only_reader if reader in blob.redirected else None}) > extra
         return len(readers) >= CHILDREN_MAX + extra
 
@@ -182,8 +201,8 @@ class UploadSlots:
         readers = list(dict.fromkeys(blob.readers))
         self._rng.shuffle(readers)
         readers.sort(key=lambda name: name == blob.only_reader)
-        # The node that was redirected just before this one is at the end of the chain, or on its way there. A retry
-        # gets the same name, because two nodes that wait for each other would get nothing.
+        # The node that was redirected just before this reader is at the end of the chain, or on its way there. A reader
+        # that retries gets the same name again and never a later node's, so that two nodes cannot wait for each other.
         before = takewhile(lambda name: name != reader, blob.redirected if surroundings.chains() else ())
         end = [name for name in before if surroundings.near(name) == surroundings.near(reader)][-1:]
         names = dict.fromkeys((*end, *readers, *surroundings.alternatives(digest)))
@@ -195,16 +214,17 @@ class _Blob:
     """The uploads of one blob."""
 
     is_forwarded: bool
-    """This node was still downloading it, so one reader takes no slot."""
+    """Whether this node was still downloading the blob when the first reader came. One reader then needs no slot."""
     readers: list[str] = field(default_factory=list)
-    """One name for each open response; "" if the request had none."""
+    """The reader's name for each open response; "" if the request had no name."""
     redirected: deque[str] = field(default_factory=lambda: deque(maxlen=CHAIN_MAX))
+    """The members that were refused and sent to other nodes, oldest first."""
     only_reader: str | None = None
-    """The member that was told that it reads alone. It keeps no copy for others."""
+    """The member that was told that it is the only reader, and so keeps no copy for others."""
 
     @property
     def slots(self) -> int:
-        """One for each member, however many ranges it reads."""
+        """The number of slots in use: one for each member, however many ranges it reads, less one if `is_forwarded`."""
         return len({*self.readers} - {""}) + self.readers.count("") - self.is_forwarded
 
 
@@ -223,7 +243,10 @@ def requested_blob(scope: Scope) -> Digest | None:
 
 
 def _marking_only_reader(blob: _Blob, reader: str, send: Send) -> Send:
-    """Tell the first reader of a stored blob that it reads alone. Other nodes want an unfinished blob as well."""
+    """Wrap `send` to add `Skvaller-Only-Reader` if the blob comes from the store.
+
+    A blob that is still being downloaded is never marked, because other nodes are likely to want it too.
+    """
 
     async def send_marked(message: Message) -> None:
         if message["type"] == "http.response.start" and Headers(scope=message).get(SOURCE_HEADER) == "store":

@@ -1,18 +1,26 @@
-"""A rollout in pieces: nodes that want the same blobs send each other what they have of them, in any order.
+"""Piece exchange: nodes that want the same blobs send each other the pieces that they have, in any order.
 
-**The downloader** (`download_policy`) fetches several pieces at a time. Each request lists the pieces that it lacks,
-and marks one as urgent if the runtime has waited long for it. It asks the member that has just sent a piece, or else
-one that it heard of recently.
+Each participating node is both a downloader and an uploader.
 
-**The uploader** (`upload_policy`) answers at once: with a piece, or that it is full, or that it has nothing. It picks
-the requested piece that it has sent least often, so rare pieces spread first without a global plan. It forwards a piece
-that is still arriving, if that arrives at about the usual rate. Each response names other members that take part.
+**The downloader** (`download_policy`) fetches several pieces at a time. Each request lists the pieces that the node
+lacks, and marks one as urgent if the runtime has waited long for it. The downloader prefers a member that has just sent
+it a piece, and otherwise asks another known participant.
 
-**Invariants.** A downloader has less of a piece than its uploader, so bytes never flow in a circle. No uploader waits
-for a downloader, and no downloader depends on one uploader. A node always asks for the first piece that it lacks.
+**The uploader** (`upload_policy`) responds at once: it sends a piece, or reports that it has no free upload slot, or
+that it has none of the requested pieces. It picks the requested piece that it has sent least often, so rare pieces
+spread first without a global plan. It also forwards a piece that it is still receiving, if the piece arrives at about
+the usual rate. Each response names other participants.
 
-Pieces are for large blobs that many nodes want at once (`mirror.p2p.pieces.uploader.STREAMS_MAX`), in zones that are
-too large for a chain, between agents that have the setting `pieces` on. All else is streamed, which costs less CPU.
-`mirror.p2p.coordination` still decides which node asks the registry. The two policies are pure: time and randomness are
-arguments.
+**Invariants.** A node uploads a piece only if it has more bytes of that piece than the downloader, so bytes never flow
+in a circle. No uploader waits for a downloader, and no downloader depends on a single uploader. A node always asks for
+the first piece that it lacks.
+
+Pieces are used when all of these conditions hold. Other blobs are streamed from one peer, which costs less CPU.
+
+- The blob is large, and many nodes want it at once (`mirror.p2p.pieces.uploader.STREAMS_MAX`).
+- The zone is too large for a chain.
+- Both agents have the setting `pieces` on.
+
+`mirror.p2p.coordination` still decides which node downloads from the registry. The two policies do no I/O: time and
+randomness are arguments.
 """

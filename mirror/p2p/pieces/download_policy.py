@@ -1,4 +1,8 @@
-"""Which member a node asks for pieces, when it asks, and how long a piece may take."""
+"""Decides which member a node asks for pieces, when it asks, and how long a piece may take.
+
+The *allowance* is the time that an agent adds to its deadlines while its own event loop lags
+(`mirror.p2p.peers.health`).
+"""
 
 from __future__ import annotations
 
@@ -14,51 +18,67 @@ if TYPE_CHECKING:
 DOWNLOADS_MAX: Final = 6
 """How many pieces a node downloads at a time. More make a rollout a little faster, and cost more CPU."""
 CONTACTS_MAX: Final = 32
+"""The maximum number of participants that a node remembers, and also of offers."""
 OFFER_S: Final = 0.5
-"""How long an offer is valid. After that, another node has taken the slot."""
+"""How long an offer (see `Contacts`) is valid. After that, another node has probably taken the free upload slot."""
 PAUSE_S: Final = 0.032
-"""The pause after a response without a piece. It doubles with each further one."""
+"""The first pause before the next request, after a response without a piece. It doubles with each such response."""
 PAUSE_S_MAX: Final = 0.064
+"""The usual upper limit for the pause. `Downloader.refused` raises the limit when more requests would not help."""
 IDLE_PART: Final = 1 / 4
+"""While all requests are refused, the pause may grow to this fraction of the time since the first refusal.
+
+On slow links the nodes wait for seconds, and frequent requests would use up the CPU of the few nodes that have pieces.
+"""
 IDLE_PAUSE_S_MAX: Final = 1.0
-"""The pause may grow to this part of the time since a piece last began, up to this limit. On slow links the nodes wait
-for seconds, and their requests would take the CPU from the few that have pieces."""
+"""The upper limit for the pause that `IDLE_PART` allows."""
 LAGGING_PAUSE: Final = 1 / 20
+"""The fraction of the allowance that is added to the pause."""
 LAGGING_LATE: Final = 1 / 5
-"""A node that is short of CPU adds these parts of its allowance to the pause, and to the wait for a response."""
+"""The fraction of the allowance that is added to the wait for a response."""
 LATE_S: Final = 0.05
+"""The shortest wait for a response before another member is asked as well."""
 LATE_S_MAX: Final = 0.25
+"""The longest wait for a response before another member is asked as well, not counting the allowance."""
 LATE: Final = 3.0
-"""A node sends one request at a time, because two uploaders would pick the same piece. It stops waiting for a response
-after this many times the usual delay, within the bounds above: on full links all responses are slow."""
+"""A response is late after this multiple of the usual response time, within `LATE_S` and `LATE_S_MAX`.
+
+A node sends its next request only when the previous one is answered or late, because two uploaders would pick the same
+piece. The limit is relative because all responses are slow on saturated links.
+"""
 OVERDUE: Final = 3.0
-"""A piece that takes this many times as long as usual continues from another member, at the same offset."""
+"""A piece is overdue after this multiple of its usual download time. Another member then sends the rest of it."""
 UNKNOWN_S: Final = 1.0
-"""When to check a piece again while there is no usual time yet."""
+"""The interval between checks for an overdue piece while no download time has been measured yet."""
 URGENT_S: Final = 3.0
+"""The shortest time that a runtime waits for a piece before the piece is marked as urgent."""
 URGENT_S_MAX: Final = 10.0
-"""The piece that a runtime waits for is urgent once it would be overdue, within these bounds. An uploader may have
-counted it as sent although it never arrived, and would then pick it last."""
+"""The longest time that a runtime waits for a piece before the piece is marked as urgent.
+
+Between the two limits, a piece becomes urgent when it would be overdue. The mark is needed because an uploader may have
+counted the piece as sent although it never arrived, and would then pick it last.
+"""
 PACE_WEIGHT: Final = 1 / 8
+"""The weight of the newest measurement in the moving averages of download rate and response time."""
 
 
 class Contacts:
-    """The other members that this node knows to take part.
+    """The other participants in the exchange that this node knows, and their offers.
 
-    A request shows which pieces its sender has. If the sender has a free upload slot, the request is also an *offer*.
-    Without offers, a small image takes 34 simulated nodes up to 15 % longer.
+    A request shows which pieces its sender has. If the sender has a free upload slot, the request is also an *offer* to
+    upload those pieces. Without offers, 34 simulated nodes take up to 15 % longer to pull a small image.
     """
 
     def __init__(self, me: str, rng: random.Random) -> None:
         self.has_free_slot = True
-        """Whether this node makes offers."""
+        """Whether this node has a free upload slot, which makes its requests offers."""
         self._me = me
         self._rng = rng
         self._names: list[str] = []
         self._offers: dict[str, tuple[float, Mapping[Hashable, int]]] = {}
 
     def hear(self, names: Iterable[str]) -> None:
-        """Add members. Once the list is full, each replaces a random one."""
+        """Add these members. Once the list is full, each new member replaces a random one."""
         for name in names:
             if name == self._me or name in self._names:
                 continue
@@ -68,14 +88,14 @@ class Contacts:
                 self._names[self._rng.randrange(CONTACTS_MAX)] = name
 
     def offer(self, name: str, had: Mapping[Hashable, int], now: float) -> None:
-        """Record that a member offers these pieces of each blob."""
+        """Record a member's offer. `had` maps each blob to a bit mask of the pieces that the member has."""
         self._offers.pop(name, None)
         self._offers[name] = now, had
         if len(self._offers) > CONTACTS_MAX:
             del self._offers[next(iter(self._offers))]
 
     def accept(self, wanted: Iterable[tuple[Hashable, Wanted]], now: float) -> str | None:
-        """Use up the newest valid offer of a wanted piece, and return its member."""
+        """Remove the newest valid offer that includes a wanted piece, and return the member that made it, or None."""
         for name, (at, had) in reversed(self._offers.items()):
             if now - at <= OFFER_S and any(had.get(key, 0) & lacked.bits << lacked.first for key, lacked in wanted):
                 del self._offers[name]
@@ -89,7 +109,7 @@ class Contacts:
             self._names.remove(name)
 
     def some(self, count: int, besides: str = "") -> list[str]:
-        """Up to `count` random members."""
+        """Return up to `count` random members, leaving out the member `besides`."""
         names = self._rng.sample(self._names, min(count + 1, len(self._names)))
         return [name for name in names if name != besides][:count]
 
@@ -101,7 +121,7 @@ class Pace:
         self.forget()
 
     def forget(self) -> None:
-        """Start again, because the next rollout may be much slower."""
+        """Discard the measurements, because the next rollout may be much slower."""
         self._bytes = self._seconds = 0.0
 
     def note(self, size: float, seconds: float) -> None:
@@ -114,20 +134,21 @@ class Pace:
         return size * self._seconds / self._bytes if self._bytes else None
 
     def overdue_at(self, arrival: Arrival, now: float) -> float:
-        """When to check a piece again. It is overdue if that is not after `now`.
+        """Return the time at which an arriving piece becomes overdue, or at which to check it again.
 
-        A nearly complete piece gets more time, because all nodes that read it from here would have to find it again.
+        A nearly complete piece gets more time. Abandoning it would also interrupt all nodes to which this node forwards
+        it.
         """
         usual_s = self.seconds(arrival.size)
         if usual_s is None:
             return now + UNKNOWN_S
-        is_nearly_there = arrival.have - arrival.had >= OVERDUE * (arrival.size - arrival.have)
-        return arrival.began_at + (OVERDUE + is_nearly_there) * usual_s
+        is_nearly_complete = arrival.have - arrival.had >= OVERDUE * (arrival.size - arrival.have)
+        return arrival.began_at + (OVERDUE + is_nearly_complete) * usual_s
 
     def wanted(self, pieces: Pieces, now: float) -> Wanted:
-        """The pieces of a blob to ask for now."""
-        patience_s = min(max(OVERDUE * (self.seconds(pieces.piece_bytes) or 0.0), URGENT_S), URGENT_S_MAX)
-        return pieces.wanted(urgent=pieces.stalled_s(now) > patience_s)
+        """Return the pieces of a blob to request now. The first is urgent if the runtime has waited too long for it."""
+        urgent_after_s = min(max(OVERDUE * (self.seconds(pieces.piece_bytes) or 0.0), URGENT_S), URGENT_S_MAX)
+        return pieces.wanted(urgent=pieces.stalled_s(now) > urgent_after_s)
 
 
 class Downloader:
@@ -136,7 +157,7 @@ class Downloader:
     def __init__(self, contacts: Contacts) -> None:
         self.contacts = contacts
         self.allowance_s = 0.0
-        """The extra time for this node's own lag; see `mirror.p2p.peers.health`."""
+        """The time that this node adds to its deadlines because its event loop lags."""
         self._first: list[str] = []
         self._served: deque[str] = deque(maxlen=DOWNLOADS_MAX)  # each has just sent a piece, so it has a free slot
         self._pause_s = PAUSE_S
@@ -150,15 +171,18 @@ class Downloader:
         return min(max(LATE_S, LATE * self._answer_s), LATE_S_MAX) + LAGGING_LATE * self.allowance_s
 
     def answered(self, seconds: float) -> None:
-        """Record the delay of a response."""
+        """Record that a response came after `seconds`."""
         self._answer_s += (seconds - self._answer_s) * PACE_WEIGHT
 
     def ask_first(self, names: Iterable[str]) -> None:
-        """Ask these members once before all others. One that reads a stream learns from it to switch to pieces."""
+        """Ask each of these members once, before all others.
+
+        A member that is still streaming the blob learns from such a request that it should switch to pieces.
+        """
         self._first += names
 
     def whom(self, now: float, wanted: Sequence[tuple[Hashable, Wanted]] = ()) -> str | float:
-        """The member to ask now, or the time to call again."""
+        """Return the name of the member to ask now, or else the time at which to call this method again."""
         if preferred := self._first or self._served:
             return preferred.pop()
         if now < self._next_at:
@@ -166,17 +190,19 @@ class Downloader:
         return self.contacts.accept(wanted, now) or next(iter(self.contacts.some(1)), now + PAUSE_S_MAX)
 
     def began(self) -> None:
-        """A piece started to arrive."""
+        """Record that a piece started to arrive, which resets the pause."""
         self._pause_s, self._refused_since = PAUSE_S, None
 
     def got(self, name: str) -> None:
-        """A member sent a whole piece."""
+        """Record that a member sent a whole piece. It now has a free upload slot, so it is asked again."""
         self._served.append(name)
 
     def refused(self, now: float, coming: int = 0, usual_s: float | None = None) -> None:
-        """A member was full or had nothing, while `coming` pieces are arriving, which take `usual_s` each.
+        """Record a response without a piece, and pause before the next request.
 
-        The more are arriving, the less another one is worth. A small rollout never fills all slots.
+        `coming` is the number of pieces that are arriving, and `usual_s` the usual download time of one. The pause may
+        grow longer while more pieces are arriving, because one more download then gains little. Without this rule, a
+        small rollout, which never fills all download slots, would keep asking at the highest rate.
         """
         if self._refused_since is None:
             self._refused_since = now
@@ -185,6 +211,6 @@ class Downloader:
         self._pause_s = min(2 * self._pause_s, max(PAUSE_S_MAX, idle_s, (usual_s or 0.0) * coming / DOWNLOADS_MAX))
 
     def lost(self, name: str) -> None:
-        """A member does not answer."""
+        """Forget a member that did not respond or cannot be used."""
         self.contacts.lose(name)
         self._served = deque((other for other in self._served if other != name), DOWNLOADS_MAX)

@@ -1,9 +1,14 @@
-"""Downloads blobs in pieces from all members that take part, by the rules of `mirror.p2p.pieces`.
+"""Downloads blobs in pieces from all participating members, by the rules of `mirror.p2p.pieces`.
 
-The herd sees this as the peers, and `PieceDownloader.open_from` chooses between a stream and pieces. A blob that few
-nodes want comes as a stream from one peer, which costs less. The rest comes in pieces once all peers that could stream
-it are full, or other nodes ask this one for pieces. Pieces go straight into the transfer's file (`Request.gaps`). They
-keep arriving after the body has ended early, while the resume loop looks for another source.
+`PieceDownloader.open_from` chooses between a stream and pieces. A blob that few nodes want is streamed from one peer,
+which costs less CPU. The download uses pieces once the peers that could stream the blob have no free upload slot, or
+once other nodes ask this node for pieces of it.
+
+Pieces are written straight into the transfer's file. The *piece map* (`Request.gaps`) records which of them are there.
+If a body ends early, `mirror.core.content.resuming` looks for another source, and pieces keep arriving meanwhile.
+
+The *entry* of a download is the member that is asked first, usually the leader. The *origins* of a piece are the
+holders or the registry that its bytes first came from.
 """
 
 from __future__ import annotations
@@ -43,32 +48,42 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.source import Peers
     from mirror.p2p.pieces.download_policy import Pace
 
-    _Asked = Sequence[tuple["_Download", Wanted]]
+    _Requested = Sequence[tuple["_Download", Wanted]]
 
 FIRST_S: Final = 2.0
-"""How long the first piece may take to start. After that, the plan hears that no node has one yet."""
+"""How long `open_from` waits for the first piece to start before it reports that no node has a piece yet."""
 CROWDED_OUT_S: Final = 4.0
-"""A blob that has waited this long while other pieces are moving is only queued, and its source is accepted. Until then
-the plan asks the coordinator again: the registry may have refused the leader."""
+"""How long a request waits before a blob without a first piece is accepted as queued behind other pieces.
+
+This applies only while other pieces are moving. Until then `open_from` raises `NotYetError`, so that the coordinator is
+asked again: the registry may have refused the leader.
+"""
 SILENCE_S: Final = BODY_SILENCE_S
 """How long a blob may get no bytes before its reader looks for another source."""
 DOUBTED_SILENCE_S: Final = 3.0
 """How long a blob may get no bytes while its leader is unreachable."""
 OVERDUE_S_MIN: Final = 0.5
-"""No piece is given up sooner: a lost packet or a busy process can delay it that long."""
+"""The minimum time before a piece is abandoned as overdue. A lost packet or a busy process can delay it this long."""
 GATHER_BYTES: Final = 2 * 1024 * 1024
+"""The number of bytes that collect in the socket before a thread writes them to the file."""
 GATHER_S: Final = 0.5
-"""A thread writes to the file once this many bytes have arrived, or any after this time. The delay costs little,
-because this node has other pieces to forward meanwhile."""
+"""The time after which collected bytes are written even if there are fewer than `GATHER_BYTES`.
+
+The delay costs little, because this node has other pieces to forward meanwhile.
+"""
 GATHERS: Final = 3
+"""The approximate number of writes for one piece on a slow link, where bytes collect for longer than `GATHER_S`."""
 GATHER_S_MAX: Final = 2.0
-"""On a slow link the time grows up to this limit, so that a piece is written in about `GATHERS` parts."""
+"""The longest time for which bytes collect on a slow link."""
 
 log = logging.getLogger("mirror.peers")
 
 
 class PieceDownloader:
-    """The peers as the herd sees them. `own` has the members of this zone that take part."""
+    """Wraps `Peers` for `mirror.p2p.coordination.source`, and adds downloads in pieces.
+
+    `own` lists the participants in this node's `zone`, and `pace` measures this node's download rate.
+    """
 
     def __init__(
         self, peers: Peers, index: TrustedIndex, own: Contacts, pace: Pace, *, zone: str, rng: random.Random
@@ -98,9 +113,9 @@ class PieceDownloader:
         """Open a blob like `Peers.open_from`, but in pieces if the request allows it and many nodes want the blob."""
         if (gaps := request.gaps) is None:
             return await self._peers.open_from(holders, request, search)
-        able = [holder for holder in holders if holder.pieces and self._peers.paths.is_open(holder.target.name)]
-        if able and (gaps.wanted or search.referred):
-            entry, gaps.wanted = self._rng.choice(able), True
+        participants = [holder for holder in holders if holder.pieces and self._peers.paths.is_open(holder.target.name)]
+        if participants and (gaps.wanted or search.referred):
+            entry, gaps.wanted = self._rng.choice(participants), True
         else:
             try:
                 return self._until_wanted(await self._peers.open_from(holders, request, search), request, gaps)
@@ -108,9 +123,9 @@ class PieceDownloader:
                 if search.in_pieces is None:
                     raise
                 entry, gaps.wanted = search.in_pieces, True
-                self._zones[entry.zone].ask_first(self._taking_part(error.alternatives, entry.zone))
+                self._zones[entry.zone].ask_first(self._participants(error.alternatives, entry.zone))
         name, zone, start = entry.target.name, entry.zone, request.range.first if request.range else 0
-        self._zones[zone].contacts.hear(other.target.name for other in able if other.zone == zone)
+        self._zones[zone].contacts.hear(other.target.name for other in participants if other.zone == zone)
         download = self._start(_Download(request, gaps, name, zone, start))
         try:
             async with asyncio.timeout(FIRST_S):
@@ -140,9 +155,9 @@ class PieceDownloader:
         )
 
     def _until_wanted(self, content: Content, request: Request, gaps: Gaps) -> Content:
-        """End a stream when other nodes want the blob too. The resume loop then continues with pieces."""
+        """Make a stream end when other nodes request pieces of the blob. The content then continues in pieces."""
         stream = content.body
-        if not (content.positions and isinstance(stream, PeerBody) and self._taking_part([content.holder])):
+        if not (content.positions and isinstance(stream, PeerBody) and self._participants([content.holder])):
             return content
         rest = replace(content, stream=None, only_reader=False)
 
@@ -159,7 +174,7 @@ class PieceDownloader:
         return content
 
     def _start(self, download: _Download) -> _Download:
-        """Ask the download's entry for a piece, and other members from then on."""
+        """Register a download, ask its entry for a piece, and make sure that the zone's request loop runs."""
         gaps, zone, digest = download.gaps, download.zone, download.request.digest
         log.info(
             "downloading %s in pieces from byte %d on, because many nodes are pulling it",
@@ -180,30 +195,37 @@ class PieceDownloader:
         return download
 
     async def _run(self, zone: str) -> None:
-        """Ask one member after another, as long as the zone has downloads."""
+        """Request pieces from one member after another, as long as there are downloads from this zone."""
         clock, downloader, paths = asyncio.get_running_loop().time, self._zones[zone], self._peers.paths
         while downloads := self._unfinished(zone):
             self._changed.clear()
             downloader.allowance_s = paths.health.allowance_s(clock())
-            # A leader asks no other node, so its name would drop out of all lists of contacts.
+            # A leader sends no requests, so its name would otherwise drop out of every node's contacts.
             entries = (each.entry for each in downloads if not (each.gaps.pieces.coming or each.rest.failure))
             downloader.contacts.hear(entry for entry in entries if not paths.health.reason(entry))
             wanted = ((each, self._pace.wanted(each.gaps.pieces, clock())) for each in downloads)
-            asked = [(each, pieces) for each, pieces in wanted if pieces.bits][:OBJECTS_MAX]
-            whom: str | float = clock() + 1.0
-            if asked and len(self._requests) < DOWNLOADS_MAX:
-                whom = downloader.whom(clock(), [(each.request.digest, pieces) for each, pieces in asked])
-            if whom in self._unanswered:  # another request would only add to its backlog
+            requested = [(each, pieces) for each, pieces in wanted if pieces.bits][:OBJECTS_MAX]
+            member_or_time: str | float = clock() + 1.0
+            if requested and len(self._requests) < DOWNLOADS_MAX:
+                member_or_time = downloader.whom(clock(), [(each.request.digest, pieces) for each, pieces in requested])
+            if member_or_time in self._unanswered:  # another request would only add to its backlog
                 downloader.refused(clock())
                 continue
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(clock() + downloader.late_s if isinstance(whom, str) else whom):
-                    await (self._ask(whom, downloader, asked) if isinstance(whom, str) else self._changed).wait()
+                async with asyncio.timeout_at(
+                    clock() + downloader.late_s if isinstance(member_or_time, str) else member_or_time
+                ):
+                    await (
+                        self._ask(member_or_time, downloader, requested)
+                        if isinstance(member_or_time, str)
+                        else self._changed
+                    ).wait()
 
     def _unfinished(self, zone: str) -> list[_Download]:
-        """Forget finished downloads, fail silent ones, and return those of a zone.
+        """Forget finished downloads, fail those that have received no bytes for too long, and return those of a zone.
 
-        Uploaders prefer the first blob, so the one that gets least comes first: it would fall back to the registry.
+        The download with the fewest arriving pieces comes first, because uploaders prefer the first blob in a request.
+        That download is the most likely to time out and fall back to the registry.
         """
         paths, now = self._peers.paths, asyncio.get_running_loop().time()
         for gaps, each in list(self._downloads.items()):
@@ -217,7 +239,7 @@ class PieceDownloader:
         downloads = (each for each in self._downloads.values() if each.zone == zone)
         return sorted(downloads, key=lambda each: (len(each.gaps.pieces.coming), each.active_at))
 
-    def _ask(self, name: str, downloader: Downloader, asked: _Asked) -> asyncio.Event:
+    def _ask(self, name: str, downloader: Downloader, requested: _Requested) -> asyncio.Event:
         """Fetch a piece from a member in the background. The event is set once the member has answered."""
         answered = self._unanswered[name] = asyncio.Event()
 
@@ -233,26 +255,31 @@ class PieceDownloader:
             if not task.cancelled() and (error := task.exception()):
                 log.error("a piece could not be downloaded", exc_info=error)
 
-        task = asyncio.create_task(self._fetch(name, downloader, asked, answer))
+        task = asyncio.create_task(self._fetch(name, downloader, requested, answer))
         self._requests.add(task)
         task.add_done_callback(done)
         return answered
 
-    async def _fetch(self, name: str, downloader: Downloader, asked: _Asked, answered: Callable[[], None]) -> None:
+    async def _fetch(
+        self, name: str, downloader: Downloader, requested: _Requested, answered: Callable[[], None]
+    ) -> None:
         clock = asyncio.get_running_loop().time
-        asked, asked_at = [each for each in asked if self._index.may_give(name, each[0].request.digest)], clock()
+        requested, requested_at = (
+            [each for each in requested if self._index.may_give(name, each[0].request.digest)],
+            clock(),
+        )
         try:
-            async with aclosing(await self._send(name, asked)) as response:
-                downloader.answered(clock() - asked_at)
+            async with aclosing(await self._send(name, requested)) as response:
+                downloader.answered(clock() - requested_at)
                 names = read_names(response.headers.get(ALTERNATIVES_HEADER), ALTERNATIVES_MAX)
-                downloader.contacts.hear(self._taking_part(names))
+                downloader.contacts.hear(self._participants(names))
                 if response.status != 206:
                     coming = sum(len(gaps.pieces.coming) for gaps in self._downloads)
-                    downloader.refused(clock(), coming, self._pace.seconds(asked[0][0].gaps.pieces.piece_bytes))
-                    for download, _ in asked:
+                    downloader.refused(clock(), coming, self._pace.seconds(requested[0][0].gaps.pieces.piece_bytes))
+                    for download, _ in requested:
                         download.refused(name, response.status)
                     return
-                download, piece, offset = _read_piece_head(response, asked)
+                download, piece, offset = _read_piece_head(response, requested)
                 if download.gaps.pieces.lacks(piece) and not download.gaps.in_order:  # else another source was faster
                     downloader.began()
                     answered()
@@ -268,17 +295,17 @@ class PieceDownloader:
             log.debug("cannot ask %s for a piece: %s", name, error)
             downloader.refused(clock())
 
-    async def _send(self, name: str, asked: _Asked) -> PeerResponse:
+    async def _send(self, name: str, requested: _Requested) -> PeerResponse:
         holder = self._index.member(name)
         if holder is None:
             raise UnavailableError(f"{name} has left the cluster")
-        if not asked:
+        if not requested:
             raise NotFoundError(f"{name} sent wrong bytes")
         if not holder.pieces:
             raise UnavailableError(f"{name} no longer serves pieces")
         blobs = [
             WantedObject(each.request.repository, each.request.digest, each.gaps.pieces.size, wanted)
-            for each, wanted in asked
+            for each, wanted in requested
         ]
         path = write_question(blobs, offers=self._own.has_free_slot)
         return await self._peers.ask_for_piece(holder, path, [each.repository for each in blobs])
@@ -305,7 +332,8 @@ class PieceDownloader:
                         arrival.have, gaps.starved = arrival.have + length, False
                         self._downloads.get(gaps, download).active_at = clock()  # a piece may outlast its download
                         gaps.ring()
-            # An overdue piece takes at least this long. A broken one is left out: all would seem late after it.
+            # For an overdue piece this time is a lower bound. A piece that broke off is not recorded, because its short
+            # time would make all later pieces seem overdue.
             self._pace.note(arrival.size - offset, clock() - arrival.began_at)
         except (NoRoomError, NoThreadError) as error:
             self._downloads.pop(gaps, download).fail(f"nothing more can be written: {error}")
@@ -342,10 +370,12 @@ class PieceDownloader:
             timer.cancel()
 
     def _lose(self, name: str, error: UnavailableError) -> None:
-        """A member does not answer. End the downloads that it seems to lead, so that their plans find the new leader.
+        """Handle a member that does not respond. End the downloads that it seems to lead, so that they find a new
+        leader.
 
-        It leads if it is the entry, or an origin of a blob that has no holder. A leader that may only be busy is kept
-        while pieces arrive, because its link is the fullest of all.
+        A member seems to lead a download if it is the entry, or an origin of a blob that has no holder. A leader's link
+        is the busiest of all, so a timeout may only mean that it is busy. In that case the download is marked
+        (`_Download.doubted`) and continues while pieces arrive.
         """
         timed_out, is_member = isinstance(error.__cause__, TimeoutError), self._index.member(name) is not None
         may_be_busy = is_member and (timed_out or not self._peers.paths.is_open(name))
@@ -358,8 +388,8 @@ class PieceDownloader:
                 else:
                     each.fail(f"{name} is gone: {error}")
 
-    def _taking_part(self, names: Iterable[str], zone: str | None = None) -> list[str]:
-        """Those of these members that serve pieces, in one zone or in any."""
+    def _participants(self, names: Iterable[str], zone: str | None = None) -> list[str]:
+        """Return the members among `names` that serve pieces. With `zone`, return only those in that zone."""
         members = filter(None, map(self._index.member, names))
         return [member.target.name for member in members if member.pieces and zone in (None, member.zone)]
 
@@ -376,13 +406,17 @@ class _Download:
         self.rest = GapsPiece(gaps, len(self.positions))
         self.active_at = asyncio.get_running_loop().time()
         self.doubted = ""
-        """A leader that did not answer in time."""
+        """The name of a leader that did not respond in time, or ""."""
         self.is_queued = False
-        """The entry was full, so pieces are moving between other nodes."""
+        """Whether the entry had no free upload slot, which shows that it is sending pieces to other nodes."""
         self._error = UnavailableError
 
     def refused(self, name: str, status: int) -> None:
-        """A member sent no piece. Only 404 and 503 promise one later; after any other status a stream may work."""
+        """Record that a member responded with `status` and no piece. Only the entry's responses matter.
+
+        After a 404 or 503 the entry may send a piece later. Any other status fails the download unless pieces are
+        arriving, so that a stream can be tried.
+        """
         if name == self.entry:
             self.is_queued |= status == 503
             if status not in (404, 503) and not self.gaps.pieces.coming:
@@ -394,20 +428,25 @@ class _Download:
         self.gaps.ring()
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the rest of the blob as one piece."""
+        """Yield the rest of the blob as a single `GapsPiece`, which stands for bytes that arrive in the transfer's
+        file.
+        """
         yield self.rest
         if self.rest.sent < self.rest.length:
             raise self._error(self.rest.failure or "it was given up")
 
     async def aclose(self) -> None:
-        """Do nothing, because pieces may keep arriving. `Gaps.stop` ends them."""
+        """Do nothing, because pieces may keep arriving after the body is closed. `Gaps.stop` ends their downloads."""
 
 
-def _read_piece_head(response: PeerResponse, asked: _Asked) -> tuple[_Download, int, int]:
-    """The download, the piece and the offset in it that a response is for. Raises `UnavailableError`."""
+def _read_piece_head(response: PeerResponse, requested: _Requested) -> tuple[_Download, int, int]:
+    """Return the download, the piece's number and the offset in the piece that a response is for.
+
+    Raises `UnavailableError` if the response's headers do not describe the rest of a piece of a requested blob.
+    """
     content_range = response.headers.get("Content-Range", "")
     with suppress(ValueError, IndexError):
-        download, wanted = asked[int(response.headers.get(PIECE_HEADER, ""))]
+        download, wanted = requested[int(response.headers.get(PIECE_HEADER, ""))]
         pieces = download.gaps.pieces
         piece = int(content_range.removeprefix("bytes ").partition("-")[0]) // pieces.piece_bytes
         offset = sent_offsets(wanted).get(piece, 0)

@@ -2,18 +2,25 @@
 
     GET /-/pieces?w=registry.test/lib/app@sha256:...,1073741824,12,ffe3,12-524288
 
-names up to `OBJECTS_MAX` blobs, the most needed first. Each has its size, the first missing piece, the bits of the
-wanted pieces (`mirror.core.content.piece_state.Wanted`), and the offsets at which pieces broke off. A `!` after these
-makes the first piece urgent. `offers=1` says that the downloader has a free upload slot. All of it is in the URL, which
-the MAC covers.
+A request has one `w` parameter for each of up to `OBJECTS_MAX` blobs, the most needed first. After the repository and
+the digest come these fields (see `mirror.core.content.piece_state.Wanted`):
 
-The response is a 206 with a range of one blob, whose index in the request is in `Skvaller-Piece`. Or it is empty:
+- the blob's size;
+- the number of the first missing piece;
+- a hexadecimal bit mask of the wanted pieces, whose lowest bit stands for that first piece;
+- `piece-offset` for each piece whose download broke off, so that it resumes at that offset;
+- an optional `!`, which marks the first missing piece as urgent.
+
+`offers=1` says that the downloader has a free upload slot. Everything is in the URL, so the request's MAC covers it.
+
+The response is a 206 with a range of one blob. `Skvaller-Piece` has that blob's position in the request, from 0. Other
+responses carry no piece:
 
 - 404: the uploader has none of these pieces yet;
-- 503: it is full;
-- 410, or any other status: it cannot serve pieces of these blobs, so ask for a stream.
+- 503: the uploader has no free upload slot;
+- 410, or any other status: the uploader cannot serve pieces of these blobs, so the downloader should ask for a stream.
 
-Each response names other members that take part, in `Skvaller-Alternatives`.
+Each response names other participants, in `Skvaller-Alternatives`.
 """
 
 from __future__ import annotations
@@ -34,9 +41,11 @@ PATH: Final = "/-/pieces"
 OFFERS: Final = "&offers=1"
 PIECE_HEADER: Final = "Skvaller-Piece"
 OBJECTS_MAX: Final = 3
-"""The number of layers that a runtime downloads at a time."""
+"""The maximum number of blobs in one request. It equals the number of layers that a runtime downloads at a time."""
 BEGUN_MAX: Final = 16
+"""The maximum number of resume offsets for one blob in a request."""
 OBJECT_BYTES_MAX: Final = 2**43
+"""The largest blob size that a request may state."""
 
 _WANTED = re.compile(
     r"([^@,]{1,512})@([a-z0-9]+:[0-9a-f]+),(\d{1,13}),(\d{1,7}),([0-9a-f]{1,64})((?:,\d{1,7}-\d{1,8}){0,16})(!?)",
@@ -61,7 +70,9 @@ def write_question(objects: Iterable[WantedObject], *, offers: bool) -> str:
 
 
 def sent_offsets(wanted: Wanted) -> dict[int, int]:
-    """The offsets that fit into a request. The uploader sends any other piece from its start."""
+    """Return the resume offsets that fit into a request, by piece. The uploader sends any other piece from its
+    start.
+    """
     return dict(islice(wanted.begun.items(), BEGUN_MAX))
 
 

@@ -1,4 +1,6 @@
-"""Which piece a node sends in response to a request. The decision never waits."""
+"""Decides which piece a node sends in response to a request. The decision is made at once, without waiting for
+pieces.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +14,20 @@ if TYPE_CHECKING:
     from mirror.p2p.pieces.download_policy import Contacts, Pace
 
 UPLOADS_MAX: Final = 6
-"""How many pieces a node sends at a time: as many as it downloads. One more or less makes a rollout slower."""
+"""How many pieces a node sends at a time, which is as many as it downloads. One more or fewer makes a rollout
+slower.
+"""
 NAMES: Final = 4
 """How many other members a response names."""
 ON_TRACK: Final = 2.0
-"""A piece that is still arriving is forwarded if it takes at most this many times as long as usual."""
+"""A piece that is still arriving is forwarded if it has taken at most this multiple of the usual time, or is urgent."""
 
 Key = TypeVar("Key")
 
 
 @dataclass(frozen=True, slots=True)
 class Upload(Generic[Key]):
-    """A piece of a blob, from the byte `offset` of the piece on."""
+    """The decision to send piece number `piece` of the blob `object`, starting `offset` bytes into the piece."""
 
     object: Key
     piece: int
@@ -41,7 +45,10 @@ class Nothing:
 
 
 class Uploader(Generic[Key]):
-    """This node as an uploader. `pieces` returns what it has of a blob, and `pace` is its own download rate."""
+    """Picks the pieces that this node uploads, and counts the running uploads.
+
+    `pieces` returns the pieces that this node has of a blob. `pace` is this node's own download rate.
+    """
 
     def __init__(self, pieces: Callable[[Key], Pieces | None], pace: Pace, contacts: Contacts) -> None:
         self.contacts = contacts
@@ -50,7 +57,10 @@ class Uploader(Generic[Key]):
         self._pace = pace
 
     def answer(self, wanted: Iterable[tuple[Key, Wanted]], now: float) -> Upload[Key] | Full | Nothing:
-        """Pick an urgent piece, or else the rarest; the first blob wins a tie. Call `end` after an upload."""
+        """Pick an urgent piece, or else the one that this node has sent least often. The first blob wins a tie.
+
+        If the result is an `Upload`, the caller has to call `end` when the upload is over.
+        """
         if self.uploads >= UPLOADS_MAX:
             return Full()
         choices = []
@@ -67,7 +77,9 @@ class Uploader(Generic[Key]):
         return upload
 
     def end(self, gift: Upload[Key], *, arrived: bool) -> None:
-        """An upload is over. If not all of it `arrived`, the piece is as rare as before."""
+        """Free the slot of the upload `gift`. `arrived` says whether all of it was sent; if not, it is not counted as
+        sent.
+        """
         self._count(-1)
         if not arrived and (pieces := self._pieces(gift.object)):
             pieces.take_back(gift.piece)
@@ -78,7 +90,10 @@ class Uploader(Generic[Key]):
         self.contacts.has_free_slot = self.uploads < UPLOADS_MAX
 
     def _ready(self, pieces: Pieces, wanted: Wanted, now: float) -> int:
-        """The arriving pieces that can be forwarded. A slow one would reach the downloader no sooner."""
+        """Return a bit mask of the pieces that are still arriving here and can be forwarded.
+
+        A slow piece is left out unless it is urgent, because the downloader would receive it just as slowly.
+        """
         ready = 0
         for piece, arrival in pieces.coming.items():
             usual_s = self._pace.seconds(int(arrival.have) - arrival.had)

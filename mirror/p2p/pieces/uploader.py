@@ -1,7 +1,7 @@
 """Serves requests for pieces (`mirror.p2p.pieces.messages`). ASGI middleware of the peer listener.
 
-`mirror.p2p.pieces` picks the piece. It is then served as a range of the blob, so the same permissions, rate limit and
-metrics apply.
+`mirror.p2p.pieces.upload_policy` picks the piece. The request is then rewritten to a range request for the blob, so the
+permissions, rate limit and metrics of ordinary uploads apply.
 """
 
 from __future__ import annotations
@@ -30,14 +30,23 @@ if TYPE_CHECKING:
     from mirror.p2p.pieces.messages import WantedObject
 
 OBJECTS_MAX: Final = 256
-"""For how many blobs this node remembers how often it sent each piece."""
+"""The maximum number of blobs for which this node remembers how often it sent each piece."""
 STREAMS_MAX: Final = 4
-"""When more members ask for a blob within `LATELY_S`, they are told to use pieces. For fewer, streams cost less CPU."""
+"""The maximum number of members that may request a stream of one blob within `LATELY_S`.
+
+Further members are told to use pieces. For few members, streams cost less CPU.
+"""
 LATELY_S: Final = 15.0
+"""How long a member's request for a blob counts towards `STREAMS_MAX`."""
 
 
 class Supply:
-    """What this node has of a blob: it is in flight (`pieces`), about to be (`opens`), or in the store (`holds`)."""
+    """Finds the pieces that this node has of a blob.
+
+    - `pieces` returns the pieces of a blob that this node is downloading, or None.
+    - `opens` says whether this node is about to start downloading a blob.
+    - `holds` says whether a blob is in this node's store.
+    """
 
     def __init__(
         self,
@@ -55,7 +64,9 @@ class Supply:
         return self._holds(digest) or self._opens(registry, digest) or self._in_flight(registry, digest) is not None
 
     def of(self, registry: str, digest: Digest, size: int) -> Pieces | None:
-        """The blob's pieces, if there are any."""
+        """Return the pieces that this node has of a blob. Return None if it lacks the blob, or the blob has another
+        size.
+        """
         key = digest, size
         is_held = self._holds(digest)
         pieces = Pieces.complete(size, self._served.get(key)) if is_held else self._in_flight(registry, digest)
@@ -69,9 +80,11 @@ class Supply:
 
 
 class PieceUploader:
-    """Serves `PATH` with ranges from the registry `blobs`, and passes other requests to `app`.
+    """Serves requests for pieces, and passes other requests to `app`.
 
-    `near` says whether a member is in this zone, and `chains` whether the zone is too small for pieces.
+    - `blobs` is the app that serves ranges of blobs.
+    - `near` says whether a member is in this node's zone.
+    - `chains` says whether the zone is small enough for chains, in which case no member is told to use pieces.
     """
 
     def __init__(
@@ -113,7 +126,7 @@ class PieceUploader:
         await app(scope, receive, send)
 
     def _answer(self, query: bytes, neighbour: str | None, headers: dict[str, str]) -> ASGIApp:
-        """The response to a request for a piece. It must be run, because that ends the upload."""
+        """Return the response to a request for a piece. The caller has to run it, or its upload slot is never freed."""
         try:
             wanted = read_question(query)
         except ValueError:
@@ -149,17 +162,19 @@ class PieceUploader:
             self._uploader.end(upload, arrived=arrived)
 
     def _is_popular(self, scope: Scope, reader: str) -> bool:
-        """Count a request for a blob. Returns whether many members want it, and this node has pieces of it."""
+        """Record a request for a blob. Return whether many members want the blob, and this node can serve
+        pieces of it.
+        """
         if (digest := requested_blob(scope)) is None:
             return False
         now = asyncio.get_running_loop().time()
         self._asked_at = {key: at for key, at in self._asked_at.items() if now - at < LATELY_S}
         self._asked_at[digest, reader] = now
-        asked = [key for key in self._asked_at if key[0] == digest]
-        if len(asked) > STREAMS_MAX + 1:  # more entries would not change the result
-            del self._asked_at[asked[0]]
+        requesters = [key for key in self._asked_at if key[0] == digest]
+        if len(requesters) > STREAMS_MAX + 1:  # more entries would not change the result
+            del self._asked_at[requesters[0]]
         registry = QueryParams(scope["query_string"]).get("ns", "")
-        return len(asked) > STREAMS_MAX and self._supply.takes_part(registry, digest)
+        return len(requesters) > STREAMS_MAX and self._supply.takes_part(registry, digest)
 
 
 def _as_range_request(scope: Scope, upload: Upload[WantedObject]) -> Scope:
