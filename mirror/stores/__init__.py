@@ -1,8 +1,10 @@
 """Serves the images that this node already has.
 
-A store is a `Source` that also reports what is added and removed (`watch`), so that the cluster's index lists exactly
-what this node can serve: complete, committed content. `containerd` reads the content of the node's containerd, and
-stores nothing itself. `oci_layout` caches what passes through the agent in an OCI image layout directory.
+A store is a `Source` that also reports which objects are added and removed (`watch`). From those reports, the cluster's
+index lists the objects that this node can serve, which are the complete and committed ones. There are two stores:
+
+- `containerd` reads the content of the node's containerd, and stores nothing itself.
+- `oci_layout` caches the objects that pass through the agent in an OCI image layout directory.
 
 Read `Store` in this file first.
 """
@@ -63,7 +65,7 @@ class Ingest(Protocol):
 
     @property
     def keeps(self) -> bool:
-        """Whether a store keeps the object, so that it is worth completing even without a reader."""
+        """Whether a store will keep the object. If so, the download is worth completing even without a reader."""
         ...
 
     @property
@@ -81,11 +83,14 @@ class Ingest(Protocol):
         ...
 
     async def write_from(self, connection: socket.socket, wanted: int) -> int:
-        """Append up to `wanted` bytes from a non-blocking connection. Returns their number, or 0 at its end.
+        """Append up to `wanted` bytes from a non-blocking connection.
 
-        Raises `BlockingIOError` if no bytes are available, `mirror.core.content.socket_to_file.NoRoomError` if no more
-        will be written, and `OSError` if the connection failed. No other task may use or close the connection during
-        the call.
+        Returns the number of bytes appended, or 0 if the other side has closed the connection. No other task may use or
+        close the connection during the call. Raises:
+
+        - `BlockingIOError` if no bytes are available yet.
+        - `mirror.core.content.socket_to_file.NoRoomError` if the file accepts no more bytes, as on a full disk.
+        - `OSError` if the connection failed.
         """
         ...
 
@@ -102,11 +107,14 @@ class Ingest(Protocol):
         ...
 
     async def extend(self, stop: int) -> bool:
-        """Advance `written` to `stop`, over bytes from `put`. Returns False if they cannot be read back."""
+        """Advance `written` to `stop`, after `put` has written all bytes up to that position.
+
+        Returns False if those bytes cannot be read back from the file.
+        """
         ...
 
     def reader(self) -> int:
-        """Return a new file descriptor for the written bytes, which the caller must close. Requires a `write`."""
+        """Return a new file descriptor for the written bytes, which the caller must close. Call `write` first."""
         ...
 
     async def commit(self) -> bool:
@@ -133,21 +141,26 @@ class Store(Holdings, Notebook, Protocol):
     def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
         """Yield the store's content, and then every change, in batches. The first batch is the complete listing.
 
-        The stream never ends by itself. It survives restarts of the runtime behind the store, and after missing events
-        it yields the difference from its last state. Each object or tag is reported once when it appears and once when
-        it disappears. In a very large batch, the newest come last. Only one watcher is allowed at a time.
+        The stream does not end by itself, even if the runtime behind the store restarts. If the store has missed
+        events, it yields the difference between what it last reported and what it has now. An object or tag is reported
+        once when it appears and once when it disappears. A tag is also reported when its digest or time changes. In a
+        very large batch, the newest objects come last. Only one watcher is allowed at a time.
         """
         ...
 
     @property
     def answering_since(self) -> float | None:
-        """Since when (`time.monotonic`) the runtime that commits to this store has been responding, or None."""
+        """The time (`time.monotonic`) since which the runtime behind this store has been responding.
+
+        None if the runtime is down, or if the store has no runtime behind it.
+        """
         ...
 
     async def origins(self, digest: Digest) -> frozenset[Repository]:
-        """Return the repositories that an object is known to come from. The set is empty if unknown or absent.
+        """Return the repositories that an object is known to come from.
 
-        Raises `UnavailableError` if that cannot be determined now.
+        The set is empty if the store does not have the object or has no record of its origins. Raises
+        `UnavailableError` if the record cannot be read now.
         """
         ...
 
@@ -156,9 +169,11 @@ class Store(Holdings, Notebook, Protocol):
         ...
 
     async def ingest(self, request: Request, size: int) -> Ingest | None:
-        """Start to store an object of `size` bytes that passes through. Returns None if the store declines it."""
+        """Start to store an object of `size` bytes that the agent is downloading. Returns None if the store
+        declines.
+        """
         ...
 
     async def remember(self, request: Request, digest: Digest) -> None:
-        """Record that the registry resolved the request's tag to `digest`. Stores that keep nothing ignore this."""
+        """Record that the registry resolved the request's tag to `digest`. Does nothing unless `keeps` is true."""
         ...

@@ -31,9 +31,10 @@ def digest_of(algorithm: str, name: str) -> Digest | None:
 
 
 def names_in(directory: Path) -> set[str]:
-    """Return the file names in `blobs/<algorithm>` that are valid hashes, or none if it does not exist. Blocks.
+    """Return the file names in `blobs/<algorithm>` that are valid hashes. Blocks.
 
-    A node can have 100,000 blobs and little CPU, so this returns strings: they cost a third of what `Digest`s do.
+    The set is empty if the directory does not exist. A node can have 100,000 blobs and little CPU, so this returns
+    strings, which take a third of the time that `Digest` objects would.
     """
     try:
         return set(filter(_NAMES[directory.name].fullmatch, os.listdir(directory)))  # noqa: PTH208
@@ -43,7 +44,11 @@ def names_in(directory: Path) -> set[str]:
 
 @contextmanager
 def without_collections() -> Iterator[None]:
-    """Suspend garbage collection while many long-lived objects are created, because it would block the event loop."""
+    """Suspend Python's garbage collector while the block creates many long-lived objects.
+
+    A collection of so many objects would block the event loop. Afterwards, all existing objects are frozen
+    (`gc.freeze`), so that later collections skip them.
+    """
     gc.disable()
     try:
         yield
@@ -53,7 +58,7 @@ def without_collections() -> Iterator[None]:
 
 
 def latest_last(blobs: Path, digests: Iterable[Digest]) -> list[Digest]:
-    """Sort the objects below `blobs` by modification time, oldest first. Blocks for a few microseconds each."""
+    """Sort digests by the modification time of their files, oldest first. Blocks for a few microseconds per file."""
 
     def modified_at(digest: Digest) -> int:
         try:
@@ -67,7 +72,7 @@ def latest_last(blobs: Path, digests: Iterable[Digest]) -> list[Digest]:
 
 @contextmanager
 def closed_on_failure(descriptor: int) -> Iterator[None]:
-    """Close a descriptor if the block raises, because no caller owns it yet."""
+    """Close a file descriptor if the block raises. Use this until the descriptor has been handed to its owner."""
     try:
         yield
     except BaseException:
@@ -76,9 +81,10 @@ def closed_on_failure(descriptor: int) -> Iterator[None]:
 
 
 async def open_in_thread(open_file: Callable[[], T], threads: Executor | None = None) -> T:
-    """Call `open_file` in a thread. It returns None, or a tuple that starts with a file descriptor.
+    """Call `open_file` in a thread, and return its result: None, or a tuple that starts with a file descriptor.
 
-    If the caller is cancelled first, the descriptor is closed. Clients disconnect often, and that must not leak one.
+    If the caller is cancelled before the thread finishes, the descriptor is closed. Clients disconnect often, and a
+    disconnect must not leak a descriptor.
     """
     opening = begin_in_thread(threads, open_file)
     try:

@@ -1,7 +1,8 @@
 """Determines for which platforms a store has an image, and whether other nodes could pull all of it from here.
 
-The manifest alone proves neither. An archive may list platforms that it does not contain. containerd does not fetch a
-layer that it has already unpacked, and with `discard_unpacked_layers` it deletes the layers that it did fetch.
+Having the manifest answers neither question. An imported archive may list platforms that it does not contain. Layers
+can be missing too: containerd does not fetch a layer that it has already unpacked, and with `discard_unpacked_layers`
+it deletes the layers that it did fetch.
 """
 
 from __future__ import annotations
@@ -27,13 +28,19 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 ENTRIES_MAX: Final = 64
-"""The maximum number of entries that are read from an index."""
+"""The maximum number of entries that are read from an image index."""
 PLATFORMS_MAX: Final = 12
+"""The maximum number of platforms that are listed for an image. With more than that, none is listed."""
 _PLATFORM: Final = re.compile(r"[a-z0-9_./-]{1,20}")
 
 
 class Inventory(NamedTuple):
-    """What a store has of an image. It must be taken again when one of its `parts` is added or removed."""
+    """What a store has of an image.
+
+    - `platforms` has names such as `linux/amd64`. It is empty if the image runs anywhere, or on too many to list.
+    - `complete` tells whether the store has the image's config and all its layers.
+    - `parts` are the objects that the image refers to. If one is added or removed, the inventory is out of date.
+    """
 
     platforms: tuple[str, ...]
     complete: bool
@@ -41,9 +48,12 @@ class Inventory(NamedTuple):
 
 
 def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory:
-    """Read an image's manifests. Blocks. Raises `OSError` only while the process lacks descriptors or memory.
+    """Read the manifests of the image `root`, and check which of its objects exist. Blocks.
 
-    An index is complete if its image for this machine is. Without one, any complete image is enough.
+    `file_of` returns the path of an object. An image index counts as complete if its image for this machine's platform
+    is complete. If the store has no manifest for this platform, a complete image for any platform is enough.
+
+    Raises `OSError` only if the process temporarily lacks resources, such as file descriptors or memory.
     """
 
     steps: dict[Digest, Step] = {}

@@ -1,14 +1,16 @@
 """Reads and writes the files of an OCI image layout directory. `oci_layout` keeps the state in memory.
 
-The methods block, so the store calls them in threads. A file is written in a private directory next to `blobs/` and
-then renamed into place, so `blobs/` never contains a partial blob.
+The methods block, so the store calls them in threads. A blob is written in a private directory next to `blobs/` and
+then renamed into place, so a download in progress is not visible in `blobs/`.
 
-A commit does not sync to disk, because a layout is a cache and lost blobs are fetched again. A power failure can still
-leave incomplete bytes under a final name. That only affects the last half minute or so of writes, since the kernel
-writes back older pages by itself. So `scan` hashes just the files that were written last before the machine booted.
+A commit does not sync to disk, because a layout is a cache and lost blobs are fetched again. A power failure can
+therefore leave an incomplete file in `blobs/`. That only affects the last half minute or so of writes, since the kernel
+writes back older pages by itself. So `LayoutFiles.scan` does not hash all files at startup. It hashes the last ones
+that were written before the machine booted, and any file whose size differs from its recorded size.
 
-Only the agent's user can read the directory, because a file system cannot check who may pull a private image. The
-permissions of a store from an earlier release are tightened when it is opened.
+The directory is made readable only for the agent's user, because a file system cannot check who may pull a private
+image. Wider permissions, such as those from an earlier release, are tightened when the store is opened. There are two
+exceptions: a directory with the sticky bit is left as it is, and a failure to change the permissions is only logged.
 
 Source: OCI image-spec 1.1, image-layout.md.
 """
@@ -56,13 +58,16 @@ else:
     __getattr__ = released.names_of(__name__)
 
 INDEX_BYTES_MAX: Final = 32 * 1024 * 1024
-"""A larger index.json is treated as broken."""
+"""The maximum size of index.json. A larger file is treated as broken."""
 
 UNSAFE_AGE_S: Final = 120
-"""How long written bytes may exist only in memory: four times the kernel's default `vm.dirty_expire_centisecs`."""
+"""How long written bytes are assumed to exist only in memory, where a power failure loses them.
+
+This is four times the kernel's default `vm.dirty_expire_centisecs`.
+"""
 
 USE_NOTED_S: Final = 60.0
-"""The resolution of a blob's last-use time. Each update may have to wait for the disk."""
+"""The minimum time between two updates of a blob's last-use time, because an update may have to wait for the disk."""
 
 OTHERS: Final = 0o077
 """The permission bits for the group and for other users."""
@@ -74,11 +79,20 @@ _log = logging.getLogger(__name__)
 
 
 class LayoutError(OSError):
-    """The directory cannot be used as an image layout. Nothing was changed."""
+    """The directory cannot be used as an image layout.
+
+    Its blobs and index.json keep their content, but `LayoutFiles.prepare` may already have created subdirectories,
+    tightened permissions and removed partial files.
+    """
 
 
 class FoundBlob(NamedTuple):
-    """A blob's file: when it was last used and written (seconds of Unix time), its digest, and its size in bytes."""
+    """A blob's file in the directory.
+
+    - `used` is when it was last read or written, in seconds of Unix time.
+    - `written` is when it was last written, in seconds of Unix time.
+    - `size` is in bytes.
+    """
 
     used: float
     written: float
@@ -98,9 +112,10 @@ class LayoutFiles:
         self._numbers = itertools.count()
 
     def prepare(self) -> None:
-        """Create the layout if necessary, and remove the partial files of a crash. Raises `LayoutError`.
+        """Create the layout if necessary, and remove partial files that a crash left behind. Raises `LayoutError`.
 
-        A full disk does not prevent reading: the marker file `oci-layout` is then written at a later start.
+        A failure to write the marker file `oci-layout` is only logged, so that an existing layout on a full disk can
+        still be read. The marker is then written at a later start.
         """
         marker = self.path / "oci-layout"
         version = LAYOUT_VERSION
@@ -132,7 +147,10 @@ class LayoutFiles:
             _log.warning("cannot write %s: %s", marker, error)
 
     def listing(self) -> list[FoundBlob]:
-        """Return all blobs, the least recently used first. Other files are skipped with a warning."""
+        """Return all blobs, the least recently used first, and tighten their permissions if necessary.
+
+        Files that are not blobs are skipped with a warning.
+        """
         found: list[FoundBlob] = []
         for directory in self.blobs:
             for entry in os.scandir(directory):
@@ -149,10 +167,14 @@ class LayoutFiles:
         return sorted(found)
 
     def scan(self) -> list[FoundBlob]:
-        """Return `listing` without the blobs that a power failure has damaged. Use this at startup."""
+        """Return `listing` without the blobs that a power failure has damaged. Use this at startup.
+
+        A blob is hashed only if its size differs from its recorded size, or if it was written at most `UNSAFE_AGE_S`
+        before the last write that preceded the machine's boot. Other damage is not detected here.
+        """
         found = self.listing()
-        started = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
-        last = max((blob.written for blob in found if blob.written < started), default=0.0)
+        booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        last = max((blob.written for blob in found if blob.written < booted_at), default=0.0)
         return [
             blob
             for blob in found
@@ -172,21 +194,24 @@ class LayoutFiles:
         return status.st_size if stat.S_ISREG(status.st_mode) else None
 
     def verify(self, digest: Digest) -> bool:
-        """Whether a blob's file matches its digest. Logs a warning if it does not."""
+        """Whether a blob's file matches its digest. Logs a warning if it is damaged.
+
+        Also returns False, without a warning, if the file is missing or the process lacks the resources to read it.
+        """
         file = self.file(digest)
         try:
-            good = is_whole(file, digest)
+            intact = is_whole(file, digest)
         except OSError:
             return False
-        if not good:
+        if not intact:
             _log.warning("%s does not match its digest and is ignored", file)
-        return good
+        return intact
 
     def open(self, digest: Digest, kind: Kind) -> tuple[int, Descriptor] | None:
-        """Return a file descriptor and the OCI descriptor of a blob, or None if it is absent or not of this kind.
+        """Open a blob, and return its file descriptor and its OCI descriptor. Blocks, and raises `OSError`.
 
-        The caller owns the file descriptor. The time of use is recorded as the file's access time, so that it survives
-        a restart. Blocks, and raises `OSError`.
+        Returns None if the blob is absent, or if `kind` asks for a manifest and the blob is not one. The caller must
+        close the file descriptor. The time of use is recorded as the file's access time, so that it survives a restart.
         """
         try:
             descriptor = os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -238,14 +263,15 @@ class LayoutFiles:
     def edit_index(self, change: Callable[[LayoutIndex], LayoutIndex]) -> LayoutIndex:
         """Apply `change` to index.json, replace the file atomically, and return the new index. Raises `OSError`.
 
-        A broken file is renamed and never overwritten, because it may be the only copy of a user's data.
+        A broken index.json is renamed instead of overwritten, because it may be the only copy of a user's data.
+        `change` then starts from an empty index.
         """
         try:
             before = self.read_index()
         except BrokenIndexError as error:
-            aside = self.index.with_name(f"index.json.broken-{time.time_ns()}")
-            self.index.rename(aside)
-            _log.error("%s is broken (%s); it was renamed to %s", self.index, error, aside)
+            broken_copy = self.index.with_name(f"index.json.broken-{time.time_ns()}")
+            self.index.rename(broken_copy)
+            _log.error("%s is broken (%s); it was renamed to %s", self.index, error, broken_copy)
             before = LayoutIndex.empty()
         after = change(before)
         if after != before or not self.index.exists():
@@ -280,10 +306,10 @@ class LayoutFiles:
 
 
 class PartialBlob:
-    """A blob that is being written to disk and hashed. The first failure is logged, and discards the blob.
+    """A blob that is being written to disk and hashed. If it cannot be stored, it is discarded with one warning.
 
-    The methods may be called from different threads: if a caller is cancelled while one thread writes, another thread
-    discards the file.
+    The methods may be called from different threads. For example, if a caller is cancelled while one thread writes,
+    another thread discards the file.
     """
 
     def __init__(self, digest: Digest, bytes_max: int, temporary: Path, target: Path, origin: Repository) -> None:
@@ -336,7 +362,10 @@ class PartialBlob:
             raise
 
     def extend(self, stop: int) -> bool:
-        """Advance `written` to `stop`, over bytes from `put`. Returns False if they cannot be read back."""
+        """Advance `written` to `stop`, after `put` has written all bytes up to that position.
+
+        Returns False if those bytes cannot be read back from the file.
+        """
         try:
             self._file.extend(stop)
         except OSError as error:
@@ -345,7 +374,7 @@ class PartialBlob:
         return True
 
     def reader(self) -> int:
-        """Return a new file descriptor for the written bytes, which the caller must close. Requires a `write`."""
+        """Return a new file descriptor for the written bytes, which the caller must close. Call `write` first."""
         return self._file.reader()
 
     def keep(self) -> int | None:
@@ -395,7 +424,7 @@ def _make_private(path: Path | str) -> None:
 
 
 def _record_use(descriptor: int, status: os.stat_result) -> None:
-    """Update a file's access time. With the usual mount options, a read does not do that every time."""
+    """Update a file's access time, unless it is recent. With the usual mount options, a read rarely updates it."""
     if time.time() - status.st_atime < USE_NOTED_S:
         return
     try:

@@ -1,7 +1,7 @@
 """An immutable model of an OCI image layout's index.json, which maps image names to manifests.
 
 Each change returns a new value, so a comparison shows whether anything changed. Fields that other programs wrote are
-preserved. This module does no I/O.
+preserved, except on an entry whose tag moves to another manifest. This module does no I/O.
 
 Source: OCI image-spec 1.1, image-layout.md ("index.json file") and annotations.md. The specification does not fix the
 format of `org.opencontainers.image.ref.name`. The agent writes the full name, `registry/repository:tag`.
@@ -31,14 +31,17 @@ bytes to a file that is rewritten for every new tag.
 """
 
 REF_NAME: Final = "org.opencontainers.image.ref.name"
+"""The standard annotation for an entry's image name."""
 CONTAINERD_NAME: Final = "io.containerd.image.name"
+"""The annotation in which containerd and BuildKit write an entry's full image name."""
 LEARNED_AT: Final = "io.skvaller.learned-at"
+"""The annotation for when the agent learned a tag, in seconds of Unix time. It also marks the agent's own entries."""
 NOTES: Final = "io.skvaller.tags."
-"""The prefix of the index annotation that holds an image's notes (`mirror.stores.notes`). The digest follows it."""
+"""The prefix of the annotations that hold notes (`mirror.stores.notes`). The image's digest completes the name."""
 
 
 class BrokenIndexError(ValueError):
-    """The bytes are not a valid index.json. Nothing was changed."""
+    """The bytes are not a valid index.json."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +75,9 @@ class LayoutIndex:
 
     @cached_property
     def tags(self) -> Mapping[TagName, TagRecord]:
-        """The entries that have a full image name. Other entries can only be requested by digest."""
+        """The digest and time of each entry that has a full image name. Other entries can only be requested by
+        digest.
+        """
         found: dict[TagName, TagRecord] = {}
         for entry in self.document["manifests"]:
             name, digest = _name_of(entry), _digest_of(entry)
@@ -106,7 +111,11 @@ class LayoutIndex:
         return LayoutIndex({**self.document, "annotations": annotations})
 
     def with_tag(self, name: TagName, at: int, descriptor: Descriptor) -> LayoutIndex:
-        """Return a copy in which `name` points to `descriptor` since `at`. Beyond `TAGS_MAX`, drop the oldest tag."""
+        """Return a copy in which the tag `name` points to `descriptor`.
+
+        `at` is when the agent learned that, in seconds of Unix time. If the agent has then written more than `TAGS_MAX`
+        tags, the oldest of them are dropped.
+        """
         repository, tag = name
         kept: list[dict[str, Any]] = []
         entry: dict[str, Any] = {}
@@ -160,9 +169,9 @@ def _learned_at(entry: Mapping[str, Any]) -> int | None:
 def _name_of(entry: Mapping[str, Any]) -> TagName | None:
     """Return the full image name of an entry, or None if it has none.
 
-    Other programs also write partial names, such as `latest` or `nginx:1.27`. Their names are only accepted if the
-    first component is a registry by Docker's rule: it has a dot or a port, or is `localhost`. containerd and BuildKit
-    write the full name into an annotation of their own.
+    Other programs also write partial names, such as `latest` or `nginx:1.27`. So a name from another program is only
+    accepted if its first component is a registry by Docker's rule: it has a dot or a port, or is `localhost`. If
+    `REF_NAME` has no full name, `CONTAINERD_NAME` is tried.
     """
     annotations = _annotations(entry)
     for key in (REF_NAME, CONTAINERD_NAME):

@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 class LayoutIngest:
-    """The `mirror.stores.Ingest` of a layout store. `end` is called once, to keep or discard the blob."""
+    """The `mirror.stores.Ingest` of a layout store.
+
+    `end` is the store's callback that keeps or discards the blob. It is called once, by `commit` or `abort`.
+    """
 
     keeps = True
     verifies = True
@@ -64,7 +67,10 @@ class LayoutIngest:
         return self._blob.reader()
 
     async def commit(self) -> bool:
-        """Keep the object if it matches its digest. Returns False if the disk was full, or after `abort`."""
+        """Keep the object, or raise `CorruptError` if it does not match its digest.
+
+        Returns False if the object could not be kept, as on a full disk, or if the ingest has already ended.
+        """
         if self._ended:
             return False
         self._ended = True

@@ -1,7 +1,7 @@
-"""The interface for *notes*: lines of text that a store keeps with an image's root manifest, and deletes with it.
+"""The interface for *notes*: lines of text that a store keeps with an image and deletes with it.
 
-The agent has no database, so it saves what it knows about an image's tags in these notes
-(`mirror.p2p.cluster.tag_notes`).
+Notes belong to the image's root manifest, which is the manifest or image index that a tag points to. The agent has no
+database, so it saves what it knows about an image's tags in these notes (`mirror.p2p.cluster.tag_notes`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ if TYPE_CHECKING:
 
 
 class Arrival(NamedTuple):
-    """When an image came into a store (Unix time), and whether it was pulled from the repository in its name."""
+    """How an image came into a store.
+
+    - `at_ms` is the time of its arrival, in milliseconds of Unix time.
+    - `pulled` is true if it was pulled from the repository in its name, and false if it was imported or retagged.
+    """
 
     at_ms: int
     pulled: bool
@@ -27,11 +31,11 @@ class Notebook(Protocol):
     """The part of a store that keeps notes. The coroutines can raise `UnavailableError`."""
 
     async def read_notes(self) -> dict[Digest, list[str]]:
-        """The notes of all images."""
+        """Return the notes of all images, by the digest of the root manifest."""
         ...
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
-        """Replace the notes of some images. Returns those of the images that are in the store."""
+        """Replace the notes of some images. Returns the digests in `notes` whose manifests are in the store."""
         ...
 
     async def arrivals(self, tags: Sequence[TagSet]) -> list[Arrival]:
@@ -39,5 +43,5 @@ class Notebook(Protocol):
         ...
 
     def blob_file(self, digest: Digest) -> Path:
-        """Return the path that an object has if it is in the store. Only valid while the store is watched."""
+        """Return the path of an object's file, which need not exist. Call this only while `watch` runs."""
         ...

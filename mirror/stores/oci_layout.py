@@ -1,14 +1,17 @@
-"""A store that caches what passes through the agent in an OCI image layout directory. It needs no other software.
+"""A store that caches the objects that pass through the agent in an OCI image layout directory.
 
-Other programs can use the directory too: `skopeo copy oci:DIRECTORY:NAME ...` reads from it, and images that are copied
-into it are served. The cache has a size limit and evicts the least recently used blob, no matter which program wrote
-it. Blobs that are still being written do not count towards the limit. If the disk guard has no space for a new blob,
-old blobs are evicted in the same order. If that is not enough, the new blob is not kept.
+It needs no other software. Other programs can use the directory too: `skopeo copy oci:DIRECTORY:NAME ...` reads from
+it, and the agent serves images that are copied into it.
+
+The cache has a size limit and evicts the least recently used blob, no matter which program wrote it. Blobs that are
+still being written do not count towards the limit. The disk guard (`mirror.core.disk`) also keeps a minimum of free
+space on the disk. If a new blob would use that space, old blobs are evicted in the same order. If evicting all of them
+would not be enough, the new blob is not kept.
 
 The store's state is in memory and changes only on the event loop. `layout_files` does the I/O, in threads. Changes to
-the directory run one at a time, and each finishes even if its caller is cancelled, so that memory and directory agree
-afterwards. Changes by other programs are detected through inotify while the store is watched, and otherwise when a file
-turns out to be missing.
+the directory run one at a time. Each change finishes even if its caller is cancelled, so that the state in memory
+matches the directory afterwards. While `watch` runs, inotify reports the changes that other programs make. Otherwise
+the store only notices such a change when a file turns out to be missing or to have another size.
 """
 
 from __future__ import annotations
@@ -51,18 +54,22 @@ if TYPE_CHECKING:
     from mirror.stores.layout_files import FoundBlob
 
 INGESTS_MAX: Final = 64
-"""The maximum number of blobs that are written at once. Each has an open file, and uses space beyond the limit."""
+"""The maximum number of blobs that are written at once.
+
+Each one has an open file, and uses disk space that does not count towards the store's size limit.
+"""
 
 AWAITED_TAGS_MAX: Final = 256
 """The maximum number of tags that wait for their manifest to be stored. The oldest is dropped first."""
 
 STEP_BLOBS: Final = 1024
-"""The number of blobs that are added to memory in one step when the directory is read. A step takes about 1 ms."""
+"""The number of blobs that are loaded at startup before yielding to the event loop. That takes about 1 ms."""
 
 TAG_REFRESH_S: Final = 60
-"""An unchanged tag is saved again only after this time, because each save rewrites index.json."""
+"""The minimum time before an unchanged tag is saved again, because each save rewrites index.json."""
 
 THREAD_RETRY_S: Final = 1.0
+"""The pause before the directory is watched again after no thread could be started."""
 RESCAN_INTERVAL_S: Final = 60.0
 """How often the directory is listed if inotify is unavailable."""
 
@@ -74,22 +81,24 @@ _log = logging.getLogger(__name__)
 class OciLayout:
     """The store in the directory `path`, which keeps at most `bytes_max` bytes of blobs.
 
-    The constructor blocks while it reads the directory, so call it before the event loop is busy. With `later`, the
-    store is empty until `watch` has read the directory in small steps. Raises `LayoutError` or `OSError` if the
-    directory cannot be used. Only one agent may use a directory at a time.
+    By default, the constructor blocks while it reads the directory, so call it before the event loop is busy. If
+    `later` is true, the store starts empty, and `watch` reads the directory in small steps. `guard` decides how much of
+    the disk may be used.
+
+    Raises `LayoutError` or `OSError` if the directory cannot be used. Only one agent may use a directory at a time.
     """
 
     def __init__(self, path: Path, bytes_max: int, *, later: bool = False, guard: DiskGuard | None = None) -> None:
         assert bytes_max >= 0
         self._guard = guard or DiskGuard()
         self.layers_not_kept = ""
-        """Why the latest blob could not be stored; empty if it could."""
+        """Why the disk could not take the latest blob, as a message. Empty if it could."""
         self._files = LayoutFiles(path)
         self._bytes_max = bytes_max
         self._bytes = 0
         self._blobs: OrderedDict[Digest, int] = OrderedDict()  # sizes, least recently used first
         self._index = LayoutIndex.empty()
-        self._tags: dict[TagName, TagRecord] = {}  # the tags of the index whose manifest is here
+        self._tags: dict[TagName, TagRecord] = {}  # the tags in index.json whose manifests are in the store
         self._awaited: dict[TagName, TagRecord] = {}
         self._ingesting: dict[Digest, ExitStack] = {}  # each with its reservation of disk space
         self._being_checked: set[Digest] = set()
@@ -107,7 +116,7 @@ class OciLayout:
             self._adopt(self._remove_from_disk(removed))
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object by digest or by tag. A tag resolves to the digest that was last remembered."""
+        """Describe an object by digest or by tag. A tag resolves to its digest in index.json (see `remember`)."""
         digest = self._stored_digest(request)
         if request.kind is Kind.BLOB:
             return Descriptor(OCTET_STREAM, digest, self._blobs[digest])
@@ -144,8 +153,11 @@ class OciLayout:
     async def ingest(self, request: Request, size: int) -> LayoutIngest | None:
         """Start to store the object that `request` names by digest, from its first byte.
 
-        Returns None if the object is too large for the store or the disk, is already stored for this repository, or is
-        being written already, or if `INGESTS_MAX` other objects are being written.
+        Returns None in these cases:
+
+        - The object is too large for the store or for the disk.
+        - The object is already stored for this repository, or is already being written.
+        - `INGESTS_MAX` other objects are being written.
         """
         digest = request.digest
         if size > self._bytes_max or request.repository in await self.origins(digest) or digest in self._ingesting:
@@ -174,9 +186,10 @@ class OciLayout:
         return await in_thread(find_referring, self._files.path / "blobs", subject)
 
     async def remember(self, request: Request, digest: Digest) -> None:
-        """Record that the request's tag points to `digest`. This is saved once that manifest is in the store.
+        """Record that the request's tag points to `digest`.
 
-        Until then the tag keeps its old digest, which is the last manifest that the store can serve.
+        The tag is saved once that manifest is in the store. Until then the tag keeps its old digest, so that it
+        resolves to a manifest that the store can serve.
         """
         assert not isinstance(request.reference, Digest), "only tags change their meaning"
         name = (request.repository, request.reference)
@@ -195,11 +208,18 @@ class OciLayout:
         return self._index.notes
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
-        """Replace the notes of some images, and return those that are in the store. Raises `UnavailableError`."""
+        """Replace the notes of some images, and return the digests whose manifests are in the store.
+
+        Raises `UnavailableError` if index.json cannot be written.
+        """
         return await self._change(self._write_notes(notes))
 
     async def arrivals(self, tags: Sequence[TagSet]) -> list[Arrival]:
-        """Treat a tag with a timestamp as pulled. Other programs write no timestamp, so their images are imports."""
+        """Return how the image of each tag arrived.
+
+        Only the agent writes a timestamp with a tag. So a tag with a timestamp counts as pulled, and any other tag
+        counts as imported.
+        """
         return [Arrival(each.at * 1000, pulled=each.at > 0) for each in tags]
 
     def blob_file(self, digest: Digest) -> Path:
@@ -249,10 +269,10 @@ class OciLayout:
         return reference
 
     def _add_found(self, found: list[FoundBlob], removed: list[Digest]) -> Iterator[None]:
-        """Add the blobs that were found on disk to the state, yielding about once per millisecond.
+        """Add the blobs that were found on disk to the state. Yields after every `STEP_BLOBS` blobs, to allow a pause.
 
-        Blobs that do not fit are appended to `removed`: the least recently used, and any that exceed the limit by
-        themselves.
+        The digests of blobs that do not fit are appended to `removed`. Those are the least recently used blobs, and any
+        single blob that is larger than the store's limit.
         """
         full = False
         for number, blob in enumerate(reversed(found), 1):
@@ -327,7 +347,7 @@ class OciLayout:
         return await asyncio.shield(task)
 
     async def _make_space(self, size: int) -> Disk:
-        """Measure the disk, after evicting old blobs if that makes `size` bytes fit. Raises `OSError`."""
+        """Evict old blobs if that makes `size` bytes fit, and return the disk's measurements. Raises `OSError`."""
         disk = await in_thread_or_here(Disk.of, self._files.path)
         if 0 < size - self._guard.available(disk).bytes <= self._bytes:
             disk = await self._change(self._evict_for(size))
@@ -360,12 +380,13 @@ class OciLayout:
         return False
 
     async def _settle(self, removed: Collection[Digest]) -> None:
+        """Delete the files of the `removed` blobs, and bring index.json up to date."""
         if removed:
             await in_thread(self._files.remove, removed)
         await self._write_tags(removed)
 
     async def _write_tags(self, removed: Collection[Digest] = ()) -> None:
-        """Update index.json: drop `removed`, and add the waiting tags whose manifests have arrived."""
+        """Update index.json: drop the entries of `removed`, and add the waiting tags whose manifests have arrived."""
         ready = {name: record for name, record in self._awaited.items() if record.digest in self._blobs}
         gone = [digest for digest in removed if digest in self._index.digests]
         if not ready and not gone:
@@ -387,16 +408,16 @@ class OciLayout:
             _log.warning("cannot write %s: %s", self._files.index, error)
 
     async def _write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
-        here = {digest: lines for digest, lines in notes.items() if digest in self._blobs}
+        present = {digest: lines for digest, lines in notes.items() if digest in self._blobs}
 
         def change(index: LayoutIndex) -> LayoutIndex:
-            return index.with_notes({each: () for each in index.notes if each not in self._blobs} | here)
+            return index.with_notes({each: () for each in index.notes if each not in self._blobs} | present)
 
         try:
             self._adopt(await in_thread(self._files.edit_index, change))
         except OSError as error:
             raise UnavailableError(f"cannot write {self._files.index}: {error}") from error
-        return here
+        return present
 
     async def _opened(self, digest: Digest, kind: Kind) -> tuple[int, Descriptor]:
         """Open an object's file and check that its size has not changed. Raises `SourceError`."""
@@ -434,7 +455,7 @@ class OciLayout:
             self._being_checked.discard(digest)
 
     async def _withdraw(self, digest: Digest, reason: str) -> NotFoundError:
-        """Remove a damaged file. The object is cached again the next time it passes through."""
+        """Remove a damaged file, and return the error to raise. The next download caches the object again."""
         if digest in self._blobs:
             _log.warning("%s was removed from the store, and will be fetched again: %s", digest, reason)
             await self._change(self._remove(digest))
@@ -446,6 +467,7 @@ class OciLayout:
             await self._settle([digest])
 
     async def _missed(self, digest: Digest) -> NotFoundError:
+        """Update the state after a file could not be opened as requested, and return the error to raise."""
         await self._change(self._reconcile(digest))
         return NotFoundError(f"the store does not have {digest}, or it is not of this kind")
 
@@ -461,8 +483,8 @@ class OciLayout:
         self._is_read = True
 
     async def _remove_surplus(self, removed: list[Digest]) -> None:
-        still = [digest for digest in removed if digest not in self._blobs]  # keep blobs that were added again
-        self._adopt(await in_thread(self._remove_from_disk, still))
+        to_delete = [digest for digest in removed if digest not in self._blobs]  # keep blobs that were added again
+        self._adopt(await in_thread(self._remove_from_disk, to_delete))
 
     def _remove_from_disk(self, removed: list[Digest]) -> LayoutIndex:
         """Delete blobs, and return the index without them. Blocks."""
@@ -519,6 +541,7 @@ class OciLayout:
             await self._change(self._reconcile(digest))
 
     async def _reconcile(self, digest: Digest) -> None:
+        """Make the state agree with a blob's file: add a new blob, and remove one that is gone or has another size."""
         size = await in_thread(self._files.size, digest)
         if digest in self._blobs and size != self._blobs[digest]:
             await self._remove(digest)

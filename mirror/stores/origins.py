@@ -1,7 +1,8 @@
 """Records the *origins* of an object, the repositories from which it was pulled, in an extended attribute of its file.
 
-On a file system without extended attributes, such as an old tmpfs, objects have no origins. They are then not served
-for a protected registry, which is safe but slower.
+For a protected registry, an object is served only if its origins allow the requested repository. On a file system
+without extended attributes, such as an old tmpfs, objects have no origins. They are then not served for a protected
+registry, which is safe but slower.
 """
 
 from __future__ import annotations
@@ -17,8 +18,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ATTRIBUTE: Final = "user.skvaller.origins"
+"""The name of the extended attribute. Its value has one repository per line."""
 ORIGINS_BYTES_MAX: Final = 2048
-"""A size that every file system accepts for an attribute. Beyond it, the names that sort last are omitted."""
+"""The maximum size of the attribute's value, chosen so that common file systems accept it.
+
+Names are added in sorted order, and a name that no longer fits is omitted.
+"""
 
 
 def read_origins(file: Path) -> frozenset[Repository]:

@@ -1,7 +1,7 @@
 """Finds the manifests in a blob directory that refer to another manifest (`subject`), such as its signatures.
 
-There is no index for this, because it is only needed while a registry is down. The search reads every small file, at
-about 10 µs each if it is in the page cache.
+The agent keeps no index of subjects, because it only searches while a registry is down. Instead, the search reads the
+directory's small files, which takes about 10 µs per file if they are in the page cache.
 
 Source: OCI image-spec 1.1, manifest.md (`subject`).
 """
@@ -21,7 +21,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 REFERRING_BYTES_MAX: Final = 64 * 1024
-"""Larger files are skipped. A signature's manifest has about 1 kB, and that of an image with 100 layers 20 kB."""
+"""The size of the largest file that is read.
+
+A signature's manifest has about 1 kB, and the manifest of an image with 100 layers has about 20 kB.
+"""
 REFERRING_MAX: Final = 64
 """The maximum number of results for one subject. Those whose digests sort last are omitted."""
 FILES_MAX: Final = 50_000
@@ -36,13 +39,13 @@ def find_referring(blobs: Path, subject: Digest) -> dict[Digest, bytes]:
     Files that cannot be read or do not match their digest are skipped.
     """
     found: dict[Digest, bytes] = {}
-    named = str(subject).encode()
+    subject_bytes = str(subject).encode()
     for number, (digest, path) in enumerate(_small_files(blobs)):
         if number >= FILES_MAX:
             break
         with suppress(OSError), path.open("rb") as file:
             data = file.read(REFERRING_BYTES_MAX + 1)
-            if data[:1] == b"{" and named in data and _subject(data) == str(subject) and digest.matches(data):
+            if data[:1] == b"{" and subject_bytes in data and _subject(data) == str(subject) and digest.matches(data):
                 found[digest] = data
     return {digest: found[digest] for digest in sorted(found)[:REFERRING_MAX]}
 

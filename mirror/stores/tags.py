@@ -18,7 +18,11 @@ TagName = tuple[Repository, Tag]
 
 @dataclass(frozen=True, slots=True)
 class TagRecord:
-    """A tag's digest, and when it was learned: seconds of Unix time, or 0 if another program wrote the tag."""
+    """The digest that a tag points to.
+
+    `at` is when the store learned the digest, in seconds of Unix time. It is 0 for a tag that another program wrote
+    into an image layout.
+    """
 
     digest: Digest
     at: int

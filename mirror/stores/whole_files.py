@@ -16,11 +16,14 @@ if TYPE_CHECKING:
 SIZE_ATTRIBUTE: Final = "user.skvaller.size"
 """The extended attribute that records a file's size at the time when its digest was verified."""
 SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EINTR, None})
-"""Errors from a temporary lack of resources, which say nothing about the file. None stands for `NoThreadError`."""
+"""The `errno` values that mean a temporary lack of resources, and so say nothing about the file.
+
+None is included because it is the `errno` of `NoThreadError`.
+"""
 
 
 def is_fault_of_file(error: OSError) -> bool:
-    """Whether an error means that a file is damaged, rather than missing or blocked by a lack of resources."""
+    """Whether an error means that a file is damaged. A missing file and a lack of resources are not damage."""
     return error.errno not in SHORTAGES | {errno.ENOENT}
 
 
@@ -39,9 +42,9 @@ def has_noted_size(file: Path | str, size: int) -> bool:
 
 
 def is_whole(file: Path, digest: Digest) -> bool:
-    """Whether a file matches its digest. Reads the whole file.
+    """Whether a file can be read and matches its digest. Reads the whole file.
 
-    Raises `FileNotFoundError` if it does not exist, and another `OSError` if resources are lacking.
+    Raises `FileNotFoundError` if the file does not exist, and another `OSError` for one of the `SHORTAGES`.
     """
     try:
         with open(os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW), "rb") as opened:  # noqa: PTH123

@@ -2,17 +2,21 @@
 
 It has two independent halves:
 
-- `content` watches containerd's content directory with inotify. containerd renames a file into place only when it is
-  complete and verified, so a layer can be served seconds before its image is unpacked. The watch also shows garbage
-  collection, for which no containerd sends an event. Bytes are read from the files, never through containerd.
-- `names` follows the image records over gRPC (`client`), and maps tags to manifests.
+- `content` watches containerd's content directory with inotify, and reads objects directly from their files. containerd
+  renames a file into place as soon as it is complete and verified, so a layer can be served seconds before its image is
+  unpacked. The watch also shows what garbage collection deletes, for which containerd sends no event.
+- `names` follows containerd's image records over gRPC (`client`), and maps tags to manifests.
 
-So content of all namespaces is served by digest, also while containerd is down. Tags come from the configured
-namespaces, and the last known ones stay while containerd is down.
+As a result, the content of all containerd namespaces is served by digest, even while containerd is down. Tags come only
+from the configured namespaces. While containerd is down, the store uses the last tags that it saw.
 
-The store changes two things in containerd. `labels` records what is known about tags on their manifests. If pins are
-on, `pins` and `pin_lease` keep layers that containerd would discard; otherwise `unpinned` runs. `mirror.prefetch` also
-uses `client`, to write layers into containerd.
+The store changes two things in containerd:
+
+- `labels` saves what the agent knows about an image's tags, as labels on the image's manifest.
+- `pins` and `pin_lease` *pin* layers: they add them to a containerd lease, so that containerd does not discard them
+  after unpacking. If pins are turned off, `unpinned` releases earlier pins instead.
+
+`mirror.prefetch` also uses `client`, to write layers into containerd.
 
 The message classes in `api` are generated from the files in `protos`, which declare only the fields in use. They work
 with containerd 1.6 to 2.x.

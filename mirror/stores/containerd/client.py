@@ -1,6 +1,8 @@
 """A typed client for the parts of containerd's gRPC API that the agent uses.
 
-Every failure is an `UnavailableError` with a one-line message from containerd or the socket.
+A failed call raises `UnavailableError` with a one-line message from containerd or the socket.
+
+In this file, a *lease* is containerd's kind of lease: a named list of objects that its garbage collection must keep.
 """
 
 from __future__ import annotations
@@ -65,22 +67,24 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.api.content_pb2 import WriteAction
 
 CALL_TIMEOUT_S: Final = 5.0
-"""The timeout of a call. containerd answers in a millisecond unless it hangs."""
+"""The default timeout of a call. containerd answers in about a millisecond unless it hangs."""
 
 SIZE_TIMEOUT_S: Final = 0.5
-"""The timeout of a call for an object's size, for which a client is waiting."""
+"""The timeout of a call for an object's size. It is short because a pull is waiting for the answer."""
 
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The size limit of a response: about 100,000 image records, or more than 500,000 objects of a lease."""
 
 COLLECTION_TIMEOUT_S: Final = 60.0
-"""The timeout of a garbage collection, which deletes several gigabytes a second."""
+"""The timeout of a garbage collection or of a content listing. A collection deletes several gigabytes a second."""
 
 LEASE_S: Final = 24 * 3600.0
-"""The default lifetime of a lease. Every lease of the agent expires, so none outlives an uninstall for good."""
+"""The default lifetime of a lease. The agent's leases expire so that they do not stay forever after an uninstall."""
 
 EXPIRES_LABEL: Final = "containerd.io/gc.expire"
+"""The label that tells containerd when a lease expires."""
 LEASE_HEADER: Final = "containerd-lease"
+"""The gRPC header that names a lease. containerd adds what the call creates to that lease."""
 
 if not TYPE_CHECKING:  # names of the first release
     __getattr__ = released.names_of(__name__)
@@ -89,8 +93,8 @@ if not TYPE_CHECKING:  # names of the first release
 class NewContent(NamedTuple):
     """An object to write into containerd, with its size in bytes and its labels.
 
-    `ref` names the write. containerd's own pulls use the object's role and digest, such as `layer-sha256:...`
-    (`remotes.MakeRefKey`).
+    `ref` is the name under which containerd tracks the unfinished write. containerd's own pulls build it from the
+    object's role and digest, such as `layer-sha256:...` (`remotes.MakeRefKey`).
     """
 
     ref: str
@@ -178,7 +182,10 @@ class Containerd:
             return [info async for response in listing for info in response.info]
 
     async def set_content_labels(self, namespace: str, digest: Digest, labels: Mapping[str, str]) -> Info | None:
-        """Set some labels of an object and leave the others; an empty value deletes one. Returns as `content_info`."""
+        """Set some labels of an object and keep its other labels. An empty value deletes a label.
+
+        Returns the object's updated record, or None if the object is not in the namespace.
+        """
         assert labels, "without a mask containerd replaces all labels"
         mask = UpdateRequest.FieldMask(paths=[f"labels.{name}" for name in labels])
         request = UpdateRequest(info=Info(digest=str(digest), labels=labels), update_mask=mask)
@@ -215,23 +222,24 @@ class Containerd:
     ) -> None:
         """Write an object into a namespace under a lease. Does nothing if it exists or another client is writing it.
 
-        `read` yields its bytes from an offset on. After a cancellation, the bytes so far stay as long as the lease
-        does, and the next writer with the same `ref` continues from there. Wrong bytes are discarded. Only SHA-256 is
+        `read(offset)` must yield the object's bytes from that offset on. If the write is cancelled, containerd keeps
+        the bytes so far for as long as the lease exists, and the next writer with the same `new.ref` continues from
+        there. Bytes that do not match the digest are discarded, and `UnavailableError` is raised. Only SHA-256 is
         supported.
         """
         call = self._write(metadata=(*_in(namespace), (LEASE_HEADER, lease)))
 
-        async def ask(action: WriteAction, **fields: Any) -> WriteContentResponse:
+        async def send(action: WriteAction, **fields: Any) -> WriteContentResponse:
             if not call.done():  # otherwise the read raises the call's error
                 await call.write(WriteContentRequest(action=action, ref=new.ref, **fields))
             answer: WriteContentResponse = await call.read()
             return answer
 
-        whole = {"total": new.size, "expected": str(new.digest)}
+        size_and_digest = {"total": new.size, "expected": str(new.digest)}
         try:
             with _translating_errors(grpc.StatusCode.ALREADY_EXISTS):
                 try:
-                    answer = await ask(STAT, **whole)
+                    answer = await send(STAT, **size_and_digest)
                 except grpc.aio.AioRpcError as error:
                     if error.code() is grpc.StatusCode.UNAVAILABLE:
                         return
@@ -240,15 +248,15 @@ class Containerd:
                     if answer.offset < new.size:
                         async with aclosing(read(answer.offset)) as chunks:
                             async for chunk in chunks:
-                                answer = await ask(WRITE, offset=answer.offset, data=chunk)
+                                answer = await send(WRITE, offset=answer.offset, data=chunk)
                 except UnavailableError:
                     if answer.offset < VERIFY_FIRST_BYTES_MAX:  # the source may have failed its verification
-                        await ask(WRITE, offset=0)
+                        await send(WRITE, offset=0)
                     raise
                 if answer.digest != str(new.digest):
-                    await ask(WRITE, offset=0)
+                    await send(WRITE, offset=0)
                     raise UnavailableError(f"other bytes came than those of {new.digest}")
-                await ask(COMMIT, offset=new.size, labels=new.labels, **whole)
+                await send(COMMIT, offset=new.size, labels=new.labels, **size_and_digest)
         finally:
             call.cancel()
 
@@ -260,7 +268,11 @@ class Containerd:
         return [plugin.id for plugin in response.plugins]
 
     async def unpacked(self, namespace: str, snapshotter: str, chain: Sequence[str]) -> int:
-        """How many layers of a chain a snapshotter has, from the lowest on; 0 if it does not work here."""
+        """Return how many layers of an image a snapshotter has unpacked, counting from the lowest layer.
+
+        `chain` lists the layers' chain IDs, which name their snapshots. The count stops at the first call that fails,
+        so it is 0 for a snapshotter that does not work on this node.
+        """
         for number, key in enumerate(chain):
             request = StatSnapshotRequest(snapshotter=snapshotter, key=key)
             try:
@@ -272,8 +284,9 @@ class Containerd:
     async def create_lease(self, namespace: str, lease: str, ends_at: float | None = None) -> None:
         """Create a flat lease that expires at `ends_at` (Unix time), by default after `LEASE_S`.
 
-        An existing lease stays as it is, and a missing namespace is created. A flat lease holds only the objects that
-        are added to it. Otherwise an image's config would also hold its unpacked snapshots.
+        A *flat* lease holds only the objects that are added to it, and not what they refer to. With an ordinary lease,
+        an image's config would also hold the image's unpacked snapshots. An existing lease stays as it is, and a
+        missing namespace is created.
         """
         flat = {"containerd.io/gc.flat": "true"}
         await self.create_passing_lease(namespace, lease, flat, time.time() + LEASE_S if ends_at is None else ends_at)
@@ -311,8 +324,9 @@ class Containerd:
     async def delete_lease(self, namespace: str, lease: str, *, collect: bool = False) -> None:
         """Delete a lease, if it exists, and so release all that it holds.
 
-        The next garbage collection deletes what nothing else holds. containerd may wait for a hundred more changes
-        first, which on a quiet node is never. `collect` starts a collection and waits for it.
+        containerd's next garbage collection deletes the released objects, unless something else holds them. But
+        containerd may postpone that collection for a hundred more changes, which a quiet node may never make. If
+        `collect` is true, this call starts a collection and waits for it.
         """
         request = DeleteRequest(id=lease, sync=collect)
         with _translating_errors(fine=grpc.StatusCode.NOT_FOUND):
@@ -365,8 +379,8 @@ async def connect(socket: Path) -> AsyncGenerator[Containerd, None]:
     """Connect to the containerd at `socket`. If it is down, the first call fails."""
     options = [
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-        # By default the channels of a process share connections, and so minutes of backoff after a failure. A new
-        # channel must try at once.
+        # By default, all gRPC channels of a process share their connections. They then also share the backoff after a
+        # failure, which can last minutes. A new channel must try to connect at once.
         ("grpc.use_local_subchannel_pool", 1),
     ]
     async with grpc.aio.insecure_channel(f"unix:{socket}", options=options) as channel:
@@ -383,6 +397,7 @@ def _content(digest: Digest) -> Resource:
 
 @contextmanager
 def _translating_errors(fine: grpc.StatusCode | None = None) -> Iterator[None]:
+    """Turn a gRPC error into `UnavailableError`. An error with the status `fine` is suppressed instead."""
     try:
         yield
     except grpc.aio.AioRpcError as error:

@@ -1,7 +1,7 @@
-"""Connects to containerd without blocking the agent, and paces the retries while containerd is down.
+"""Connects to containerd without blocking the agent, and spaces out the retries while containerd is down.
 
-Loading gRPC takes 12 MB and a tenth of a second of CPU. So a thread imports it on the first connection, while the agent
-already serves requests.
+Loading gRPC takes 12 MB and a tenth of a second of CPU. So gRPC is not imported at startup. A thread imports it for the
+first connection, while the agent already serves requests.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.client import Containerd
 
 RETRY_S_MIN: Final = 0.1
+"""The first pause between two attempts to reach containerd. Each further failure doubles the pause."""
 RETRY_S_MAX: Final = 2.0
-"""The pause between attempts to reach containerd starts at the minimum and doubles up to the maximum."""
+"""The longest pause between two attempts to reach containerd."""
 
 _log = logging.getLogger("mirror.stores.containerd.client")
 
@@ -50,7 +51,7 @@ class Absence:
         self._pause_s = 0.0
 
     async def wait(self, reason: UnavailableError) -> None:
-        """Pause before the next try, longer each time."""
+        """Record that containerd did not answer, and pause before the next attempt, for up to `RETRY_S_MAX`."""
         if not self._pause_s:
             _log.warning("%s: %s; trying again until it answers", self._socket, reason)
         self._pause_s = min(max(2 * self._pause_s, RETRY_S_MIN), RETRY_S_MAX)

@@ -4,9 +4,9 @@
     <directory>/ingest/...                  downloads in progress; see `mirror.stores.containerd.ingests`
 
 inotify reports single files (IN_MOVED_TO, IN_DELETE). Events may have been missed when a directory is created or
-deleted, when the kernel's queue overflows, or after a quiet `rescan_interval_s`. The remedy is always the same: set new
-watches, list everything, and report the difference. The watches are set before the listing, so no change falls between
-the two. Without inotify, the directory is polled.
+deleted, when the kernel's queue overflows, or when no event has come for `rescan_interval_s`. In each of these cases,
+the store sets new watches, lists all files, and reports the difference. The watches are set before the listing, so no
+change falls between the two. Without inotify, the directory is polled.
 """
 
 from __future__ import annotations
@@ -58,15 +58,20 @@ RESTART_PAUSE_S: Final = 0.02
 """The minimum pause between two listings, however fast directories are created and deleted."""
 
 BATCH_EVENTS_MAX: Final = 4096
-"""The most changes in one batch. The kernel queues 16,384 events by default."""
+"""The maximum number of changes in one batch of inotify events. The kernel queues 16,384 events by default."""
 
 DATED_MIN: Final = 32_768
-"""With at least this many new objects, they are reported with the newest last, because not all may fit into the
-cluster's index. Reading each one's time takes some microseconds.
+"""The number of new objects from which a listing is sorted by modification time, with the newest last.
+
+So many objects may not all fit into the cluster's index, which then prefers the last ones. Smaller listings are sorted
+by digest, because reading a file's time takes some microseconds.
 """
 
 SETTLED_NS: Final = 1_000_000_000
-"""The age from which a directory's mtime can be trusted. It moves in steps, so two changes can have the same mtime."""
+"""The age from which a directory's mtime can be trusted to show the next change.
+
+The kernel's timestamps advance in steps, so two changes in quick succession can have the same mtime.
+"""
 
 _CREATED = Mask.CREATE
 _ARRIVED = Mask.MOVED_TO
@@ -79,7 +84,7 @@ _log = logging.getLogger(__name__)
 
 
 class ContentDirectory:
-    """The content of one containerd. Objects may vanish at any time; one that is open stays readable."""
+    """The content directory of one containerd. An object may vanish at any time, but an open file stays readable."""
 
     def __init__(self, path: Path, rescan_interval_s: float) -> None:
         self._path = path
@@ -87,11 +92,13 @@ class ContentDirectory:
         self._warned = ""
         self._listed: dict[str, int] | None = None
         self.sizes: dict[Digest, int] = {}
-        """The sizes that are known to be right, because containerd verified the object when it committed it."""
-        self._damaged: dict[Digest, _State] = {}  # with their state when the damage was found
-        self._doubted: dict[Digest, asyncio.Task[None]] = {}
-        self._quiet: asyncio.Timeout | None = None
-        self._withdrew = False
+        """The sizes of objects that are known to be correct, because containerd or the agent has verified the
+        object.
+        """
+        self._damaged: dict[Digest, _State] = {}  # each with its file's state when the damage was found
+        self._verifying: dict[Digest, asyncio.Task[None]] = {}
+        self._idle_timeout: asyncio.Timeout | None = None
+        self._listing_requested = False
         self._watched: _Watched | None = None
 
     @property
@@ -105,7 +112,11 @@ class ContentDirectory:
         self._list_again()
 
     def lacks(self, digest: Digest) -> bool:
-        """Whether an object is known to be absent without disk access: it was not reported, and no event is pending."""
+        """Whether an object is certainly absent, judging without disk access.
+
+        That is so if `changes` has not reported the object and no inotify event is pending. False means that the object
+        is present or damaged, or that its state is unknown.
+        """
         watched = self._watched
         return (
             watched is not None
@@ -115,7 +126,11 @@ class ContentDirectory:
         )
 
     def has(self, digest: Digest) -> bool:
-        """Whether an object is known to be present without disk access: it was reported, and no event is pending."""
+        """Whether an object is certainly present, judging without disk access.
+
+        That is so if `changes` has reported the object, it is not known to be damaged, and no inotify event is pending.
+        False does not mean that the object is absent.
+        """
         watched = self._watched
         return (
             watched is not None and digest in watched.reported and digest not in self._damaged and watched.is_drained()
@@ -148,12 +163,14 @@ class ContentDirectory:
         return data
 
     async def referring(self, subject: Digest) -> dict[Digest, bytes]:
-        """The manifests here that refer to another one."""
+        """Return the stored manifests that have this `subject`, with their bytes."""
         return await in_thread(find_referring, self._path / "blobs", subject)
 
     async def open(self, digest: Digest) -> tuple[int, int]:
-        """Open an object. Returns a file descriptor, which the caller must close, and the size. Raises as
-        `size` does.
+        """Open an object. Returns a file descriptor, which the caller must close, and the size in bytes.
+
+        Raises `NotFoundError` if the object is missing or known to be damaged, and `UnavailableError` for other
+        failures.
         """
 
         def open_file() -> tuple[int, int]:
@@ -180,13 +197,19 @@ class ContentDirectory:
             raise NotFoundError(f"containerd does not have {digest}")
 
     def doubt(self, digest: Digest) -> None:
-        """Verify a file in the background after a read error or a suspicious size, and withdraw it if it is damaged."""
-        if digest not in self._doubted:
-            task = self._doubted[digest] = asyncio.create_task(self._inspect(digest))
-            task.add_done_callback(lambda _: self._doubted.pop(digest))
+        """Hash an object's file in the background, and call `withdraw` if it is damaged.
+
+        Use this after a read error or if the file has a suspicious size.
+        """
+        if digest not in self._verifying:
+            task = self._verifying[digest] = asyncio.create_task(self._inspect(digest))
+            task.add_done_callback(lambda _: self._verifying.pop(digest))
 
     def withdraw(self, digest: Digest, reason: str, state: _State | None = None) -> None:
-        """Treat an object as missing until its file differs from `state` and has the right bytes."""
+        """Stop serving and advertising a damaged object, until its file has changed and matches its digest.
+
+        `reason` is for the log. `state` describes the damaged file; by default, it is read from the file now.
+        """
         if digest in self._damaged:
             return
         try:
@@ -203,9 +226,10 @@ class ContentDirectory:
         self._list_again()
 
     def _list_again(self) -> None:
-        self._withdrew = True
-        if self._quiet is not None and not self._quiet.expired():
-            self._quiet.reschedule(0)
+        """Make `changes` list the directory again now."""
+        self._listing_requested = True
+        if self._idle_timeout is not None and not self._idle_timeout.expired():
+            self._idle_timeout.reschedule(0)
 
     async def _inspect(self, digest: Digest) -> None:
         file = self.file(digest)
@@ -221,18 +245,20 @@ class ContentDirectory:
             _log.warning("containerd's file of %s could not be read, and cannot be checked now: %s", digest, error)
 
     async def changes(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """Yield the whole listing, which may be empty, and then every change. Never ends, and never raises."""
+        """Yield the whole listing, which may be empty, and then every change. Never ends; disk errors are only
+        logged.
+        """
         reported: set[Digest] = set()
         self._listed = None
         first = True
         while True:
             async with AsyncExitStack() as stack:
-                inotify, trouble = self._watch(stack)
+                inotify, problem = self._watch(stack)
                 try:
                     batch = await self._rescan(reported)
                 except OSError as error:
-                    inotify, batch, trouble = None, [], _advice(error)
-                self._warn(trouble)
+                    inotify, batch, problem = None, [], _advice(error)
+                self._warn(problem)
                 if batch or first:
                     yield batch
                     first = False
@@ -252,8 +278,9 @@ class ContentDirectory:
         return self._path / "blobs" / digest.algorithm / digest.hex
 
     def _watch(self, stack: AsyncExitStack) -> tuple[Inotify | None, str]:
-        """Watch every directory that exists, outermost first. Returns None if that fails, and a warning if there is
-        one.
+        """Watch the content directories that exist, outermost first.
+
+        Returns the inotify instance, or None if watching failed, and a warning for the log, which may be empty.
         """
         mask = _CREATED | _ARRIVED | _LEFT | _DIRECTORY_ITSELF
         blobs = self._path / "blobs"
@@ -302,7 +329,10 @@ class ContentDirectory:
         return batch
 
     def _changed_at(self) -> dict[str, int] | None:
-        """The mtime of each algorithm's directory; None if one is so recent that the next change might not alter it."""
+        """Return the mtime of each algorithm's directory.
+
+        Returns None if an mtime is so recent that the next change might not alter it (`SETTLED_NS`).
+        """
         changed_at = {}
         for algorithm in ALGORITHMS:
             with suppress(FileNotFoundError, NotADirectoryError):
@@ -314,7 +344,7 @@ class ContentDirectory:
         return {algorithm: names_in(self._path / "blobs" / algorithm) for algorithm in ALGORITHMS}
 
     def _is_repaired(self, digest: Digest) -> bool:
-        """Whether a damaged file has changed and now has the right bytes."""
+        """Whether a damaged file has changed and now matches its digest. If so, it no longer counts as damaged."""
         file, before = self.file(digest), self._damaged[digest]
         with suppress(OSError):
             state = _state(file)
@@ -328,16 +358,16 @@ class ContentDirectory:
     async def _next_changes(self, inotify: Inotify, reported: set[Digest]) -> tuple[list[StoreEvent], bool]:
         """Wait for changes. Returns them, and whether a new listing is needed."""
         batch: list[StoreEvent] = []
-        if self._withdrew:
-            self._withdrew = False
-            return batch, True  # the next listing reports that it is gone
+        if self._listing_requested:
+            self._listing_requested = False
+            return batch, True  # the next listing reports the withdrawn object or the moved directory
         try:
-            async with asyncio.timeout(self._rescan_interval_s) as self._quiet:
+            async with asyncio.timeout(self._rescan_interval_s) as self._idle_timeout:
                 event: Event | None = await inotify.get()
         except TimeoutError:
             return batch, True
         finally:
-            self._quiet = None
+            self._idle_timeout = None
         while event is not None:
             if event.mask & _NEEDS_LISTING:
                 return batch, True
@@ -360,11 +390,11 @@ class ContentDirectory:
             event = inotify.sync_get() if len(batch) < BATCH_EVENTS_MAX else None
         return batch, False
 
-    def _warn(self, trouble: str) -> None:
+    def _warn(self, problem: str) -> None:
         """Log a problem unless it is the same as last time. An empty text means that there is none."""
-        if trouble and trouble != self._warned:
-            _log.warning("containerd's content: %s", trouble)
-        self._warned = trouble
+        if problem and problem != self._warned:
+            _log.warning("containerd's content: %s", problem)
+        self._warned = problem
 
 
 def _advice(error: OSError) -> str:

@@ -1,7 +1,7 @@
-"""A client for the kubelet's API of a runtime (CRI). It lists images, containers and pods, and pulls images.
+"""A client for the Container Runtime Interface (CRI), the API through which a kubelet uses a runtime.
 
-It loads gRPC, so agents import it only when they need it. A failed pull raises `PullError`, and every other failure
-`UnavailableError`.
+It lists images, containers and pods, and pulls images. A failed pull raises `PullError`, and every other failure raises
+`UnavailableError`. This module loads gRPC, so the agent imports it only when needed.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ Reply = TypeVar("Reply", bound="Message")
 ANSWER_S_MAX: Final = 10.0
 """The timeout of every call except a pull."""
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The maximum size of a response."""
 
 
 class PullError(Exception):
@@ -64,10 +65,11 @@ class Image(NamedTuple):
 
 
 class Container(NamedTuple):
-    """A running or exited container. Both keep a kubelet from deleting the image.
+    """A running or exited container. In both states, it keeps the kubelet from deleting its image.
 
-    `names` are the image's names in the pod's spec and in the kubelet's request; either may be the image ID. `pod` is
-    the pod's ID, and `restarts` is the container's restart count.
+    - `names` are the image's name in the pod's spec and its name in the kubelet's request. Either may be the image ID.
+    - `pod` is the pod's ID.
+    - `restarts` is the container's restart count.
     """
 
     id: str
@@ -116,8 +118,9 @@ class Cri:
     async def pull(self, image: str, login: tuple[str, str] | None, lease: str, timeout_s: float | None) -> None:
         """Pull and unpack an image. `login` is a user name and a password.
 
-        Raises `PullError`, or `UnavailableError` if the runtime stops or has no CRI plugin. Cancelling the call cancels
-        the pull. The data so far then stays as long as the `lease`, if one is named.
+        Raises `PullError` if the pull fails, or `UnavailableError` if the runtime stops or has no CRI plugin.
+        Cancelling the call cancels the pull. If `lease` names a containerd lease, the data that was already downloaded
+        then stays for as long as that lease exists.
         """
         request = PullImageRequest(image=ImageSpec(image=image))
         if login:

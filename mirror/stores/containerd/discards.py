@@ -1,8 +1,12 @@
 """Notices that containerd has discarded new layers, so that the log, `doctor` and a metric can report it.
 
-With `discard_unpacked_layers` this node cannot serve a layer that is not pinned, and no pull shows that. The sign is
-a layer that vanishes soon after it arrived while its manifest stays. Failed and repeated pulls can look the same, so
-the manifest's labels decide: containerd keeps a layer by a label that refers to it, and omits the label to discard it.
+With `discard_unpacked_layers`, containerd deletes a layer after unpacking it, unless the agent has pinned it
+(`mirror.stores.containerd.pins`). This node then cannot serve the layer. Pulls still succeed, so an operator would not
+notice.
+
+A discarded layer vanishes soon after it arrived, while its manifest stays. Failed and repeated pulls can look the same,
+so the manifest's labels are checked too. If containerd wants to keep a layer, it gives the manifest a label that refers
+to the layer. If that label is missing, the layer was discarded on purpose.
 """
 
 from __future__ import annotations
@@ -33,16 +37,16 @@ RECENT_S: Final = 3600.0
 """How long a new object is remembered. A pull and its unpacking may take this long."""
 
 RECOVERY_S: Final = 120.0
-"""The node keeps layers again when a later pull has lost none for this long."""
+"""How long after a new pull the problem stops being reported, provided that no further layer is discarded."""
 
 SETTLE_S: Final = 5.0
-"""How long a garbage collection may take to delete the manifest too, if it does."""
+"""The delay between a layer's removal and the check, in which a garbage collection may delete the manifest too."""
 
 MANIFEST_BYTES_MAX: Final = 64 * 1024
-"""Larger objects are not read as manifests. A manifest of 100 layers has 20 kB."""
+"""The size of the largest object that is read as a possible manifest. A manifest of 100 layers has about 20 kB."""
 
 VANISHED_MAX: Final = 1000
-"""The most vanished objects that wait for a check. More would not change the result."""
+"""The maximum number of vanished objects that wait for a check. One discarded layer is enough for a report."""
 
 _MANIFESTS: Final = (OCI_MANIFEST, DOCKER_MANIFEST)
 _CONFIG_LABEL: Final = "containerd.io/gc.ref.content.config"
@@ -50,7 +54,11 @@ _log = logging.getLogger(__name__)
 
 
 class Discards:
-    """Watches the store's events. `why` returns the reason that a layer was not pinned, or nothing to ignore it."""
+    """Detects discarded layers. Pass the store's events to `note`, and run `run` as a task.
+
+    `why` takes a layer's digest and returns the reason why that layer was not pinned. If it returns an empty string,
+    the layer is ignored.
+    """
 
     def __init__(
         self, socket: Path, namespaces: Sequence[str], content: ContentDirectory, why: Callable[[Digest], str]
@@ -71,7 +79,7 @@ class Discards:
         return self._reason if time.monotonic() < self._recovered_at else ""
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
-        """Record the objects that arrived or vanished. Do not pass the initial listing."""
+        """Record the objects that arrived or vanished. Do not pass the initial listing, whose objects are not new."""
         now = time.monotonic()
         while now - next(iter(self._arrived.values()), now) > RECENT_S:
             self._arrived.popitem(last=False)
@@ -106,7 +114,9 @@ class Discards:
                 self._reason, self._recovered_at = reason, math.inf
 
     async def _discarded(self, vanished: set[str]) -> set[str]:
-        """The vanished layers of a recent manifest that containerd did not mean to keep."""
+        """Return the digests in `vanished` that containerd discarded on purpose, for the newest manifest that
+        has any.
+        """
         for digest in list(reversed(self._arrived)):
             with suppress(SourceError):
                 data = await self._content.read(digest, MANIFEST_BYTES_MAX)

@@ -1,9 +1,9 @@
-"""Finds the file into which containerd is downloading a blob, which it calls an ingest.
+"""Finds the file into which containerd is downloading a blob. containerd calls such a download an *ingest*.
 
     <content directory>/ingest/<hash>/ref     a name that ends with the digest, such as k8s.io/7/layer-sha256:...
     <content directory>/ingest/<hash>/data    the bytes so far; a commit renames this file
 
-The layout is not part of containerd's API. If it changes, no file is found, and the agent uses its spool.
+These paths are not part of containerd's API. If they change, no file is found, and the agent uses its spool instead.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def find_ingest(content_dir: Path, digest: Digest) -> Path | None:
-    """The blob's ingest file that was written last: cancelled pulls leave others behind. This blocks."""
+    """Return the file into which containerd is downloading a blob, or None if there is none. Blocks.
+
+    Cancelled pulls can leave older files for the same blob, so this returns the most recently written one.
+    """
     found: list[tuple[int, Path]] = []
     with suppress(OSError):
         for ingest in (content_dir / "ingest").iterdir():

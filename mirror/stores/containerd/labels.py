@@ -1,7 +1,8 @@
-"""Notes (`mirror.stores.notes`) as labels of a manifest in containerd, one label for each line.
+"""Stores notes (`mirror.stores.notes`) as labels of a manifest in containerd, one label for each line.
 
-They are on the content and not on the image record: an import replaces the record, and a copy by digest has none with
-the tag. containerd deletes them with the manifest.
+The labels are on the manifest and not on the image record, for two reasons. An import replaces the image record. And a
+node that pulled the image by digest has no image record for the tag. containerd deletes the labels together with the
+manifest.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.client import Containerd
 
 NOTE_LABEL: Final = "io.skvaller.tags."
-"""Followed by the number of the line, from 0."""
+"""The prefix of the labels that hold notes. The number of the line, counted from 0, completes the name."""
 SAME_PULL_S: Final = 2
-"""A pull by tag writes the tag's record before the digest's record, or at most this long after it."""
+"""The longest time by which a tag's image record may be newer than its digest's record if one pull wrote both.
+
+A pull by tag creates both records, and usually writes the tag's record first.
+"""
 
 
 async def read_notes(containerd: Containerd, namespaces: Sequence[str]) -> dict[Digest, list[str]]:
@@ -40,10 +44,11 @@ async def read_notes(containerd: Containerd, namespaces: Sequence[str]) -> dict[
 
 
 async def write_notes(containerd: Containerd, namespaces: Sequence[str], digest: Digest, lines: Sequence[str]) -> bool:
-    """Replace the notes of a manifest in every namespace; whether any of them has it.
+    """Replace the notes of a manifest in all `namespaces`. Returns whether any of them has the manifest.
 
-    It writes before it reads. containerd moves a new file into place during the transaction that records it, and only
-    a write waits for that transaction.
+    This sets the labels without first checking that the manifest exists. containerd moves a new file into place during
+    the database transaction that records it. A read at that moment would miss the manifest, but a write waits for the
+    transaction.
     """
     labels = {f"{NOTE_LABEL}{number}": line for number, line in enumerate([*lines, ""])}
     found = False
@@ -56,10 +61,11 @@ async def write_notes(containerd: Containerd, namespaces: Sequence[str], digest:
 
 
 async def read_arrival(containerd: Containerd, namespaces: Sequence[str], tag: TagSet) -> Arrival:
-    """When a tag's manifest first came, and whether a pull from the tag's repository gave it that name.
+    """Return when a tag's manifest first arrived, and whether the tag came from a pull from the tag's repository.
 
-    The source label says only that some pull fetched the manifest. If that pull was by digest, or ended before the tag
-    was written, the tag comes from an import or from `ctr images tag`.
+    containerd's source label (`SOURCE_LABEL`) only shows that some pull fetched the manifest from that repository. If
+    the tag was written later than that pull, as after a pull by digest, then it comes from an import or from `ctr
+    images tag`.
     """
     host = re.sub(r":\d+$", "", tag.repository.registry).strip("[]")  # the label has neither port nor brackets
     arrivals = []

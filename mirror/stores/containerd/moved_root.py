@@ -1,8 +1,9 @@
 """Notices when containerd stores its content somewhere else than the directory that the agent reads.
 
-containerd commits an image's manifest before it creates the image record. So a tag whose manifest is not in the
-directory shows that the directory is wrong: containerd's `root` has moved, or `containerd_content_dir` is mistaken.
-The agent follows a move by itself. It cannot correct a directory that the operator set, and reports that instead.
+containerd commits an image's manifest before it creates the image record. So if a tag's manifest is not in the
+directory, the agent is reading the wrong directory: containerd's `root` has moved, or the setting
+`containerd_content_dir` is mistaken. If that setting is empty, the agent asks containerd for the new directory and
+switches to it. Otherwise the agent logs a warning.
 """
 
 from __future__ import annotations
@@ -26,16 +27,18 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.content import ContentDirectory
 
 SETTLE_S: Final = 1.0
-"""How long events are collected before one check. A pull or a garbage collection causes many."""
+"""How long events are collected before one check, because a pull or a garbage collection causes many events."""
 IMAGES_NAMED_MAX: Final = 5
+"""The maximum number of image names in `RootWatch.unseen_images`."""
 
 log = logging.getLogger(__name__)
 
 
 class RootWatch:
-    """Watches one content directory. `note` takes the store's events, and `run` does the work.
+    """Checks that the agent reads the right content directory. Pass the store's events to `note`; run `run` as a task.
 
-    With `follow`, containerd chose the directory and is asked again when content goes missing.
+    `follow` is true if the directory's path came from containerd and not from a setting. containerd is then asked for
+    the path again whenever content is missing or deleted.
     """
 
     def __init__(self, socket: Path, content: ContentDirectory, absence: Absence, *, follow: bool) -> None:
@@ -64,7 +67,7 @@ class RootWatch:
                 self._woken.set()
 
     async def run(self) -> NoReturn:
-        """Follow a move, or log that the directory is wrong, until cancelled."""
+        """Switch to the new directory after a move, or log once that the directory is wrong. Runs until cancelled."""
         logged = False
         while True:
             await self._woken.wait()

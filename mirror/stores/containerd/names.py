@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.connection import Absence
 
 SETTLE_S: Final = 1.0
-"""The delay of a second listing after subscribing. containerd does not confirm when a subscription takes effect."""
+"""The delay between subscribing to events and a second listing of the image records.
+
+containerd does not confirm when a subscription takes effect, so the first events may be missed.
+"""
 
 if not TYPE_CHECKING:  # names of the first release
     __getattr__ = released.names_of(__name__)
@@ -43,7 +46,7 @@ registry, and its value lists the repositories.
 """
 
 GATHER_S: Final = 0.05
-"""How long events are collected before their records are read. One pull causes four within 10 ms."""
+"""How long events are collected before their records are read. One pull causes four events within 10 ms."""
 
 STEP_RECORDS: Final = 128
 """The number of records to process before yielding to the event loop."""
@@ -61,10 +64,11 @@ class ImageNames:
         self._reconcile_interval_s = reconcile_interval_s
         self._absence = absence
         self._known: Meanings = {}
-        self._records: dict[TagName, dict[str, TagRecord]] = {}  # `index.docker.io/...` is a second name of a tag
-        self._versions: dict[str, int] = {}  # by name, a hash of the records in all namespaces
+        # for each tag, by the record's name: `docker.io/...` and `index.docker.io/...` are the same tag
+        self._records: dict[TagName, dict[str, TagRecord]] = {}
+        self._versions: dict[str, int] = {}  # for each record name, a hash of its records in all namespaces
         self.answering_since: float | None = None
-        """Since when containerd has been answering (`time.monotonic`); None while it is down."""
+        """The time (`time.monotonic`) since which containerd has been answering; None while it is down."""
 
     def digest(self, repository: Repository, tag: Tag) -> Digest | None:
         """The digest that a tag last resolved to in containerd; None for an unknown tag."""
@@ -72,7 +76,10 @@ class ImageNames:
         return None if record is None else record.digest
 
     async def changes(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """Yield all tags (none if containerd is down), and then every change. Never ends, and never raises."""
+        """Yield all tags, and then every change. Never ends, and reconnects whenever containerd fails.
+
+        The first batch is empty if containerd is down.
+        """
         first = True
         while True:
             try:
@@ -91,7 +98,7 @@ class ImageNames:
                 await self._absence.wait(reason)
 
     async def _follow(self, containerd: Containerd) -> AsyncGenerator[list[StoreEvent], None]:
-        """Yield the changes now, after events, and periodically. Raises `UnavailableError`."""
+        """Yield the changed tags: at once, after each group of events, and periodically. Raises `UnavailableError`."""
         changed, names = asyncio.Event(), set[str]()
         events = asyncio.create_task(self._collect_events(containerd, names, changed))
         events.add_done_callback(lambda _: changed.set())
@@ -102,13 +109,13 @@ class ImageNames:
                 changed.clear()
                 if events.done():
                     await events
-                named = sorted(names)
+                changed_names = sorted(names)
                 names.clear()
                 if time.monotonic() >= list_at:
                     yield await self._update(await self._list(containerd))
                     list_at = time.monotonic() + next(intervals_s)
                 else:
-                    yield await self._update({name: await self._read(containerd, name) for name in named})
+                    yield await self._update({name: await self._read(containerd, name) for name in changed_names})
                 with suppress(TimeoutError):
                     await asyncio.wait_for(changed.wait(), list_at - time.monotonic())
                 await asyncio.sleep(GATHER_S)
@@ -138,7 +145,10 @@ class ImageNames:
         return records
 
     async def _update(self, records: Mapping[str, Sequence[Image]]) -> list[StoreEvent]:
-        """Apply the records that all namespaces have under some names, and return the changes."""
+        """Update the known tags, and return the changes.
+
+        `records` maps an image name to its records in all namespaces. An empty list means that the name was deleted.
+        """
         batch: list[StoreEvent] = []
         for number, (name, images) in enumerate(records.items(), 1):
             version = hash(tuple((each.target.digest, each.updated_at.seconds) for each in images))
@@ -168,7 +178,10 @@ class ImageNames:
 
 
 def meanings(images: Iterable[Image]) -> Meanings:
-    """The digest of each tag. If the records of two namespaces disagree, the one written last takes precedence."""
+    """Return the digest that each tag in `images` resolves to.
+
+    If the records of two namespaces disagree about a tag, the record that was written last takes precedence.
+    """
     known: Meanings = {}
     for image in images:
         name = _parse(image.name)

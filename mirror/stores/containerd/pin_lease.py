@@ -1,11 +1,12 @@
 """The containerd lease that holds the pinned objects of one namespace, and its renewal.
 
-The lease expires unless an agent renews it, so pins do not outlive an uninstall. containerd cannot change the expiry of
-a lease. A renewal therefore copies the pins to a temporary lease, replaces `LEASE`, and copies them back. At every step
-one of the two leases holds each pin, so a crash loses none.
+A containerd *lease* is a named list of objects that garbage collection must keep, and a *pin* is an entry in it. The
+lease expires unless an agent renews it, so pins are eventually released after an uninstall. containerd cannot change
+the expiry of a lease. A renewal therefore copies the pins to a temporary lease, replaces `LEASE`, and copies them back.
+At every step, one of the two leases holds each pin, so a crash loses no pin.
 
-The name stays the same because operators and earlier releases know it. Those releases created the lease without an
-expiry, which counts as a renewal that is due.
+The lease keeps its name across renewals, because operators and earlier releases use that name. Earlier releases created
+the lease without an expiry. Such a lease is renewed at once.
 """
 
 from __future__ import annotations
@@ -27,19 +28,27 @@ COLLECTING: Final = "skvaller-collects-garbage"
 """An empty lease that is created and deleted to start a garbage collection."""
 
 LIFETIME_S: Final = 30 * 3600.0
+"""The time from a lease's creation to its expiry.
+
+It is 24 hours longer than `RENEWAL_INTERVAL_S`, so pins survive at least a day without an agent, which covers a node's
+maintenance. With a longer lifetime, the kubelet would have to wait longer for the disk space after an uninstall.
+"""
 RENEWAL_INTERVAL_S: Final = 6 * 3600.0
-"""So pins survive at least 24 hours without an agent, which covers a node's maintenance. A longer lifetime keeps disk
-space from the kubelet for longer after an uninstall. Each renewal costs two calls for each pin."""
+"""How often the lease is renewed. A renewal takes two calls to containerd for each pin."""
 
 CALLS_MAX: Final = 16
-"""The most pins that one step adds. A new layer waits for one step, and containerd discards it about 200 ms after the
-pull."""
+"""The maximum number of pins that one `PinLease.step` adds.
+
+A step must be short: a new layer can only be pinned in the next step, and containerd discards the layer about 200 ms
+after the pull.
+"""
 
 
 class PinLease:
     """Keeps one namespace's lease equal to a list of digests. Call `open` first.
 
-    The methods raise `UnavailableError`. After that, start over with a new object.
+    The methods raise `UnavailableError` if a call to containerd fails. The lease's content is then unknown, so create a
+    new `PinLease`.
     """
 
     def __init__(self, containerd: Containerd, namespace: str) -> None:
@@ -65,7 +74,11 @@ class PinLease:
         return set(self._held)
 
     async def step(self, wanted: Sequence[Digest]) -> bool:
-        """Move the lease toward `wanted`, adding its last digests first. Returns whether nothing is left to do."""
+        """Do a limited part of the work that makes the lease hold exactly `wanted`, and renew the lease if that is due.
+
+        The digests at the end of `wanted` are added first. Returns True if nothing is left to do; otherwise call this
+        again.
+        """
         missing = [digest for digest in reversed(wanted) if digest not in self._held]
         for digest in missing[:CALLS_MAX]:
             await self._containerd.hold(self._namespace, self._name, digest)
@@ -85,7 +98,7 @@ class PinLease:
         return False
 
     async def collect_garbage(self) -> None:
-        """Have containerd delete what was released, and wait for that."""
+        """Start a garbage collection, which deletes the released objects, and wait for it to finish."""
         await self._containerd.create_lease(self._namespace, COLLECTING)
         await self._containerd.delete_lease(self._namespace, COLLECTING, collect=True)
 
@@ -94,5 +107,5 @@ class PinLease:
         await self._containerd.create_lease(self._namespace, name, self._expires_at)
 
     def _is_due(self) -> bool:
-        """Whether to renew. The lease also expires at the wrong time after the clock was set back."""
+        """Whether the lease must be renewed. That is also so if it expires too late, because the clock was set back."""
         return abs(self._expires_at - time.time() - LIFETIME_S) > RENEWAL_INTERVAL_S

@@ -1,22 +1,23 @@
 """Pins the layers that containerd would delete after unpacking them, so that this node can still serve them.
 
-With `discard_unpacked_layers`, containerd deletes a layer about 200 ms after the pull, unless a *lease* holds it. So
-the agent adds every new object to one lease in each namespace (`mirror.stores.containerd.pin_lease`), and releases the
-oldest when their total size exceeds a limit. In a namespace that lacks the object, the lease's entry has no effect.
+With `discard_unpacked_layers`, containerd deletes a layer about 200 ms after the pull, unless a containerd *lease*
+holds it. To *pin* an object is to add it to the agent's lease (`mirror.stores.containerd.pin_lease`). The agent pins
+each new object in all configured namespaces, and releases the oldest pins when their total size exceeds a limit. A pin
+has no effect in a namespace that does not have the object.
 
-A kubelet cannot free what a lease holds, so pins give way as the disk fills up:
+A kubelet cannot free what a lease holds, so the agent also releases pins as the disk fills up. There are two
+thresholds: the disk usage at which the kubelet deletes unused images, and `disk_free_min`, which keeps the kubelet from
+evicting pods. The oldest pins go first:
 
-| pins | are released |
-|---|---|
-| older than the `NEWEST` | `HEADROOM` before the next two limits |
-| the `NEWEST`, after `FRESH_S` | before the kubelet starts to delete unused images |
-| all | at `disk_free_min`, before the kubelet evicts pods |
+1. When the free space comes within `HEADROOM` of either threshold, pins are released until only `NEWEST` is left.
+2. Just before the kubelet would delete unused images, all pins that are older than `FRESH_S` may be released.
+3. At `disk_free_min`, any pin may be released.
 
-Fresh pins may pass the kubelet's first threshold, because unused images keep a busy node's disk just below it. Such a
-node could otherwise share no layer of a rollout.
+So the pins of the last `FRESH_S` may push the disk past the threshold for unused images. This is deliberate. Unused
+images keep a busy node's disk just below that threshold, so such a node could otherwise share no layer of a rollout.
 
-`Newest` decides what is pinned, without I/O. `Pins` makes the leases equal to it, and starts over from containerd's
-state whenever a call fails. The leases survive a restart of the agent and of containerd.
+`Newest` is the set of wanted pins, and does no I/O. `Pins` makes the leases equal to that set, and reads them from
+containerd again whenever a call fails. The leases survive a restart of the agent and of containerd.
 """
 
 from __future__ import annotations
@@ -53,26 +54,37 @@ else:
     __getattr__ = released.names_of(__name__)
 
 FREE_SHARE_MIN: Final = 0.153
-"""The limit for pins if `disk_free_min` is `auto`. It is closer to the kubelet's 15 % than the limit for other files,
-because the agent can delete pins at any time."""
+"""The share of the disk that pins must leave free if `disk_free_min` is `auto`.
+
+The kubelet evicts pods at 15 %. Pins may come closer to that than the agent's other files, because the agent can
+release them at any time.
+"""
 
 NEWEST: Final = Share(5)
-"""The newest pins, which need not leave `HEADROOM`. This much fits between two image garbage collections."""
+"""The share of the disk that the newest pins may use without leaving `HEADROOM`.
+
+By default, this much can be pulled between two of the kubelet's image garbage collections.
+"""
 
 HEADROOM: Final = Share(2)
-"""The space that older pins leave for pushed images and the spool."""
+"""The share of the disk that older pins must leave free for pushed images and the spool."""
 
 IMAGE_GC_PERCENT: Final = 85
 """The kubelet's default imageGCHighThresholdPercent."""
 IMAGE_GC_MARGIN_PERCENT: Final = 1.3
-"""How far pins stay below that threshold. The kubelet rounds the disk's usage up, so it acts just above 84 %."""
+"""How many percentage points pins stay below `IMAGE_GC_PERCENT` or its configured value.
+
+The kubelet rounds the disk's usage up, so with a threshold of 85 % it acts just above 84 %.
+"""
 
 SPACE_INTERVAL_S: Final = 1.0
-"""How often the disk is measured. A kubelet does so every ten seconds, and the agent must react first."""
+"""How often the agent measures the free space. A kubelet measures every ten seconds, and the agent must react first."""
 
 FRESH_S: Final = 600.0
-"""How long after its pull a layer is fresh: long enough for a rollout, and for a kubelet to delete unused images, which
-it does every five minutes. The release of a fresh layer is reported as a problem."""
+"""How long after its pull a layer counts as fresh. The loss of a fresh layer is reported as a problem.
+
+This is long enough for a rollout. It also lets the kubelet delete unused images, which it does every five minutes.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -99,7 +111,7 @@ class Pins:
         self._guard = guard or DiskGuard()
         self._image_gc_percent = image_gc_percent
         self._pinned = Newest(UNLIMITED if isinstance(bytes_max, Share) else bytes_max)  # until the disk is measured
-        self._full = ""
+        self._disk_full_reason = ""
         self._dropped: dict[Digest, str] = {}  # fresh objects that are not pinned, with the reason
         self._discards = Discards(socket, namespaces, content, lambda digest: self._dropped.get(digest, ""))
         self._events: deque[StoreEvent] = deque()
@@ -108,10 +120,10 @@ class Pins:
     @property
     def layers_not_kept(self) -> str:
         """Why this node loses the layers that it pulls; empty if it keeps them."""
-        return self._full or self._discards.reason
+        return self._disk_full_reason or self._discards.reason
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
-        """Queue the objects that arrived or vanished. Do not pass the initial listing."""
+        """Queue the objects that arrived or vanished. Do not pass the initial listing, whose objects are not new."""
         self._discards.note(batch)
         self._events.extend(event for event in batch if isinstance(event, ContentAdded | ContentRemoved))
         if self._events:
@@ -136,8 +148,8 @@ class Pins:
     async def _hold(self, containerd: Containerd) -> NoReturn:
         """Adopt what the leases already hold, and then keep them equal to the wanted pins.
 
-        This also releases objects that are gone or too old, which an earlier run or a failed call left behind. Raises
-        `UnavailableError`; the caller then starts over.
+        An earlier run or a failed call may have left pins of objects that are gone or no longer fit. Those are
+        released. Raises `UnavailableError` if containerd fails; the caller then reconnects and calls this again.
         """
         leases = [PinLease(containerd, namespace) for namespace in self._namespaces]
         held = {digest for lease in leases for digest in await lease.open()}
@@ -148,7 +160,8 @@ class Pins:
         while True:
             self._woken.clear()
             await self._apply_events()
-            freed = freed or await self._make_space()  # the disk shows a release only after the collection
+            # Released pins free their space only after the garbage collection, so do not measure again before it.
+            freed = freed or await self._make_space()
             wanted = self._pinned.in_order()
             if not all([await lease.step(wanted) for lease in leases]):
                 continue
@@ -161,7 +174,10 @@ class Pins:
                     await self._woken.wait()
 
     async def _make_space(self) -> bool:
-        """Drop the oldest pins for which the disk has no space, and return whether there were any."""
+        """Drop the oldest pins for which the disk has no space, and return whether any were dropped.
+
+        The module's docstring gives the three rules.
+        """
         try:
             disk = await in_thread(Disk.of, self._content.path)
         except OSError:
@@ -176,24 +192,26 @@ class Pins:
         reason = f"containerd's disk is nearly full ({self._guard.describe(disk, FREE_SHARE_MIN)})"
         if over_gc > -self._guard.available(disk).bytes and missing <= 0:
             reason = f"containerd's disk is close to kubelet_image_gc_percent ({self._image_gc_percent} %)"
-        self._full = reason if missing > _size(oldest) else ""
+        self._disk_full_reason = reason if missing > _size(oldest) else ""
         if oldest:
             _log.info("released %d MB of pinned layers: %s", _size(oldest) // 1_000_000, reason)
             self._note_dropped(oldest, reason)
         return bool(oldest)
 
     def _bytes_over_image_gc(self, disk: Disk) -> int:
-        """How many bytes must go so that the kubelet deletes no images; negative if there is space to spare."""
+        """Return how many bytes must be freed so that the kubelet deletes no images; negative if there is spare
+        space.
+        """
         if self._image_gc_percent >= 100 or not self._guard.has_kubelet:
             return -UNLIMITED
         return disk.bytes_of(Share(100 - self._image_gc_percent + IMAGE_GC_MARGIN_PERCENT)) - disk.free.bytes
 
     def _add(self, pin: Pin) -> None:
         self._dropped.pop(pin.digest, None)
-        what = (
+        subject = (
             f"a layer of {pin.size / 1e6:,.0f} MB exceeds" if pin.size > self._pinned.bytes_max else "new layers exceed"
         )
-        reason = f"{what} containerd_pin_bytes_max ({self._pinned.bytes_max / 1e6:,.0f} MB)"
+        reason = f"{subject} containerd_pin_bytes_max ({self._pinned.bytes_max / 1e6:,.0f} MB)"
         self._note_dropped(self._pinned.add([pin]), reason)
 
     def _note_dropped(self, pins: Iterable[Pin], reason: str) -> None:
@@ -213,7 +231,7 @@ class Pins:
                     self._pinned.discard(digest)
 
     async def _pin(self, digest: Digest) -> Pin | None:
-        """The pin of an object; None when it is gone. Raises `UnavailableError`."""
+        """Return a `Pin` for an object, or None if its file is gone. Raises `UnavailableError`."""
         try:
             status = await self._content.status(digest)
         except NotFoundError:
@@ -231,7 +249,7 @@ class Pin:
 
 
 class Newest:
-    """The newest objects that together fit into `bytes_max`. A single larger object is left out."""
+    """The newest objects that together fit into `bytes_max`. An object that exceeds the limit by itself is left out."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
@@ -246,7 +264,7 @@ class Newest:
         return list(self._pins)
 
     def size(self) -> int:
-        """Their total size in bytes."""
+        """The total size of the pinned objects in bytes."""
         return _size(self._pins.values())
 
     def add(self, pins: Iterable[Pin]) -> list[Pin]:
@@ -256,9 +274,10 @@ class Newest:
         return [pin for pin in pins if pin.size > self.bytes_max] + self.pop_oldest(self.size() - self.bytes_max)
 
     def pop_oldest(self, size: int, spare: int = 0, before: float = math.inf) -> list[Pin]:
-        """Remove and return the oldest pins until they add up to `size` bytes.
+        """Remove and return the oldest pins, until the removed pins add up to at least `size` bytes.
 
-        At least `spare` bytes remain, and so does every pin that was committed after `before` (Unix time).
+        Stops earlier if fewer than `spare` bytes of pins would remain, or at the first pin whose object was committed
+        later than the Unix time `before`.
         """
         if size <= 0:
             return []

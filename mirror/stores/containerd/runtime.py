@@ -19,8 +19,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 VERSION_S_MAX: Final = 5.0
+"""The timeout of `Runtime.version` and `Runtime.check_pods`."""
 PULL_S_MAX: Final = 30.0
-"""The timeout of a test pull. Its registry does not exist, and the lookup is slow if the DNS does not answer."""
+"""The timeout of a test pull.
+
+The test image names a registry that does not exist. Looking up that name is slow if the DNS server does not answer.
+"""
 
 
 class NoCriError(UnavailableError):
@@ -78,7 +82,7 @@ async def ask_version(socket: Path) -> tuple[int, ...]:
 
 
 def version_number(text: str) -> tuple[int, ...]:
-    """Parse a version such as `v2.4.2` or `1.7.24~ds1`; empty if the text is none."""
+    """Parse a version such as `v2.4.2` or `1.7.24~ds1`. Returns an empty tuple if the text is not a version."""
     match = re.match(r"v?(\d{1,4})\.(\d{1,4})\.(\d{1,4})", text)
     return tuple(map(int, match.groups())) if match else ()
 

@@ -39,7 +39,7 @@ class ContainerdSettings:
     """The settings of a `ContainerdStore`."""
 
     socket: Path = Path("/run/containerd/containerd.sock")
-    """Where containerd listens, as the agent sees it."""
+    """The path of containerd's socket, as the agent sees it."""
 
     namespaces: tuple[str, ...] = ("k8s.io",)
     """The namespaces whose tags are shared. Content is shared from all namespaces, because its digest identifies it."""
@@ -51,20 +51,26 @@ class ContainerdSettings:
 
     reconcile_interval_s: float = 60.0
     """How often tags and content are listed even without an event, which limits how long a missed event goes unnoticed.
-    Each time costs a listing of all image records and of the content directory.
+
+    Each check lists all image records, and also the content directory if it has changed.
     """
 
     pin_bytes_max: int | Share = 0
-    """The space for new content that containerd would otherwise discard. It also keeps layers of removed images on the
-    disk. 0 pins nothing, and releases what an earlier run pinned.
+    """The maximum size of the pinned layers, which containerd would otherwise discard
+    (`mirror.stores.containerd.pins`).
+
+    A pinned layer stays on the disk even after its image is removed. 0 pins nothing, and releases earlier pins.
     """
 
     image_gc_percent: int = IMAGE_GC_PERCENT
-    """The disk usage at which the kubelet deletes unused images. Pins are released before it; 100 means never."""
+    """The disk usage, in percent, at which the kubelet deletes unused images.
+
+    All but fresh pins are released before the disk gets that full. 100 turns this limit off.
+    """
 
 
 class ContainerdStore:
-    """The content and tags of this node's containerd. They are known only while `watch` runs."""
+    """The content and tags of this node's containerd. The store can serve them only while `watch` runs."""
 
     def __init__(self, settings: ContainerdSettings, guard: DiskGuard | None = None) -> None:
         self._guard = guard
@@ -102,8 +108,9 @@ class ContainerdStore:
     async def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
         """Yield all content and tags, and then every change, as `Store.watch` specifies.
 
-        The first batch needs the content directory, so without `content_dir` it waits for containerd's first answer. If
-        containerd is down, its tags are missing from the first batch and follow later.
+        The first batch needs the path of the content directory. If `content_dir` is not set, this waits until
+        containerd reports the path. If `content_dir` is set and containerd is down, the first batch has no tags, and
+        they follow later.
         """
         directory = ContentDirectory(
             self._settings.content_dir or await ask_directory(self._settings.socket, self._absence),
@@ -126,7 +133,10 @@ class ContainerdStore:
 
     @property
     def unseen_images(self) -> list[str]:
-        """Some images that containerd has and that are not in the content directory, which is then the wrong one."""
+        """Some images that containerd has, but whose manifests are not in the content directory.
+
+        If there are any, the agent reads the wrong directory.
+        """
         return self._root.unseen_images if self._root else []
 
     @property
@@ -136,7 +146,7 @@ class ContainerdStore:
 
     @property
     def keeps(self) -> bool:
-        """False: containerd stores what it pulls, so this store writes nothing."""
+        """Always False: containerd stores what it pulls, so this store keeps no objects itself."""
         return False
 
     @property
@@ -163,7 +173,7 @@ class ContainerdStore:
         return frozenset(repository for each in found for repository in read_sources(each))
 
     async def referring(self, subject: Digest) -> Mapping[Digest, bytes]:
-        """The manifests in containerd that refer to another one. Raises `UnavailableError`."""
+        """Return the manifests in containerd that have this `subject`. Raises `UnavailableError`."""
         return await self._content.referring(subject)
 
     async def remember(self, request: Request, digest: Digest) -> None:
@@ -177,7 +187,9 @@ class ContainerdStore:
             return await labels.read_notes(containerd, self._settings.namespaces)
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
-        """Replace the notes of some manifests; returns those that are in a namespace. Raises `UnavailableError`."""
+        """Replace the notes of some manifests, and return the digests that containerd has. Raises
+        `UnavailableError`.
+        """
         async with connect(self._settings.socket) as containerd:
             namespaces = self._settings.namespaces
             return [each for each in notes if await labels.write_notes(containerd, namespaces, each, notes[each])]
@@ -207,8 +219,10 @@ class ContainerdStore:
         return digest
 
     async def _check_size(self, digest: Digest, size: int, listed: int | None) -> None:
-        """Raise `NotFoundError` if a file is not as long as its object. `listed` is the size in a manifest, if
-        known.
+        """Raise `NotFoundError` if `size`, the size of an object's file, is not the size that the object should have.
+
+        The size that containerd recorded takes precedence. If it is unknown, `listed` is used, which is the size
+        according to a manifest, or None. After a mismatch, the file is withdrawn or verified in the background.
         """
         known = self._content.sizes.get(digest) or await self._committed_size(digest)
         if known is not None:
@@ -234,7 +248,7 @@ class ContainerdStore:
         return None
 
     async def _manifest(self, digest: Digest) -> tuple[Descriptor, bytes]:
-        """Read and verify a manifest. That is cheap, and a power cut can leave an empty file."""
+        """Read a manifest and verify its digest. The check is cheap, and a power failure can leave an empty file."""
         data = await self._content.read(digest, MANIFEST_BYTES_MAX)
         matches, media_type = await in_thread(lambda: (digest.matches(data), manifest_media_type(data)))
         if not matches:
@@ -259,7 +273,7 @@ class ContainerdStore:
 
 
 async def _eventless(work: Callable[[], Awaitable[Never]]) -> AsyncGenerator[list[StoreEvent], None]:
-    """A stream that runs `work` and yields nothing. If `work` fails, the streams that it is merged with end too."""
+    """Wrap `work` as a stream that yields nothing, so that `_merged` runs it and ends if it fails."""
     yield await work()
 
 

@@ -1,13 +1,15 @@
-"""Has containerd unpack layers from its content store, and records images, with the calls that its own pull makes.
+"""Makes containerd unpack layers from its content store and create image records, using the same calls as a pull.
 
-containerd extracts each layer itself, so the result is the snapshot that a pull would make. A later pull skips every
-layer that is already a snapshot. Source: containerd, core/unpack/unpacker.go. There are two differences:
+An unpacked layer is a *snapshot*. containerd extracts each layer itself, so the snapshot equals the one that a pull
+would make, and a later pull skips that layer. There are two differences from a pull:
 
-- Every layer is flushed to the disk before its commit. A pull does that only with `image_pull_with_sync_fs`, but
-  containerd 2 does not report that setting.
+- Every layer is flushed to the disk before its commit. A pull flushes only with `image_pull_with_sync_fs`, but the
+  agent cannot follow that setting, because containerd 2 does not report it.
 - A layer's annotations are not passed on, so an image cannot choose the labels of its snapshots.
 
-It loads gRPC, so agents import it when they need it. Every failure is an `UnavailableError`.
+This module loads gRPC, so the agent imports it only when needed. A failed call raises `UnavailableError`.
+
+Source: containerd, core/unpack/unpacker.go.
 """
 
 from __future__ import annotations
@@ -39,13 +41,13 @@ if TYPE_CHECKING:
 Reply = TypeVar("Reply", bound="Message")
 
 PODS: Final = "k8s.io"
-"""The namespace of the CRI plugin."""
+"""The containerd namespace that the CRI plugin uses for pods and their images."""
 DEFAULT_SNAPSHOTTER: Final = "overlayfs"
-"""What ctr, nerdctl and Docker use unless they are told otherwise."""
+"""The snapshotter that ctr, nerdctl and Docker use by default."""
 ANSWER_S_MAX: Final = 120.0
-"""For every call but the extraction itself. A commit measures all files of its snapshot."""
+"""The timeout of all calls except the extraction. It is long because a commit measures all files of its snapshot."""
 ABORT_S_MAX: Final = 1.0
-"""The timeout for removing an unfinished snapshot. After that, it is deleted with its lease."""
+"""The timeout for removing an unfinished snapshot. If the removal fails, the snapshot is deleted with its lease."""
 
 _SNAPSHOTTER_TYPE: Final = "io.containerd.snapshotter.v1"
 _EXTRACT: Final = "extract-skvaller-"
@@ -55,7 +57,7 @@ _MISSING: Final = grpc.StatusCode.NOT_FOUND
 
 
 class BadLayerError(UnavailableError):
-    """containerd cannot extract a layer, or gets other files than the image says. Another attempt would fail too."""
+    """containerd cannot extract a layer, or the extracted layer does not match the image's config. Do not retry."""
 
 
 class Snapshotter(NamedTuple):
@@ -66,7 +68,11 @@ class Snapshotter(NamedTuple):
 
 
 class Layer(NamedTuple):
-    """A layer in the content store. `diff_id` is the digest of its tar, and `chain_id` names its snapshot."""
+    """A layer in the content store.
+
+    - `diff_id` is the digest of the uncompressed tar archive.
+    - `chain_id` is the name of the layer's snapshot. It depends on this layer and on all layers below it.
+    """
 
     descriptor: Descriptor
     diff_id: str
@@ -109,9 +115,10 @@ class Unpacker:
         return (await self._call("containers.v1.Containers/List", Empty(), api.ContainerRecords)).containers
 
     async def unpack(self, snapshotter: str, layers: Sequence[Layer], lease: str) -> None:
-        """Make a snapshot of each layer, from the lowest up; `lease` holds them, also those that existed before.
+        """Make a snapshot of each layer, from the lowest up.
 
-        If this is cancelled, the finished layers stay.
+        `lease` names the containerd lease that holds the snapshots, including those that already existed. If this is
+        cancelled, the finished snapshots stay.
         """
         parent = ""
         for layer in layers:
@@ -119,8 +126,12 @@ class Unpacker:
             parent = layer.chain_id
 
     async def unpack_layer(self, snapshotter: str, layer: Layer, parent: str, lease: str) -> None:
-        """Make the snapshot of one layer on top of its `parent`, unless it exists. Raises `BadLayerError` too."""
-        # With a fixed key, one agent could commit a snapshot that its successor has only begun to fill.
+        """Make the snapshot of one layer, unless it exists. Raises `BadLayerError` or another `UnavailableError`.
+
+        `parent` is the chain ID of the layer below, or empty for the lowest layer.
+        """
+        # The key is random. With a fixed key, an agent that is being replaced could commit a snapshot that the new
+        # agent has only begun to fill.
         key = f"{_EXTRACT}{secrets.token_hex(6)} {layer.chain_id}"
         labels = {"containerd.io/snapshot.ref": layer.chain_id}
         prepare = api.PrepareRequest(snapshotter=snapshotter, key=key, parent=parent, labels=labels)
@@ -149,7 +160,8 @@ class Unpacker:
             if isinstance(cause, grpc.aio.AioRpcError) and cause.code() is not grpc.StatusCode.UNAVAILABLE:
                 raise BadLayerError(str(error)) from error
             raise
-        if applied.applied.digest != layer.diff_id:  # or an image could plant its files under another image's name
+        # Without this check, an image could plant its files under the chain ID of another image's layer.
+        if applied.applied.digest != layer.diff_id:
             raise BadLayerError(f"layer {layer.descriptor.digest} does not match the image's configuration")
 
     async def usage(self) -> Usage:
@@ -160,9 +172,10 @@ class Unpacker:
         return Usage(usage.size, usage.inodes)
 
     async def refer(self, digest: Digest, references: Mapping[str, str]) -> None:
-        """Make garbage collection keep other things as long as it keeps an object.
+        """Make containerd's garbage collection keep the `references` for as long as it keeps the object `digest`.
 
-        The keys are like `content.l.0` or `snapshot.overlayfs`, and the values are digests or chain IDs.
+        The keys of `references` are label suffixes such as `content.l.0` or `snapshot.overlayfs`. The values are
+        digests or chain IDs.
         """
         await self._label(digest, {f"containerd.io/gc.ref.{name}": target for name, target in references.items()})
 
@@ -179,9 +192,9 @@ class Unpacker:
         await self._call("images.v1.Images/Create", request, Empty, fine=_EXISTS)
 
     async def copy_lease(self, source: str, target: str) -> None:
-        """Make one lease hold the content, unfinished downloads and finished snapshots that another one holds.
+        """Add the content, unfinished downloads and finished snapshots of the lease `source` to the lease `target`.
 
-        An unfinished snapshot was left by a crash of containerd or the agent, and cannot be continued.
+        Unfinished snapshots are skipped. They were left by a crash of containerd or the agent, and cannot be continued.
         """
         request = leases_pb2.ListResourcesRequest(id=source)
         held = await self._call("leases.v1.Leases/ListResources", request, leases_pb2.ListResourcesResponse)
@@ -218,7 +231,7 @@ class Unpacker:
 
 @asynccontextmanager
 async def connect(socket: Path, namespace: str) -> AsyncGenerator[Unpacker]:
-    """A connection to the containerd that listens at `socket`. The first call shows whether one does."""
+    """Connect to a namespace of the containerd at `socket`. If it is down, the first call fails."""
     options = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX), ("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(f"unix:{socket}", options=options) as channel:
         yield Unpacker(channel, namespace)

@@ -1,4 +1,7 @@
-"""What the store does while pins are off: it releases earlier pins, and reports layers that containerd discards."""
+"""Runs while pins (`mirror.stores.containerd.pins`) are turned off.
+
+It releases the layers that an earlier run pinned, and reports when containerd discards layers.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ else:  # names of the first release
 
 
 class Unpinned:
-    """Replaces `mirror.stores.containerd.pins.Pins` while pins are off, and has the same interface."""
+    """Takes the place of `mirror.stores.containerd.pins.Pins` while pins are off, and has the same methods."""
 
     def __init__(self, socket: Path, namespaces: Sequence[str], content: ContentDirectory, absence: Absence) -> None:
         self._socket = socket
@@ -37,7 +40,7 @@ class Unpinned:
         return self._discards.reason
 
     def note(self, batch: Sequence[StoreEvent]) -> None:
-        """Record the objects that arrived or vanished. Do not pass the initial listing."""
+        """Record the objects that arrived or vanished. Do not pass the initial listing, whose objects are not new."""
         self._discards.note(batch)
 
     async def keep(self) -> NoReturn:
