@@ -1,9 +1,9 @@
 """Reloads the settings while the agent runs, without interrupting any pull.
 
-The configuration file, containerd's hosts.toml files and the certificates that they name are checked every `POLL_S`,
-and read again if they changed. SIGHUP reloads them at once. Polling costs a few system calls, and detects changes that
-notifications would miss: a ConfigMap's files change through a link in another directory. If the files are invalid, the
-error is logged, the old settings stay, and each poll tries again.
+The settings file, containerd's hosts.toml files and the certificates that they name are checked every `POLL_S`, and
+read again if they changed. SIGHUP reloads them at once. Polling costs only a few system calls per file, and it detects
+changes that inotify would miss: Kubernetes updates a ConfigMap's files by switching a link in another directory. If the
+settings file is invalid, the error is logged, the old settings stay, and each poll tries again.
 
 `RELOADED` lists the settings that take effect this way. The others need a restart, and the log says so. The kill switch
 `mirroring` is reloaded too, and a command can also change it (`mirror.admin.api.control`).
@@ -51,14 +51,19 @@ RELOADED: Final = frozenset(
         "prefetch_copies",
     }
 )
+"""The names of the settings that take effect without a restart."""
 
 log = logging.getLogger("mirror.live")
 
 
 class LiveSettings:
-    """The current settings: `settings` at first, and later what `load` returns for `file`.
+    """Holds the agent's current settings, and reloads them while `watch` runs.
 
-    `load` raises `SettingsError` for invalid settings. The constructor blocks while it reads the hosts.toml files.
+    - `settings` are the settings at the start.
+    - `load` reads the settings again, and raises `SettingsError` if they are invalid.
+    - `file` is the settings file to watch, if there is one.
+
+    The constructor blocks while it reads the hosts.toml files.
     """
 
     def __init__(
@@ -91,7 +96,12 @@ class LiveSettings:
         return {name: getattr(self._settings, name) for name in RELOADED} | {"mirroring": self._mirroring}
 
     def state(self) -> dict[str, Any]:
-        """Return the `file`, why its last reload was `refused`, and which changed settings `need_restart`."""
+        """Return the state of reloading, with these keys:
+
+        - `file` is the path of the settings file, or "".
+        - `refused` is the error of the last reload, or "" if it succeeded.
+        - `need_restart` lists the changed settings that take effect only after a restart.
+        """
         return {"file": str(self._file or ""), "refused": self._refusal, "need_restart": self._need_restart()}
 
     @property
@@ -107,7 +117,7 @@ class LiveSettings:
         self._policy = replace(self._policy, mirroring=on)
 
     def protect(self, others: Protection) -> None:
-        """Also protect the registries that other members protect."""
+        """Also apply the authorization rules that other members have for registries."""
         if others != self._policy.others:
             self._policy = replace(self._policy, others=others)
 
@@ -129,11 +139,16 @@ class LiveSettings:
                 seen = now
                 await self._read_again()
             elif self._refusal:
-                # The error may be in a file that only the refused settings name, and that file is not polled.
+                # The error may be in a certificate that only the rejected settings name. Such a file is not polled, so
+                # try the whole reload again.
                 await self._read_again(logged=self._refusal)
 
     async def _read_again(self, logged: str = "", *, only_changes: bool = False) -> None:
-        """Load and apply the settings. An error that equals `logged` is not logged again."""
+        """Load and apply the settings.
+
+        An error that equals `logged` is not logged again. If `only_changes` is true, settings that have not changed are
+        neither applied nor logged.
+        """
         try:
             settings = await in_thread_or_here(self._load)
         except SettingsError as error:
@@ -162,8 +177,8 @@ class LiveSettings:
 
     def _apply(self, settings: Settings, existing: Mapping[str, ExistingHosts]) -> None:
         self._settings, self._existing_hosts = settings, existing
-        for remark in other_names(settings.registries):
-            log.warning("%s", remark)
+        for warning in other_names(settings.registries):
+            log.warning("%s", warning)
         rules = {name: each.policy for name, each in settings.registries.items()}
         self._policy = Policy(rules, others=self._policy.others)
         endpoints_by_name = {name: each.endpoints for name, each in settings.registries.items() if each.endpoints}
@@ -172,7 +187,7 @@ class LiveSettings:
         self.switch(on=self._mirroring)
 
     def _is_protected(self, registry: str) -> bool:
-        """Ask the current policy, which also changes when other members protect a registry."""
+        """Whether a registry requires authorization, by this node's current rules or by those of another member."""
         return self._policy.is_protected(registry)
 
     def _signature(self) -> frozenset[tuple[Path, int, int]]:

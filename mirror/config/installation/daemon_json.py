@@ -1,7 +1,8 @@
 """Adds the agent to Docker's daemon.json as a mirror of Docker Hub, for engines that do not read hosts.toml.
 
-JSON has no comments that could mark the entry, so the installation record keeps it, with the file's previous text. If
-the file has not been edited since, that text is restored byte for byte. Otherwise only the entry is removed.
+JSON has no comments that could mark the added entry. So the installation record (`mirror.config.installation.record`)
+keeps the entry, together with the file's previous text. To undo the change, that text is restored byte for byte. If the
+file's settings have been edited in the meantime, only the entry is removed.
 """
 
 from __future__ import annotations
@@ -28,10 +29,11 @@ if TYPE_CHECKING:
     from mirror.config.installation.record import Record
 
 NOTE: Final = "daemon_json"
+"""The name of this module's note in the installation record."""
 
 
 def add_mirror(record: Record, file: Path, mirror: str) -> Change:
-    """Put `mirror` before the other mirrors. Call `remove_mirror` first if another one was added earlier."""
+    """Put `mirror` first in `registry-mirrors`. If another URL was added earlier, call `remove_mirror` before this."""
     real = Path(os.path.realpath(file))
     return guarded(real, partial(_add, record, real, mirror))
 
@@ -44,8 +46,9 @@ def added_mirror(record: Record) -> str:
 def remove_mirror(record: Record, *, keep_key: bool = False) -> Change | None:
     """Undo `add_mirror`. Returns None if there is nothing to undo.
 
-    With `keep_key`, the file keeps its list of mirrors even if that is empty, and a second call completes the work.
-    This is needed because Docker, on a reload, keeps the old value of a key that is missing.
+    If `keep_key` is true, the key `registry-mirrors` stays in the file even if its list is now empty. A running Docker
+    needs this: on a reload, it keeps the old value of a key that is missing. After Docker has reloaded, call this again
+    without `keep_key` to restore the file completely.
     """
     if not (note := record.note(NOTE)):
         return None

@@ -1,7 +1,8 @@
 """Detects a machine's container runtimes, and the agent's settings that follow from them.
 
-`skvaller install` detects these settings on every run. It never replaces a value that the operator set: the
-installation record remembers what was detected, and any other value in the file is the operator's.
+`skvaller install` detects these settings on every run, but does not replace a value that the operator set. To tell the
+two apart, the installation record (`mirror.config.installation.record`) keeps the values that were detected last time.
+Any other value in the settings file counts as the operator's.
 """
 
 from __future__ import annotations
@@ -34,17 +35,28 @@ if TYPE_CHECKING:
     from mirror.config.runtimes.docker_engine import Engine
 
 NOTE: Final = "detected"
+"""The name of the note in the installation record that has the detected settings."""
 DETECTED_BY_0_1: Final = {"store": CONTAINERD, "containerd_namespaces": ["k8s.io", "default"]}
 """The settings that version 0.1 wrote without recording them."""
 HUB_PORT: Final = 29996
+"""The first port to try for Docker Hub's entry in `registry_ports`."""
 DOCKERS_OWN_CONTAINERD: Final = Path("/run/docker/containerd/containerd.sock")
+"""The socket of the containerd that dockerd starts for itself if the machine has no other."""
 KUBELET_PODS: Final = Path("/var/lib/kubelet/pods")
-"""Every kubelet creates it, also that of K3s. `kubeadm reset` removes it, and leaves the directory above it."""
+"""A directory that shows that this machine has a kubelet.
+
+Every kubelet creates it, including that of K3s. `kubeadm reset` removes it, but leaves its parent directory.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """The runtimes of a machine. `docker` is set if the engine responds. `containerd` is whether one is installed."""
+    """The container runtimes and related programs on a machine.
+
+    - `containerd`, `kubelet`, `nerdctl` and `docker_installed` are true if that program is installed.
+    - `docker_runs` is true if a dockerd process exists.
+    - `docker` describes the engine if it responds, and is None otherwise. `docker_config` then has its settings.
+    """
 
     containerd: bool = False
     kubelet: bool = False
@@ -56,12 +68,13 @@ class Machine:
 
     @property
     def docker_only(self) -> bool:
-        """Whether containerd is only a part of Docker here, so that its own registry settings do not matter."""
+        """Whether only Docker pulls images here, so that containerd's own registry settings do not matter."""
         return self.docker is not None and not self.kubelet and not self.nerdctl
 
     def knows_referrers(self) -> bool:
-        """Whether Docker's hosts.toml files may have the `referrers` capability. containerd and nerdctl may read them
-        too.
+        """Whether all programs here that may read Docker's hosts.toml files support the capability `referrers`.
+
+        Besides Docker, those can be containerd and nerdctl.
         """
         others = [name for name, pulls in (("containerd", self.kubelet), ("nerdctl", self.nerdctl)) if pulls]
         return self.docker is not None and knows_referrers(self.docker.version, others)
@@ -111,7 +124,10 @@ def _load(text: str) -> Settings:
 
 
 def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
-    """Return the detected settings as TOML values, where None removes a setting. `chosen` has the operator's own."""
+    """Return the detected settings as TOML values, where None removes a setting.
+
+    `chosen` has only the settings that the operator set.
+    """
     found: dict[str, Any] = {"docker_socket": None}
     namespaces, docker = ["k8s.io", "default"], machine.docker
     if docker is not None and not machine.kubelet:

@@ -22,6 +22,7 @@ ANYWHERE: Final = "192.0.2.1"
 OTHERS: Final = (
     "Put the program where the service can use it: python3 -m venv /opt/skvaller && /opt/skvaller/bin/pip install ."
 )
+"""The advice that is printed if the service cannot use this program."""
 
 
 def has_systemd() -> bool:
@@ -39,7 +40,7 @@ def systemctl(*words: str) -> str:
 
 
 def started_at(service: str) -> float:
-    """Return when a service's process started, in seconds of Unix time. Infinity if it did not, or if unknown."""
+    """Return when a service's process started, in seconds of Unix time; infinity if it has not, or if unknown."""
     command = ["systemctl", "show", "--value", "--property=ExecMainStartTimestampMonotonic", service]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)  # noqa: S603
@@ -50,9 +51,9 @@ def started_at(service: str) -> float:
 
 
 def own_address(toward: str = "") -> str:
-    """Return the source address of the route to one seed, or of the default route, or "" if there is no route.
+    """Return the source address of the route to the seed `toward`, or of the default route; "" if there is no route.
 
-    The agent and `install` use `mirror.config.settings.own_address.detect` instead.
+    The agent and `skvaller install` do not call this. They use `mirror.config.settings.own_address.detect`.
     """
     return next(iter(source_addresses(toward.rpartition(":")[0].strip("[]") or ANYWHERE)), "")
 
@@ -68,7 +69,7 @@ def hidden_by(path: Path) -> Path | None:
 
 
 def trouble_with(file: Path) -> str:
-    """Return why a service that runs as root cannot or should not use this program, or "" if it can."""
+    """Return why a service that runs as root cannot or should not run the program `file`, or "" if it can."""
     if not file.exists():
         return f"{file} does not exist"
     for path in (file, Path(sys.executable), Path(sys.prefix), Path(sys.base_prefix)):
@@ -77,7 +78,7 @@ def trouble_with(file: Path) -> str:
             return f"{real} is below {hidden}, which the service does not see"
         for each in (real, *real.parents):
             status = each.stat()
-            shared = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not status.st_mode & stat.S_ISVTX
-            if status.st_uid != 0 or shared:
+            writable_by_others = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not status.st_mode & stat.S_ISVTX
+            if status.st_uid != 0 or writable_by_others:
                 return f"users other than root can change {each}"
     return ""

@@ -1,8 +1,8 @@
 """Configures the agent's service with the HTTP proxy that the container runtime uses.
 
-The variables go into a file that only root can read, because a proxy's URL may contain a password and `systemctl show`
-prints a unit's own variables to every user. Their names are in lower case, so that upper-case variables which an
-operator sets for the service take precedence (`mirror.upstream.proxies`).
+The proxy variables go into a file that only root can read. A proxy's URL may contain a password, and `systemctl show`
+would print variables in the unit itself to every user. The variables' names are written in lower case. An operator can
+override them by setting upper-case variables for the service (`mirror.upstream.proxies`).
 
 Source: systemd.exec(5), "EnvironmentFile"; Docker's manual, "Daemon proxy configuration".
 """
@@ -33,7 +33,10 @@ _HEAD: Final = "# The container runtime's proxy. `skvaller install` renews this 
 
 
 def runtime_proxy(machine: Machine, containerd_socket: Path) -> dict[str, str] | None:
-    """The proxy variables of the runtime that pulls here: empty if it has no proxy, None if it cannot be inspected."""
+    """Return the proxy variables of the runtime that pulls on this machine.
+
+    The result is empty if the runtime uses no proxy, and None if the runtime cannot be inspected.
+    """
     found = []
     if not machine.docker_only:
         with suppress(OSError):
@@ -47,7 +50,11 @@ def runtime_proxy(machine: Machine, containerd_socket: Path) -> dict[str, str] |
 
 
 def read_proxy(environment: Mapping[str, str], daemon_json: Mapping[str, str] | None = None) -> dict[str, str]:
-    """The variables that apply in a Go program; empty without a proxy. Docker's own settings take precedence."""
+    """Return the proxy variables that a runtime with this `environment` uses; empty if it has no proxy.
+
+    As in all Go programs, upper-case variables take precedence over lower-case ones. `daemon_json` has Docker's own
+    proxy settings, which take precedence over both.
+    """
     settings = daemon_json or {}
     values = {
         name: settings.get(name.replace("_", "-")) or environment.get(name.upper()) or environment.get(name, "")
@@ -63,7 +70,10 @@ def read_proxy(environment: Mapping[str, str], daemon_json: Mapping[str, str] | 
 def write_proxy(
     record: Record, variables: Mapping[str, str], seeds: Iterable[str], file: Path = PROXY_FILE
 ) -> Change | None:
-    """Write the file, or remove it if there are no `variables`. Seed pages are still read without the proxy."""
+    """Write the proxy file, or remove it if there are no `variables`. A file that the operator edited is skipped.
+
+    The hosts of those `seeds` that are URLs are added to `no_proxy`, so that the agent reaches them directly.
+    """
     if file.exists() and not record.is_ours(file):
         return Change(file, Action.SKIPPED, "you have edited it")
     if not variables:

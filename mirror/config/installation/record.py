@@ -1,9 +1,12 @@
 """Records which files `skvaller install` created, so that `skvaller uninstall` removes exactly those.
 
-The record has a fingerprint of every version that was written to a file. It is saved before the file changes, so an
-interrupted run can be repeated or undone. A file whose fingerprint is not in the record was created or edited by
-someone else, and is neither replaced nor removed. *Notes* hold other data that a later run needs. They can contain
-passwords, so only root can read the record.
+The *record* is a JSON file. For each installed file, it has a *fingerprint* (a hash, or a link's target) of every
+version that was written. The record is saved before the file changes, so an interrupted run can be repeated or undone.
+If a file's fingerprint is not in the record, someone else created or edited the file. Such a file is not removed, and
+is replaced only on request.
+
+The record also has *notes*: other data that a later run needs. Notes can contain passwords, so only root can read the
+record.
 """
 
 from __future__ import annotations
@@ -31,16 +34,16 @@ class Record:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._made, self._notes = _load(path)
+        self._fingerprints, self._notes = _load(path)
 
     @property
     def files(self) -> list[Path]:
         """All recorded files, the newest first."""
-        return [Path(name) for name in reversed(self._made)]
+        return [Path(name) for name in reversed(self._fingerprints)]
 
     def is_ours(self, path: Path) -> bool:
         """Whether the file is unchanged since `skvaller install` wrote it."""
-        return fingerprint(path) in self._made.get(str(path), ())
+        return fingerprint(path) in self._fingerprints.get(str(path), ())
 
     def note(self, name: str) -> Mapping[str, Any]:
         """Return the note that `remember` stored under this name, or an empty one."""
@@ -53,9 +56,13 @@ class Record:
             self._save()
 
     def write(self, path: Path, text: str | bytes, mode: int = MODE, *, over_changes: bool = False) -> Change:
-        """Write a file. A file that someone else edited is replaced only with `over_changes`, and is not recorded then.
+        """Write a file and record it.
 
-        An existing file keeps its owner, and loses the permissions that `mode` lacks. It never gains any.
+        If someone else created or edited the file, the result is a failure, unless `over_changes` is true. The file is
+        then replaced but not recorded, so that `skvaller uninstall` keeps it.
+
+        A new file gets `mode`. An existing file keeps its owner, loses the permissions that `mode` lacks, and gains
+        none.
         """
         data = text.encode() if isinstance(text, str) else text
         return guarded(path, partial(self._write, path, data, mode, over_changes=over_changes))
@@ -95,7 +102,7 @@ class Record:
             self._restrict_mode(path, mode)
             replace(path, data)
         else:
-            _write_within(path, data, mode)
+            _write_with_parents(path, data, mode)
         return Change(path, Action.CREATED if found is None else Action.CHANGED)
 
     def _restrict_mode(self, path: Path, mode: int) -> Change:
@@ -124,13 +131,15 @@ class Record:
 
     def _record_fingerprint(self, path: Path, mark: str) -> None:
         """Record a fingerprint, before the file is written."""
-        marks = self._made.setdefault(str(path), [])
+        marks = self._fingerprints.setdefault(str(path), [])
         if mark not in marks:
             marks.append(mark)
         self._save()
 
     def _save(self) -> None:
-        _write_within(self.path, json.dumps({"files": self._made, "notes": self._notes}, indent=2) + "\n", SECRET_MODE)
+        _write_with_parents(
+            self.path, json.dumps({"files": self._fingerprints, "notes": self._notes}, indent=2) + "\n", SECRET_MODE
+        )
 
 
 def fingerprint(path: Path) -> str | None:
@@ -157,14 +166,14 @@ def _load(path: Path) -> tuple[dict[str, list[str]], dict[str, dict[str, Any]]]:
 def _make_directories(file: Path) -> None:
     """Create the missing parent directories of a file, readable by all users regardless of root's umask.
 
-    Commands that ordinary users run read the agent's port from the settings.
+    Ordinary users need this access, because their `skvaller` commands read the agent's port from the settings file.
     """
     for directory in reversed([each for each in file.parents if not each.exists()]):
         directory.mkdir(exist_ok=True)
         directory.chmod(0o755)
 
 
-def _write_within(path: Path, text: str | bytes, mode: int) -> None:
+def _write_with_parents(path: Path, text: str | bytes, mode: int) -> None:
     if not is_rehearsed():
         _make_directories(path)
     replace(path, text, mode)

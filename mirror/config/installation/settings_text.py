@@ -1,4 +1,7 @@
-"""Edits the settings file line by line, so that its comments and all other settings are preserved."""
+"""Edits the settings file line by line, so that the lines of other settings and comment lines are preserved.
+
+A setting that changes gets a whole new line, so a comment at the end of its old line is lost.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,16 @@ HEAD: Final = """\
 # The settings of this machine's agent; `skvaller serve --help` explains them.
 # After a change, run `systemctl restart skvaller`.
 """
+"""The comment at the top of a new settings file."""
 _TABLE = re.compile(r"^[ \t]*\[", re.MULTILINE)
 
 
 def toml_value(default: object, text: str) -> object:
-    """Convert the text of a setting to a TOML value with the type of its default."""
+    """Convert the text of a setting to a TOML value.
+
+    The result is a boolean or a list if the setting's `default` is one. It is an integer if `default` is an integer and
+    the text has only digits. Any other text stays a string, such as `10G`, `1.5` or a path.
+    """
     if isinstance(default, bool):
         return text.lower() in {"true", "on", "yes"}
     if isinstance(default, tuple):
@@ -30,9 +38,9 @@ def toml_value(default: object, text: str) -> object:
 
 
 def with_settings(text: str, changes: Mapping[str, object]) -> str:
-    """Return the text with these settings changed or added. A value of None removes a setting.
+    """Return the text with these top-level settings changed or added. A value of None removes a setting.
 
-    Raises `FileTextError` if that cannot be done by changing single lines.
+    Raises `FileTextError` if the text is not valid TOML, or if a setting cannot be changed by replacing one line.
     """
     before = settings_in(text)
     for name, value in changes.items():
@@ -45,6 +53,7 @@ def with_settings(text: str, changes: Mapping[str, object]) -> str:
 
 
 def _with_line(text: str, name: str, line: str) -> str:
+    """Replace the line of the setting `name` with `line`, or add `line` above the first table if there is none."""
     tables = _TABLE.search(text)
     head = text[: tables.start()] if tables else text
     rest = text[len(head) :]
@@ -56,7 +65,7 @@ def _with_line(text: str, name: str, line: str) -> str:
 
 
 def settings_in(text: str) -> dict[str, Any]:
-    """The values in a settings file, as they are written. Raises `FileTextError`."""
+    """Parse a settings file as TOML, without validating the settings. Raises `FileTextError`."""
     try:
         return parse_toml(text)
     except TOML_ERRORS as error:

@@ -1,12 +1,13 @@
-"""Generates the systemd units for a plain machine.
+"""Generates the systemd units for a machine without Kubernetes.
 
-`SERVICE` runs the agent, whose settings are in a separate file. `HOSTS` configures the runtimes to use the agent while
-it runs, and reverts that when it stops. Otherwise another process on the agent's port would receive the credentials for
-private images. Only the registries of pushed images stay configured, so that their names never reach the DNS or another
-registry.
-
-`PUSHED` reloads `HOSTS` when the agent lists another such registry (`mirror.push.registries_file`). `DOCKER_DROP_IN`
-reloads it whenever Docker reads its own configuration (`mirror.config.runtimes.docker` explains why).
+- `SERVICE` runs the agent, whose settings are in a separate file.
+- `HOSTS` configures the runtimes to use the agent when the agent starts, and reverts that when it stops. Otherwise
+  another process could take the agent's port and receive the credentials for private images. The registries of pushed
+  images stay configured even then, so that a pull never sends their names to the DNS or to another registry.
+- `PUSHED` reloads `HOSTS` when the agent's list of registries with pushed images changes
+  (`mirror.push.registries_file`).
+- `DOCKER_DROP_IN` reloads `HOSTS` whenever Docker starts or reloads, because Docker's settings are copied into the
+  hosts.toml files (`mirror.config.runtimes.docker`).
 """
 
 from __future__ import annotations
@@ -129,9 +130,12 @@ def unit_texts(
     configure: Sequence[str] = (),
     pushed: Path | None = None,
 ) -> dict[str, str]:
-    """Return the text of each unit by its name. The agent may write to the directories `writes`, which must exist.
+    """Return the text of each unit by its name.
 
-    `configure` has the flags of `skvaller configure`, and `pushed` is the file for its `--pushed-registries`.
+    - `program` is the `skvaller` command, and `settings` is the agent's settings file.
+    - `writes` are the directories to which the agent may write. They must exist.
+    - `configure` has the flags for `skvaller configure`.
+    - `pushed` is the file to pass to that command as `--pushed-registries`.
     """
     texts = {SERVICE: _SERVICE, HOSTS: _HOSTS} | ({DOCKER_DROP_IN: _DOCKER_DROP_IN} if "docker" in configure else {})
     flags = "".join(f" {word}" for word in configure)

@@ -1,9 +1,9 @@
 """Changes configuration files that belong to other programs, atomically, and reports a result for each file.
 
-A replaced file keeps its mode and owner, and a new directory appears together with its file. A killed run leaves only
-temporary files with `TEMPORARY_PREFIX`, which the next run removes.
+A replaced file keeps its mode and owner, and a new directory appears together with its file. If the process is killed,
+it can leave temporary files whose names start with `TEMPORARY_PREFIX`. The next run removes them with `sweep`.
 
-Inside `rehearsal()` nothing is written, but the same changes are reported.
+A *rehearsal* is a dry run: inside `with rehearsal():`, these functions write nothing.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 FILE_BYTES_MAX: Final = 1024 * 1024
-"""A larger file is refused, because it cannot be a configuration file."""
+"""The size of the largest file that is read. A larger file is unlikely to be a configuration file."""
 TEMPORARY_PREFIX: Final = ".skvaller-new-"
 _REHEARSED: Final = ContextVar("rehearsed", default=False)
 
 
 class FileTextError(ValueError):
-    """A file's text cannot be handled; the message says why. Nothing was changed."""
+    """A file's text cannot be understood or safely edited. The message says why."""
 
 
 class Action(Enum):
@@ -55,7 +55,7 @@ class Change:
 
     @property
     def failed(self) -> bool:
-        """Whether the file could not be changed and needs the operator's attention. It was left as it was."""
+        """Whether the file could not be changed as intended, and needs the operator's attention."""
         return self.action is Action.FAILED
 
     def __str__(self) -> str:
@@ -64,7 +64,7 @@ class Change:
 
 @contextmanager
 def rehearsal(*, on: bool = True) -> Iterator[None]:
-    """A dry run: while `on`, nothing is written inside this block."""
+    """Make the block a dry run, in which no file is written. With `on=False`, files are written as usual."""
     token = _REHEARSED.set(on)
     try:
         yield
@@ -104,12 +104,14 @@ def replace(file: Path, text: str | bytes, mode: int | None = None) -> None:
     before = file.stat() if mode is None and file.exists() else None
     permissions = stat.S_IMODE(before.st_mode) if before else mode
     try:
-        made = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666 if permissions is None else permissions)
-        with os.fdopen(made, "wb") as written:
+        descriptor = os.open(
+            temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666 if permissions is None else permissions
+        )
+        with os.fdopen(descriptor, "wb") as written:
             if before:
-                os.fchown(made, before.st_uid, before.st_gid)
+                os.fchown(descriptor, before.st_uid, before.st_gid)
             if permissions is not None:
-                os.fchmod(made, permissions)
+                os.fchmod(descriptor, permissions)
             written.write(text.encode() if isinstance(text, str) else text)
             written.flush()
             os.fsync(written.fileno())
@@ -140,7 +142,10 @@ def create(file: Path, text: str) -> None:
 
 
 def remove(file: Path, directories: int) -> None:
-    """Remove a file, and in the same step those of its innermost `directories` that contain nothing else."""
+    """Remove a file, together with up to `directories` levels of its parent directories, in one atomic step.
+
+    A parent directory is removed only if it contains nothing else.
+    """
     if is_rehearsed():
         return
     for directory in reversed(file.parents[:directories]):
@@ -157,7 +162,7 @@ def _temporary(path: Path) -> Path:
 
 
 def guarded(file: Path, work: Callable[[], Change]) -> Change:
-    """Do the work on one file, and turn an error into a failed `Change`."""
+    """Call `work`, which changes `file`. Turn a `FileTextError` or `OSError` into a failed `Change`."""
     try:
         return work()
     except FileTextError as error:
@@ -177,7 +182,7 @@ def missing_directories(file: Path) -> list[Path]:
 
 
 def sweep(root: Path, files: Iterable[Path]) -> list[Change]:
-    """Remove the temporary files that interrupted runs left behind."""
+    """Remove the temporary files that interrupted runs left in `root`, in its parents, and next to `files`."""
     changes = []
     for directory in sorted({root, *root.parents, *(file.parent for file in files)}):
         for leftover in sorted(directory.glob(f"{TEMPORARY_PREFIX}*")):

@@ -1,12 +1,13 @@
 """Interprets containerd's `config_path`: the directories of hosts.toml files, and which one applies to a registry.
 
-It is a list separated by colons, which containerd's two ways of pulling read differently:
+`config_path` is a list of directories separated by colons. containerd has two components that pull images, and they
+read this list differently:
 
-- The CRI plugin stops at the first directory that has the registry or `_default`. So a `_default` hides the registries
-  in later directories.
-- The transfer service, which pulls since containerd 2.1, treats the whole list as one path:
-  `/etc/containerd/certs.d:/etc/docker/certs.d`, below `/etc/containerd/certs.d:`. It finds no hosts.toml at all until
-  that path is created (`mirror.config.runtimes.combined_dir`).
+- The CRI plugin stops at the first directory that has a subdirectory for the registry or a `_default`. So a `_default`
+  hides the registries in later directories.
+- The transfer service, which pulls since containerd 2.1, does not split the list. It takes
+  `/etc/containerd/certs.d:/etc/docker/certs.d` for a single path, in which one directory is named `certs.d:`. So it
+  finds no hosts.toml at all until that path is created (`mirror.config.runtimes.combined_dir`).
 
 Source: containerd, core/remotes/docker/config/hosts.go (`HostDirFromRoot`), internal/cri/server/images/image_pull.go
 (`hostDirFromRoots`), core/transfer/registry/registry.go.
@@ -40,7 +41,10 @@ def registries_in(root: Path) -> list[str]:
 
 
 def in_force(roots: Sequence[Path]) -> dict[str, Path]:
-    """The directory that applies to each name, including `_default`. Raises `OSError` if one cannot be read."""
+    """Map each registry name, and `_default`, to the directory that the CRI plugin reads for it.
+
+    Raises `OSError` if one of `roots` cannot be read.
+    """
     found: dict[str, Path] = {}
     for root in roots:
         for name in registries_in(root):

@@ -1,9 +1,12 @@
 """Creates the directory that containerd's transfer service reads when `config_path` is a list.
 
-That service treats the whole list as one path (`mirror.config.runtimes.certs_dirs`). The combined directory has a link
-for each registry and for `_default`, to the directory that applies in the list. So the transfer service and the CRI
-plugin read the same files. A hidden file marks the directory as ours. If the operator created it, it is treated like
-any other directory of hosts.toml files.
+The transfer service does not split the list at its colons, but takes it for a single path
+(`mirror.config.runtimes.certs_dirs`). The directory at that path is called the *combined directory*. This module fills
+it with symbolic links, one for each registry and one for `_default`. Each link points to the directory that the CRI
+plugin reads for that name, so that both components use the same files.
+
+The hidden file `MARK` shows that `skvaller configure` created the combined directory. If the operator created it, it
+gets no links, and is configured like any other directory of hosts.toml files.
 """
 
 from __future__ import annotations
@@ -28,7 +31,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MARK: Final = ".made-by-skvaller"
+"""The file that marks the combined directory as ours. It also records how many directories were created."""
 DETAIL: Final = "containerd's transfer service looks there"
+"""The explanation that is printed with a change to the combined directory."""
 _TEXT: Final = (
     "Links for containerd's transfer service, which takes config_path for the name of one directory. They are kept by\n"
     "`skvaller configure` and removed by `skvaller cleanup`.\nmade-directories="
@@ -36,7 +41,7 @@ _TEXT: Final = (
 
 
 def place(roots: Sequence[Path]) -> Path:
-    """The path that the transfer service reads when `config_path` is this list."""
+    """Return the path of the combined directory, for a `config_path` that lists `roots`."""
     return Path(":".join(map(str, roots)))
 
 
@@ -52,7 +57,7 @@ def link(roots: Sequence[Path]) -> Change:
 
 
 def unlink(roots: Sequence[Path]) -> Change:
-    """Remove the combined directory and the parents that were created for it, if it is ours."""
+    """Remove the combined directory and the parents that were created for it, unless the operator created it."""
     return guarded(place(roots), partial(_unlink, place(roots)))
 
 
@@ -91,6 +96,6 @@ def _unlink(directory: Path) -> Change:
     for link in sorted(directory.iterdir(), key=lambda each: each.name != DEFAULT_DIRECTORY):
         if link.is_symlink():
             link.unlink()
-    made = text.rpartition("=")[2].strip()
-    remove(mark, int(made) if made.isdecimal() and len(made) < 4 else 0)
+    created = text.rpartition("=")[2].strip()
+    remove(mark, int(created) if created.isdecimal() and len(created) < 4 else 0)
     return Change(directory, Action.REMOVED)

@@ -1,18 +1,27 @@
 """Adds the mirror to containerd's hosts.toml files (`skvaller configure`), and removes it (`skvaller cleanup`).
 
-For each pull, containerd reads `<certs.d>/<registry>/hosts.toml`, or else `<certs.d>/_default/hosts.toml`. So the
-mirror goes into `_default`, and into every existing directory, whose pulls would otherwise bypass it.
-`mirror.config.runtimes.hosts_toml` describes what is added to a file. If containerd has several directories
-(`mirror.config.runtimes.certs_dirs`), our `_default` goes into the last one, so that it hides nothing.
+containerd's setting `config_path` names one or more directories, such as /etc/containerd/certs.d. This file calls each
+of them a *root*. For each pull, containerd reads `<root>/<registry>/hosts.toml`, or `<root>/_default/hosts.toml` if the
+registry has no directory. So the mirror is added to `_default`. It is also added to each existing registry directory,
+because pulls from that registry would otherwise bypass the mirror. The lines that are added to a file are called the
+*block* (`mirror.config.runtimes.hosts_toml`).
 
-Invariants: a file is replaced atomically, and keeps its mode and owner. A new directory appears together with its file.
-A second run changes nothing. `cleanup` restores every file byte for byte. A file that cannot be handled is reported and
-left alone, and the others are still handled.
+If there are several roots, a `_default` hides the registry directories in all later roots. So a new `_default` goes
+into the last root that exists (see `_root_for_new_directories`). With several roots, containerd's transfer service
+reads yet another path, the *combined directory* (`mirror.config.runtimes.combined_dir`).
 
-If a directory has certificates (`*.crt`, `*.cert`) but no hosts.toml with a `host` table, containerd uses those
-certificates for the registry. Our hosts.toml would end that, so such a directory is skipped. Since 1.7.32 and 2.0,
-containerd uses them only if hosts.toml is missing, empty or invalid. The version is not known here, so with those
-versions a directory whose file has other keys is skipped needlessly.
+Invariants:
+
+- A file is replaced atomically, and keeps its mode and owner. A new directory appears together with its file.
+- A second run with the same options changes nothing.
+- `cleanup` restores a file byte for byte, apart from the operator's own edits in the meantime.
+- A file that cannot be handled is reported and not changed. The other files are still handled.
+
+A registry's directory is skipped if it has certificates (`*.crt`, `*.cert`) but no hosts.toml with a `host` table.
+containerd uses such certificates implicitly, and would stop using them once the block added a `host` table. Since
+1.7.32 and 2.0, containerd uses them only if hosts.toml is missing, empty or invalid. With these versions, a directory
+whose hosts.toml has other keys would not need to be skipped. It is skipped anyway, because this module does not know
+containerd's version.
 
 Source: containerd docs/hosts.md; core/remotes/docker/config/hosts.go (`loadHostDir`, `getSortedHosts`,
 `loadCertFiles`).
@@ -55,31 +64,29 @@ if TYPE_CHECKING:
 
 
 class Mode(Enum):
-    """Where the mirror goes in a file that has hosts already."""
+    """Where the mirror goes in a file that already lists other hosts."""
 
     PREPEND = "prepend"
-    """Before them. They are tried if the mirror does not serve an object."""
+    """Before the other hosts, which are then tried only if the mirror does not serve an object."""
     APPEND = "append"
-    """After them, and before the registry itself."""
+    """After the other hosts, and before the registry itself."""
     KEEP = "keep"
-    """Nowhere: such a registry is not mirrored."""
+    """Nowhere: the file keeps only its own hosts, so its registry is not mirrored."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigureOptions:
-    """What to configure. Raises `SettingsError` for an invalid option.
+    """The options of `configure`. Raises `SettingsError` for an invalid option.
 
-    | field | meaning |
-    |---|---|
-    | `root` | containerd's `config_path`: a directory, or several separated by colons |
-    | `mirror` | the URL of the agent's client port |
-    | `registries` | the registries that get their own directory, each with its fallback URL |
-    | `only_named` | mirror only `registries`; `_default` and other directories are left alone or restored |
-    | `transfer_service` | make a list readable for that service too (`mirror.config.runtimes.combined_dir`) |
-    | `referrers` | whether the mirror gets that capability; None keeps it, because Docker may share the files |
-
-    A fallback URL of None means `https://<name>`, or `registry-1.docker.io` for docker.io. If the URL is `mirror`,
-    pulls never fall back.
+    - `root` is containerd's `config_path`: a directory, or several separated by colons.
+    - `mirror` is the URL of the agent's client port.
+    - `registries` maps each registry that gets its own directory to the URL that pulls fall back to. None means
+      `https://<name>`, or `registry-1.docker.io` for docker.io. If the URL equals `mirror`, pulls never fall back.
+    - `mode` is the mirror's position in a file that already lists other hosts.
+    - `only_named` mirrors only `registries`. The mirror is then removed from `_default` and from other directories.
+    - `transfer_service` creates the combined directory if `root` is a list. False removes that directory.
+    - `referrers` is whether the mirror gets the capability `referrers`. None keeps what each file has now, because
+      Docker may read the same files and may have been configured with the capability.
     """
 
     root: Path
@@ -104,7 +111,7 @@ class ConfigureOptions:
 
 
 def configure(options: ConfigureOptions) -> list[Change]:
-    """Put the mirror into every hosts.toml under the root; one result for each file."""
+    """Add the mirror to the hosts.toml files under `options.root`, and return what happened to each file."""
     roots = split(options.root)
     changes = _configure(roots, options)
     if len(roots) > 1 and not is_theirs(roots):
@@ -115,7 +122,7 @@ def configure(options: ConfigureOptions) -> list[Change]:
 
 
 def cleanup(root: Path) -> list[Change]:
-    """Take the mirror out of every hosts.toml under the root; one result for each file that had it."""
+    """Remove the mirror from the hosts.toml files under `root`, and return the changes and failures."""
     roots = split(root)
     changes = [unlink(roots)] if len(roots) > 1 else []
     changes += _cleanup([*roots, *_extra_root(roots)])
@@ -123,7 +130,10 @@ def cleanup(root: Path) -> list[Change]:
 
 
 def _extra_root(roots: Sequence[Path]) -> list[Path]:
-    """The combined directory, if the operator created it and it is not a link to one of `roots`."""
+    """Return the combined directory in a list if it must be configured like a further root; otherwise an empty list.
+
+    That is the case if the operator created it, and it is not just a link to one of `roots`.
+    """
     combined = place(roots)
     same = any(root.exists() and combined.samefile(root) for root in roots) if is_theirs(roots) else True
     return [] if same else [combined]
@@ -132,34 +142,45 @@ def _extra_root(roots: Sequence[Path]) -> list[Path]:
 def _configure(roots: Sequence[Path], options: ConfigureOptions) -> list[Change]:
     try:
         names = {root: registries_in(root) for root in roots}
-        home = _home(roots, names)
+        default_root = _root_for_new_directories(roots, names)
     except OSError as error:
         return [Change(options.root, Action.FAILED, reason(error))]
     mirrors: dict[Path, Mirror] = {}
     if not options.only_named:
-        hiding = {root / DEFAULT_DIRECTORY for root in roots[: roots.index(home)]}
-        # No registry begins with an underscore: Spegel keeps in `_backup` what it found.
+        early_defaults = {root / DEFAULT_DIRECTORY for root in roots[: roots.index(default_root)]}
+        # A name that begins with an underscore is not a registry. For example, Spegel saves the files that it replaces
+        # in `_backup`.
         existing = [
             root / name
             for root in roots
             for name in names[root]
             if name == DEFAULT_DIRECTORY or not name.startswith("_")
         ]
-        mirrors = {each: Mirror(options.mirror) for each in (home / DEFAULT_DIRECTORY, *existing) if each not in hiding}
+        mirrors = {
+            each: Mirror(options.mirror)
+            for each in (default_root / DEFAULT_DIRECTORY, *existing)
+            if each not in early_defaults
+        }
     for registry, server in options.registries.items():
-        mirrors[_directory_of(registry, roots, names, home)] = Mirror(options.mirror, server)
+        mirrors[_directory_of(registry, roots, names, default_root)] = Mirror(options.mirror, server)
     files = _files([*mirrors, *(root / name for root in roots for name in names[root])])
     changes = _sweep(roots, files)
-    # A file that hides other settings is removed only after the new `_default` exists. The files of pushed images come
-    # first: they stay the longest, so they must record the directories that were created.
+    # The order of the files matters:
+    #
+    # 1. The files for registries of pushed images. They stay configured after the other files are removed, so they must
+    #    be the ones that record which parent directories were created.
+    # 2. The other files that get the mirror.
+    # 3. The files that lose the mirror. An old `_default` is thus removed only after the new one exists.
     order = {directory: 0 if mirror.is_registry else 1 for directory, mirror in mirrors.items()}
     for file, directory in sorted(files.items(), key=lambda each: order.get(each[1], 2)):
         if directory in mirrors:
             changes.append(guarded(file, partial(_configure_file, file, mirrors[directory], options)))
         elif (change := guarded(file, partial(_cleanup_file, file))).action is not Action.UNCHANGED:
             changes.append(change)
-    # nerdctl needs its links only if there is a `_default`, which hides other directories from it.
-    return changes + (nerdctl.unlink(home) if options.only_named else nerdctl.link(home, names[home]))
+    # nerdctl needs the links only if there is a `_default`, which would hide the registries' directories from it.
+    return changes + (
+        nerdctl.unlink(default_root) if options.only_named else nerdctl.link(default_root, names[default_root])
+    )
 
 
 def _cleanup(roots: Sequence[Path]) -> list[Change]:
@@ -167,8 +188,8 @@ def _cleanup(roots: Sequence[Path]) -> list[Change]:
         files = _files(root / name for root in roots for name in registries_in(root))
     except OSError as error:
         return [Change(roots[0], Action.FAILED, reason(error))]
-    # Files for which directories were created go last, so that those directories are empty by then.
-    in_order = sorted(files, key=_directories_made)
+    # A file for which parent directories were created is removed last, so that those directories are empty by then.
+    in_order = sorted(files, key=_directories_created)
     links = [change for root in roots for change in nerdctl.unlink(root)]
     return _sweep(roots, files) + [guarded(file, partial(_cleanup_file, file)) for file in in_order] + links
 
@@ -177,11 +198,15 @@ def _sweep(roots: Iterable[Path], files: Iterable[Path]) -> list[Change]:
     return [change for root in roots for change in sweep(root, files)]
 
 
-def _home(roots: Sequence[Path], names: Mapping[Path, Collection[str]]) -> Path:
-    """The directory in which we create registry directories.
+def _root_for_new_directories(roots: Sequence[Path], names: Mapping[Path, Collection[str]]) -> Path:
+    """Return the root in which `_default` and new registry directories are created.
 
-    containerd stops at the first `_default`. So ours must come after all of the operator's settings: in the first
-    directory that has the operator's own `_default`, or else in the last one that exists.
+    `names` has the subdirectories of each root. containerd ignores all roots after the first one with a `_default`, so
+    our `_default` must not come before any of the operator's settings. The first of these that exists is chosen:
+
+    1. The first root that has a `_default` of the operator's.
+    2. The root to which the operator has linked the combined directory.
+    3. The last root that exists, or the first root if none does.
     """
     for root in roots:
         file = root / DEFAULT_DIRECTORY / FILE_NAME
@@ -196,30 +221,31 @@ def _home(roots: Sequence[Path], names: Mapping[Path, Collection[str]]) -> Path:
 
 
 def _is_ours(file: Path) -> bool:
-    """Whether we created the file and it contains only our block."""
+    """Whether `configure` created the file and the file contains nothing but the block."""
     try:
-        base, made = without_block(read(file) or "")
+        base, created = without_block(read(file) or "")
     except FileTextError:
         return False
-    return made is not None and made.file and not base
+    return created is not None and created.file and not base
 
 
 def _configure_file(file: Path, mirror: Mirror, options: ConfigureOptions) -> Change:
+    """Add or update the block in one hosts.toml. If the file must be skipped, remove an earlier block instead."""
     if file.is_symlink():
         return Change(file, Action.FAILED, "it is a symbolic link to nothing")
     old, mode = read(file), options.mode
     referrers = has_referrers(old or "", mirror.url) if options.referrers is None else options.referrers
     mirror = Mirror(mirror.url, mirror.server, referrers)
-    base, made = without_block(old or "")
-    if made is None:
-        made = Created(old is None, len(missing_directories(file)))
+    base, created = without_block(old or "")
+    if created is None:
+        created = Created(old is None, len(missing_directories(file)))
     if not mirror.is_registry and (skipped := _why_skip(file, base, mode)):
         if old is not None and old != base:
-            _put_back(file, base, made)
+            _restore(file, base, created)
         return Change(file, Action.SKIPPED, skipped)
     if not mirror.is_registry and mirror.url in (hosts_of(base) or ()):
         return Change(file, Action.UNCHANGED, "it already lists the mirror")
-    new = with_block(base, mirror, made, first=mode is not Mode.APPEND)
+    new = with_block(base, mirror, created, first=mode is not Mode.APPEND)
     if new == old:
         return Change(file, Action.UNCHANGED)
     if old is None:
@@ -230,6 +256,7 @@ def _configure_file(file: Path, mirror: Mirror, options: ConfigureOptions) -> Ch
 
 
 def _why_skip(file: Path, text: str, mode: Mode) -> str:
+    """Return why the mirror must not be added to a file with this text, or "" if it can be added."""
     hosts = hosts_of(text)
     if hosts:
         return "it has hosts of its own, which are kept" if mode is Mode.KEEP else ""
@@ -243,37 +270,43 @@ def _why_skip(file: Path, text: str, mode: Mode) -> str:
 
 def _cleanup_file(file: Path) -> Change:
     text = read(file)
-    base, made = without_block(text or "")
-    if made is None:
+    base, created = without_block(text or "")
+    if created is None:
         return Change(file, Action.UNCHANGED)
-    return _put_back(file, base, made)
+    return _restore(file, base, created)
 
 
-def _put_back(file: Path, base: str, made: Created) -> Change:
-    """Restore the file's text without our block. Remove the file if we created it and nothing else is in it."""
-    if not made.file or base:
+def _restore(file: Path, base: str, created: Created) -> Change:
+    """Write `base`, the file's text without the block. If that is empty and we created the file, remove the file."""
+    if not created.file or base:
         replace(file, base)
         return Change(file, Action.RESTORED)
-    remove(file, made.directories)
+    remove(file, created.directories)
     return Change(file, Action.REMOVED)
 
 
-def _directory_of(registry: str, roots: Sequence[Path], names: Mapping[Path, Collection[str]], home: Path) -> Path:
-    """The directory that containerd reads for a registry: the first that exists, or else a new one in `home`."""
+def _directory_of(
+    registry: str, roots: Sequence[Path], names: Mapping[Path, Collection[str]], default_root: Path
+) -> Path:
+    """Return the directory that containerd reads for a registry.
+
+    That is the first existing directory with the registry's name, or else a new one in `default_root`.
+    """
     registry = parse_registry(registry)
     host, colon, port = registry.rpartition(":")
     without_colon = f"{host}_{port}_" if colon else registry
-    for root in roots[: roots.index(home) + 1]:
+    for root in roots[: roots.index(default_root) + 1]:
         for name in (without_colon, registry):
             if name in names[root]:
                 return root / name
-    return home / registry
+    return default_root / registry
 
 
 def _files(directories: Iterable[Path]) -> dict[Path, Path]:
-    """The real path of each directory's hosts.toml, without duplicates. Symbolic links are followed and kept.
+    """Map the real path of each directory's hosts.toml to that directory. A file that several share appears once.
 
-    A dangling link is not followed, because we must not create its target.
+    Symbolic links are resolved, so that a change replaces the link's target and keeps the link. A dangling link is not
+    resolved, because its target must not be created.
     """
     files: dict[Path, Path] = {}
     for directory in directories:
@@ -283,12 +316,13 @@ def _files(directories: Iterable[Path]) -> dict[Path, Path]:
     return files
 
 
-def _directories_made(file: Path) -> int:
+def _directories_created(file: Path) -> int:
+    """Return how many parent directories were created for a file, according to its block. 0 if that is unknown."""
     try:
-        made = without_block(read(file) or "")[1]
+        created = without_block(read(file) or "")[1]
     except (FileTextError, OSError):
         return 0
-    return made.directories if made is not None else 0
+    return created.directories if created is not None else 0
 
 
 def _has_certificates(directory: Path) -> bool:

@@ -1,8 +1,9 @@
 """Tells an operator how to edit containerd's configuration so that it reads hosts.toml files.
 
-No fixed text fits every node. The table may exist already, and containerd does not start if it appears twice. Its name
-depends on the versions of containerd and of the file, and an imported file can override it. So this module tries the
-possible edits in memory, and recommends the first one that sets `config_path` and changes nothing else.
+The setting for that is `config_path`, in the CRI plugin's `registry` table. No fixed instruction fits every node. The
+table may exist already, and containerd does not start if it appears twice. The table's name depends on the versions of
+containerd and of the file, and an imported file can override the table. So this module tries the possible edits in
+memory, and recommends the first one that sets `config_path` and keeps the other settings for pulls.
 """
 
 from __future__ import annotations
@@ -29,10 +30,11 @@ _REGISTRY_HEADER: Final = re.compile(r"\s*\[.*\bregistry\W*\]")
 
 
 def advise(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> str:
-    """The instruction that sets `config_path`. Lines to copy follow it after an empty line.
+    """Return an instruction for the operator on how to set `config_path`.
 
-    `documents` are `file` and its imports, as `mirror.config.runtimes.containerd_config.load` returns them. They are
-    empty if the file does not exist.
+    Lines that the operator should copy follow the instruction after an empty line. `documents` are `file` and its
+    imports, as `mirror.config.runtimes.containerd_config.load` returns them. The list is empty if `file` does not
+    exist.
     """
     if reason := conflict(documents, version):
         return f"{reason}. Then run this check again."
@@ -45,7 +47,7 @@ def advise(file: Path, documents: Sequence[tuple[Path, Table]], version: Version
         for instruction, text in _edits(path, setting, [table, IMAGES]):
             if _works(documents, index, text, version, config_path):
                 return instruction
-    # What remains are unusual layouts, such as inline tables. They have no line that could be named.
+    # No simple edit works for an unusual layout, such as an inline table, so the instruction names no line.
     files = " or ".join(str(path) for path, _ in documents)
     return f"Set {setting} in the existing table {_header(table)} in {files}, {RESTART}."
 
@@ -69,7 +71,7 @@ def _edits(file: Path, setting: str, tables: Sequence[str]) -> Iterator[tuple[st
 
 
 def _works(documents: Sequence[tuple[Path, Table]], index: int, text: str, version: Version, config_path: Path) -> bool:
-    """Whether giving one of the files this text sets `config_path`, and leaves the other settings for pulls alone."""
+    """Whether replacing `documents[index]` with `text` sets `config_path` and keeps the other settings for pulls."""
     edited = list(documents)
     try:
         edited[index] = (documents[index][0], parse_toml(text))

@@ -1,16 +1,18 @@
 """Reads containerd's configuration the way a given version of containerd does, for the settings that affect pulls.
 
-The versions differ in ways that are easy to miss:
+A configuration file has a format version of its own (its key `version`), which is not containerd's version. These
+differences are easy to miss:
 
 - The CRI plugin's table is `cri` in files of version 1, `io.containerd.grpc.v1.cri` in version 2, and
-  `io.containerd.cri.v1.images` since version 3. containerd 2 copies settings from the older table of an older file over
-  those in the newer table, and some of them only if the older table names runtimes. It silently ignores a table that
-  does not fit the file's version.
+  `io.containerd.cri.v1.images` since version 3. When containerd 2 reads a file of an older version, it copies settings
+  from the older table to the newest one, overwriting what is there. It copies some settings only if the older table has
+  `runtimes`. It silently ignores a table that does not fit the file's version.
 - `imports` are read after the file that names them. In containerd 1 an imported table replaces the plugin's whole
-  table. containerd 2 merges the two.
-- `config_path` is a list separated by colons. Since 2.1 the transfer service pulls, and treats the list as one
-  directory. If a setting is used that this service does not support, the CRI plugin pulls instead.
-- Since 2.2 `config_path` has a default, which is such a list.
+  table. containerd 2 merges the two tables.
+- `config_path` is a list of directories separated by colons. Since containerd 2.1, images are pulled by the transfer
+  service, which takes the whole list for one path. If the configuration uses a setting that the transfer service does
+  not support, the CRI plugin pulls instead.
+- Since containerd 2.2, `config_path` has a default, which is a list of two directories.
 
 Source: containerd, cmd/containerd/server/config (1.x: services/server/config), internal/cri/config
 (`CheckLocalImagePullConfigs`), plugins/cri/images.
@@ -33,19 +35,25 @@ if TYPE_CHECKING:
     Version = tuple[int, ...]
 
 FILES_MAX: Final = 100
+"""The maximum number of files in one configuration, including its imports."""
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 DEFAULT_CONFIG_PATH: Final = "/etc/containerd/certs.d:/etc/docker/certs.d"
-"""The default since containerd 2.2."""
+"""containerd's default `config_path` since version 2.2."""
 
 NEWEST: Final = (2, 4, 2)
-"""The version to assume if it is unknown. It understands the files of older versions."""
+"""The containerd version to assume if the real one is unknown. It understands the files of older versions."""
 
 OLDEST: Final = "cri"
+"""The name of the CRI plugin's table in files of version 1."""
 OLDER: Final = "io.containerd.grpc.v1.cri"
+"""The name of the CRI plugin's table in files of version 2."""
 IMAGES: Final = "io.containerd.cri.v1.images"
+"""The name of the table with the CRI plugin's image settings, in files since version 3."""
 RUNTIME: Final = "io.containerd.cri.v1.runtime"
+"""The name of the table with the CRI plugin's runtime settings, in files since version 3."""
 TRANSFER: Final = "io.containerd.transfer.v1.local"
+"""The name of the transfer service's table."""
 
 
 class ConfigFileError(Exception):
@@ -56,9 +64,14 @@ class ConfigFileError(Exception):
 class Effective:
     """The settings that are in effect for pulls.
 
-    `config_path` has the directories of hosts.toml files, and is empty if they are not used. `is_default` means that no
-    file sets it. `misplaced` names the tables that set it where this containerd ignores it. `transfer_service` says
-    whether that service pulls, and not the CRI plugin. `files` are the files that were read.
+    - `config_path` has the directories of hosts.toml files. It is empty if containerd reads no such files.
+    - `is_default` is true if no file sets `config_path` and containerd's default applies.
+    - `misplaced` names the tables that set `config_path` in a place that this containerd ignores.
+    - `transfer_service` is true if the transfer service pulls, and false if the CRI plugin does.
+    - `discards_layers` is the setting `discard_unpacked_layers`.
+    - `has_mirrors` is true if the older `registry.mirrors` tables are used.
+    - `disabled` is true if the CRI plugin is disabled.
+    - `files` are the files that were read.
     """
 
     config_path: tuple[Path, ...]
@@ -70,13 +83,13 @@ class Effective:
     disabled: bool
     files: tuple[Path, ...]
     table: str = ""
-    """The plugin's table that this containerd reads."""
+    """The name of the CRI plugin's table that this containerd reads."""
     credentials_for: tuple[str, ...] = ()
     """The registries for which the configuration has credentials."""
     snapshotters: tuple[str, ...] = ()
     """The snapshotters that are set for pods, in general or for one runtime handler."""
     parallel_ranges: bool = False
-    """Whether it downloads each layer in parallel ranges (`concurrent_layer_fetch_buffer`, since 2.1)."""
+    """Whether containerd downloads each layer in parallel ranges (`concurrent_layer_fetch_buffer`, since 2.1)."""
 
 
 def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
@@ -94,16 +107,18 @@ def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
         document = _read(path)
         documents.append((path, document))
         for pattern in document.get("imports") or ():
-            place = str(_import_path(path, pattern, version))
-            found = sorted(glob(place, include_hidden=True)) if "*" in pattern else [place]  # noqa: PTH207
+            import_path = str(_import_path(path, pattern, version))
+            found = sorted(glob(import_path, include_hidden=True)) if "*" in pattern else [import_path]  # noqa: PTH207
             pending += map(Path, found)
     return documents
 
 
 def is_imported(path: Path, file: Path, imports: Sequence[str], version: Version) -> bool:
     """Whether the `imports` of `file` include `path`, which need not exist yet. A `*` does not match a slash."""
-    places = (_import_path(file, pattern, version) for pattern in imports)
-    return any(len(place.parts) == len(path.parts) and path.match(str(place)) for place in places)
+    import_paths = (_import_path(file, pattern, version) for pattern in imports)
+    return any(
+        len(import_path.parts) == len(path.parts) and path.match(str(import_path)) for import_path in import_paths
+    )
 
 
 def _import_path(file: Path, pattern: str, version: Version) -> Path:
@@ -115,17 +130,17 @@ def _import_path(file: Path, pattern: str, version: Version) -> Path:
 
 def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effective:
     """The settings that a containerd of this version gets from the files."""
-    modern = version >= (2, 0)
+    is_containerd_2 = version >= (2, 0)
     plugins: dict[str, Any] = {}
     disabled: list[str] = []
     for _, document in documents:
         disabled += document.get("disabled_plugins") or ()
-        own = _migrated(document, version) if modern else dict(document.get("plugins") or {})
-        plugins = _merged(plugins, own) if modern else plugins | own
+        own = _migrated(document, version) if is_containerd_2 else dict(document.get("plugins") or {})
+        plugins = _merged(plugins, own) if is_containerd_2 else plugins | own
     file_version = int(documents[0][1].get("version") or 1) if documents else 1
-    table = IMAGES if modern else OLDER if file_version >= 2 else OLDEST
+    table = IMAGES if is_containerd_2 else OLDER if file_version >= 2 else OLDEST
     cri = plugins.get(table) or {}
-    containerd_table = cri if modern else cri.get("containerd") or {}
+    containerd_table = cri if is_containerd_2 else cri.get("containerd") or {}
     registry = cri.get("registry") or {}
     written = str(registry.get("config_path") or "")
     has_mirrors = bool(registry.get("mirrors"))
@@ -162,7 +177,7 @@ def _read(path: Path) -> Table:
 
 
 def _older_table(document: Table, version: Version) -> str | None:
-    """The older table that a containerd 2 understands in this file."""
+    """Return the name of the older CRI table that containerd 2 migrates in this file, or None if it migrates none."""
     file_version = int(document.get("version") or 1)
     if file_version < 2:
         if version < (2, 3):
@@ -229,7 +244,7 @@ def _with_credentials(registry: Table) -> Iterator[str]:
 
 
 def _misplaced(documents: Sequence[tuple[Path, Table]], table: str, version: Version) -> list[str]:
-    """Tables that set `config_path` where this containerd does not look for it."""
+    """Describe each table that sets `config_path` in a place that this containerd ignores."""
     found = []
     for path, document in documents:
         understood = {table, _older_table(document, version) if version >= (2, 0) else table}

@@ -1,11 +1,12 @@
-"""Makes containerd read hosts.toml files, with a drop-in file that sets `config_path` and an import of that file.
+"""Makes containerd read hosts.toml files, by adding a *drop-in*: a small imported file that sets `config_path`.
 
-The drop-in is in `conf.d` beside containerd's configuration file. It has the same `version`, because containerd 2 reads
-all files as if they had the newest version among them. containerd 1 takes a plugin's whole table from the last file
-that has it, so there the drop-in repeats that table. Calling `enable` again updates the copy.
+The drop-in is in `conf.d` beside containerd's main configuration file. It declares the same format `version` as the
+main file, because containerd 2 reads all files as if they had the newest version among them. containerd 1 takes a
+plugin's whole table from the last file that has that table. So for containerd 1, the drop-in repeats the operator's
+settings for the CRI plugin. Calling `enable` again updates this copy.
 
-The configuration file gets one marked line that imports the drop-in, unless it already imports it. `disable` restores
-the file byte for byte. containerd reads these files only when it starts.
+The main file gets an `imports` line between two marker comments, unless it already imports the drop-in. `disable`
+undoes that edit byte for byte. containerd reads these files only when it starts.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from mirror.config.runtimes.containerd_config import Table, Version
 
 NAME: Final = "conf.d/zz-skvaller.toml"
-"""The drop-in's path, relative to the configuration file. It sorts last, because the last file takes precedence."""
+"""The drop-in's path, relative to the main file's directory. The name sorts last, so that it takes precedence."""
 _MADE: Final = "# Made by `skvaller configure --enable`, made-directories="
 _BEGIN: Final = "# >>> skvaller >>> (taken out by `skvaller cleanup`)\n"
 _END: Final = "# <<< skvaller <<<\n"
@@ -56,15 +57,19 @@ _IMPORTS = re.compile(r"^imports[ \t]*=[ \t]*\[[^\]\n]*\][ \t]*(?:#[^\n]*)?\r?(?
 
 
 def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> str:
-    """The table that sets `config_path`, for a file that lacks it. `containerd_advice` also handles other files."""
+    """Return the TOML table that sets `config_path`, for a file that does not have that table yet.
+
+    `mirror.config.runtimes.containerd_advice` also handles files that have the table.
+    """
     table = registry_table(documents, version)
     return f'[plugins.{key_text(table)}.registry]\n  config_path = "{config_path}"\n'
 
 
 def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
-    """Write the drop-in and import it; `documents` are the file and its imports, as this containerd reads them.
+    """Write the drop-in, make the main `file` import it, and return the changes.
 
-    The result is a failure if the drop-in has no effect. A new one is then removed again.
+    `documents` are `file` and its imports, as a containerd of this `version` reads them. If the drop-in turns out to
+    have no effect, a failure is returned. A drop-in that this call created is then removed again.
     """
     drop_in = file.parent / NAME
     others = [(path, document) for path, document in documents if path != drop_in]
@@ -88,7 +93,7 @@ def disable(file: Path) -> list[Change]:
     """Undo `enable`, and return a result for each file that it had changed."""
     drop_in = file.parent / NAME
     # Remove the import first: containerd does not start if an imported file is missing.
-    changes = [guarded(file, partial(_end_import, file)), guarded(drop_in, partial(_remove, drop_in))]
+    changes = [guarded(file, partial(_remove_import, file)), guarded(drop_in, partial(_remove, drop_in))]
     return [change for change in changes if change.action is not Action.UNCHANGED]
 
 
@@ -111,14 +116,17 @@ def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
 
 
 def file_version(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
-    """The `version` of the configuration file; 0 if it has none. Without a file, the version to write."""
+    """Return the format `version` of the main file, or 0 if it declares none.
+
+    If the file does not exist, return the version that a new file should declare.
+    """
     if not documents:
         return 3 if version >= (2, 0) else 2
     return int(documents[0][1].get("version") or 0)
 
 
 def registry_table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
-    """The name of the plugin under whose table this containerd reads `registry` in these files."""
+    """Return the name of the plugin whose `registry` table this containerd reads in these files."""
     number = file_version(documents, version)
     if version >= (2, 0):
         return OLDER if number == 2 else IMAGES
@@ -126,7 +134,7 @@ def registry_table(documents: Sequence[tuple[Path, Table]], version: Version) ->
 
 
 def conflict(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
-    """What the operator must remove before `config_path` can be set; empty if nothing."""
+    """Return a message about settings that the operator must remove before `config_path` can be set, or ""."""
     registries = _whole_plugin(documents, version)["registry"].get("configs") or {}
     if effective(documents, version).has_mirrors or any((each or {}).get("tls") for each in registries.values()):
         return (
@@ -137,7 +145,10 @@ def conflict(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
 
 
 def _whole_plugin(documents: Sequence[tuple[Path, Table]], version: Version) -> dict[str, Any]:
-    """The plugin's table that a drop-in has to repeat. It is empty for containerd 2, which merges tables."""
+    """Return the CRI plugin's table that the drop-in must repeat.
+
+    For containerd 2, which merges tables, the result has only an empty `registry`.
+    """
     table = registry_table(documents, version)
     plugin: dict[str, Any] = {"registry": {}}
     if version < (2, 0):
@@ -154,11 +165,11 @@ def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version
         raise FileTextError(reason)
     table, plugin = registry_table(others, version), _whole_plugin(others, version)
     plugin["registry"] = plugin["registry"] | {"config_path": str(config_path)}
-    made = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
+    created = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
     number = file_version(others, version)
     new = "".join(
         [
-            f"{_MADE}{made}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
+            f"{_MADE}{created}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
             "# containerd 1 forgets what other files say of this plugin, so that is repeated.\n" * (version < (2, 0)),
             f"version = {number}\n" * bool(number),
             f"[plugins.{key_text(table)}]\n",
@@ -195,7 +206,7 @@ def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], ver
     return Change(file, Action.CHANGED)
 
 
-def _end_import(file: Path) -> Change:
+def _remove_import(file: Path) -> Change:
     text = read(file)
     if text is None or _BEGIN not in text:
         return Change(file, Action.UNCHANGED)
@@ -214,8 +225,8 @@ def _remove(drop_in: Path) -> Change:
     text = read(drop_in)
     if text is None or not text.startswith(_MADE):
         return Change(drop_in, Action.UNCHANGED)
-    made = text.removeprefix(_MADE).partition(".")[0]
-    remove(drop_in, int(made) if made.isdecimal() and len(made) < 4 else 0)
+    created = text.removeprefix(_MADE).partition(".")[0]
+    remove(drop_in, int(created) if created.isdecimal() and len(created) < 4 else 0)
     return Change(drop_in, Action.REMOVED)
 
 

@@ -1,15 +1,19 @@
 """Configures Docker to use the mirror for every registry, with hosts.toml files in /etc/docker/certs.d.
 
-Docker 28 and later read these files as containerd does (`mirror.config.runtimes.containerd`). But once a registry has a
-mirror there, Docker ignores its own settings for that registry: `insecure-registries`, `registry-mirrors` and the
-certificate files. So these are *translated* into the registry's hosts.toml first. The agent reads them there too
-(`mirror.config.runtimes.existing_hosts`), also with older engines, and reaches each registry as Docker would.
+Docker 28 and later, with the containerd image store, read these files as containerd does
+(`mirror.config.runtimes.containerd`). But once a registry has a mirror there, Docker ignores its own settings for that
+registry: `insecure-registries`, `registry-mirrors` and the certificate files. So these settings are first *translated*:
+written into the registry's hosts.toml in containerd's format. The agent reads the translated files too
+(`mirror.config.runtimes.existing_hosts`), even if Docker is too old to read them, and so reaches each registry as
+Docker would.
 
-A network in `insecure-registries` cannot be translated. Then only the registries that are known by name use the mirror.
-That includes loopback, where a name such as `registry.localhost` leads to it.
+`insecure-registries` can also list a network, which hosts.toml cannot express. In that case no `_default` is written,
+and only the registries that are known by name use the mirror. Docker implicitly treats the loopback network as
+insecure, so this also happens if /etc/hosts has a name such as `registry.localhost`.
 
-Docker 29.1 and later ask for referrers during a pull (`mirror.core.content.signature_lookups`), but only hosts that
-have that capability. Mirrors get it while all programs that may read these files know it (`knows_referrers`).
+Docker 29.1 and later ask for referrers during a pull (`mirror.core.content.signature_lookups`), but they ask only hosts
+that have the capability `referrers`. Older programs ignore a file that names this capability. So mirrors get it only if
+all programs that may read these files support it (`knows_referrers`).
 
 Source: moby, daemon/hosts.go (`mergeLegacyConfig`).
 """
@@ -49,8 +53,11 @@ if TYPE_CHECKING:
 
 CERTS_DIR: Final = Path("/etc/docker/certs.d")
 REFERRERS_SINCE: Final = (29, 1)
+"""The first Docker version that supports the capability `referrers`."""
 REFERRERS_IN_CONTAINERD_SINCE: Final = (2, 2)
+"""The first version of containerd and of nerdctl that supports the capability `referrers`."""
 VERSION_S_MAX: Final = 10.0
+"""The timeout for running a program with `--version`."""
 _HEAD: Final = (
     "# Translated from Docker's settings by `skvaller configure`, made-directories={}.\n"
     "# `skvaller cleanup` removes this file. To keep your own edits, delete these two lines.\n\n"
@@ -69,9 +76,11 @@ def configure(
     only_named: bool = False,
     referrers: bool = False,
 ) -> list[Change]:
-    """Write the files; one result for each. `mirror` is the agent's URL, and `own_ports` are its `registry_ports`.
+    """Translate Docker's settings, add the mirror to the hosts.toml files, and return what happened to each file.
 
-    `registries`, `only_named` and `referrers` are as in `containerd.ConfigureOptions`.
+    - `mirror` is the URL of the agent's client port.
+    - `own_ports` are the agent's `registry_ports`. Entries of `registry-mirrors` that point to the agent are ignored.
+    - `mode`, `registries`, `only_named` and `referrers` are as in `containerd.ConfigureOptions`.
     """
     hosts = (urlsplit(mirror).netloc.rpartition(":")[0], "localhost")
     ours = {mirror.rstrip("/"), *(f"http://{host}:{port}" for host in hosts for port in own_ports)}
@@ -92,15 +101,15 @@ def configure(
 
 def cleanup(root: Path = CERTS_DIR) -> list[Change]:
     """Undo `configure`; one result for each file that was changed."""
-    made = {}
+    translated_files = {}
     for file in sorted(root.glob(f"*/{FILE_NAME}")):
-        with suppress(FileTextError, OSError):  # containerd's cleanup reports it
+        with suppress(FileTextError, OSError):  # `containerd.cleanup` below reports the error
             if found := _MADE.match(without_block(read(file) or "")[0]):
-                made[file] = int(found[1])
-    # The file for which the root directory was created goes last, and takes the directory with it.
-    last = [file for file, directories in made.items() if directories > 1]
-    changes = [guarded(file, partial(_translate, file, "")) for file in made if file not in last]
-    changes += [change for change in containerd.cleanup(root) if change.path not in made]
+                translated_files[file] = int(found[1])
+    # The file for which `root` itself was created is removed last, so that `root` is empty and is removed with it.
+    last = [file for file, directories in translated_files.items() if directories > 1]
+    changes = [guarded(file, partial(_translate, file, "")) for file in translated_files if file not in last]
+    changes += [change for change in containerd.cleanup(root) if change.path not in translated_files]
     return changes + [guarded(file, partial(_translate, file, "")) for file in last]
 
 
@@ -124,7 +133,7 @@ def _version(text: str) -> tuple[int, ...]:
 
 
 def is_registry(name: str) -> bool:
-    """Whether a name is a registry's. `_default` is not, nor is `registry.example_5000_`, which Docker never reads."""
+    """Whether a directory is named after a registry. Docker never reads a name such as `registry.example_5000_`."""
     try:
         parse_registry(name)
     except InvalidReferenceError:
@@ -133,7 +142,10 @@ def is_registry(name: str) -> bool:
 
 
 def _translate(file: Path, wanted: str) -> Change:
-    """Give a file the `wanted` text, or remove it if that is empty. A file of the operator's is left alone."""
+    """Write the translated settings `wanted` to a file, or remove the file if `wanted` is empty.
+
+    A file that the operator wrote is not changed.
+    """
     old = read(file)
     base, block = without_block(old or "")
     if found := _MADE.match(base):
@@ -158,14 +170,16 @@ def _text(root: Path, name: str, config: DockerConfig, hub_mirrors: Collection[M
     mirrors = hub_mirrors if name == DOCKER_HUB else ()
     if not tls and not mirrors:
         return ""
-    # With http and skip_verify, containerd tries TLS first, as Docker does for an insecure registry. For a name
-    # without a port that is port 443, then port 80. A second host would not do: a push uses only the first.
+    # With an http URL and skip_verify, containerd tries TLS first and then plain HTTP, as Docker does for an insecure
+    # registry. For a name without a port, it tries port 443 and then port 80. Listing an https and an http host would
+    # not work, because a push uses only the first host.
     server = f"http://{name}" if "skip_verify" in tls else usual_endpoint(name).url
     hosts = {
         each.url: {"capabilities": each.capabilities} | _tls(root, urlsplit(each.url).netloc, config)
         for each in mirrors
     }
-    # If the registry lacks `referrers` too, Docker 29 asks the mirrors for a tag instead. The registry may be blocked.
+    # If the mirrors lack `referrers`, remove it from the registry too. Docker 29 then asks the mirrors for a tag
+    # instead of asking the registry for referrers. That matters because the registry may be unreachable.
     limits = {} if all(each.referrers for each in mirrors) else {"capabilities": [*CAPABILITIES, "push"]}
     if not hosts and tls.keys() & {"ca", "client"}:  # `containerd.configure` skips certificates without a host table
         hosts[server] = tls

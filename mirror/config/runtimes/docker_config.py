@@ -30,10 +30,15 @@ LOOPBACK: Final = "127.0.0.0/8"
 
 @dataclass(frozen=True, slots=True)
 class DockerConfig:
-    """Docker's settings. `file` is the daemon.json in use, and `mirrors` are Docker Hub's, without a trailing slash.
+    """The settings of the Docker daemon.
 
-    `mirror_flag` means that dockerd has `--registry-mirror`, so it would refuse to start with that setting in its file
-    too. `loopback_names` are the names below `localhost` in /etc/hosts. `proxies` has those of `PROXIES` that are set.
+    - `file` is the daemon.json in use.
+    - `mirrors` are the mirrors of Docker Hub, without a trailing slash.
+    - `insecure` are the entries of `insecure-registries`, which are names or networks.
+    - `mirror_flag` is true if dockerd runs with `--registry-mirror`. It would then refuse to start if
+      `registry-mirrors` were also in its file.
+    - `loopback_names` are the names in /etc/hosts that end with `.localhost`.
+    - `proxies` has the values of those settings in `PROXIES` that are set.
     """
 
     file: Path = DAEMON_JSON
@@ -46,15 +51,18 @@ class DockerConfig:
 
     @property
     def insecure_names(self) -> list[str]:
-        """The insecure registries that are given by name. Docker ignores a scheme there."""
+        """The entries of `insecure-registries` that are names and not networks, without a scheme, which Docker
+        ignores.
+        """
         return [each.rpartition("://")[2] for each in self.insecure if "/" not in each.rpartition("://")[2]]
 
     @property
     def insecure_networks(self) -> list[str]:
-        """The insecure registries that are given as networks.
+        """The entries of `insecure-registries` that are networks.
 
-        Docker adds loopback by itself once it has any insecure registry or mirror. That matters only for a loopback
-        name that is not listed, because containerd already knows `localhost` and the loopback addresses.
+        If any insecure registry or mirror is set, Docker also treats the loopback network as insecure. containerd
+        already does so for `localhost` and the loopback addresses. So the loopback network is returned only if there is
+        no other network and one of `loopback_names` is not in `insecure_names`.
         """
         networks = []
         for each in self.insecure:
@@ -81,9 +89,9 @@ def find_dockerd() -> tuple[Path, list[str]] | None:
         words = (process / "cmdline").read_text(errors="replace").split("\0")
     except (OSError, ValueError):
         return None
-    with suppress(OSError):  # it takes more privileges than the agent has
+    with suppress(OSError):  # the agent may lack the privileges for this check
         if not (process / "ns/net").samefile("/proc/self/ns/net"):
-            return None  # that Docker has another loopback interface, and cannot reach this agent
+            return None  # a Docker in another network namespace cannot reach the agent's loopback port
     return (process, words[1:]) if "dockerd" in words[0] else None
 
 

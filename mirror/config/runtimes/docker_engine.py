@@ -1,7 +1,7 @@
-"""A client for the parts of Docker's Engine API that are used: its version and store, images, containers and pulls.
+"""A client for the parts of Docker's Engine API that the agent uses: engine information, images, containers, pulls.
 
-Requests are HTTP/1.0 without an API version. Every engine then answers in its own version, and ends the body by closing
-the connection. Closing it from this side cancels a pull.
+Requests are HTTP/1.0 and name no API version. An engine then answers in its own API version, and ends the body by
+closing the connection. If the client closes the connection, Docker cancels a running pull.
 """
 
 from __future__ import annotations
@@ -25,14 +25,18 @@ if TYPE_CHECKING:
 
 SOCKET: Final = Path("/run/docker.sock")
 ANSWER_S_MAX: Final = 20.0
+"""The timeout of all requests except pulls."""
 LINE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""An answer is one line of JSON; this is enough for about 30,000 containers."""
+"""The maximum length of a response line. A listing is one line of JSON, and this fits about 30,000 containers."""
 HOSTS_TOML_SINCE: Final = 28
 """The first major version that reads hosts.toml files."""
 
 
 class DockerError(UnavailableError):
-    """Docker refused a request; the message is Docker's own. `status` is 0 if the response had already begun."""
+    """Docker refused a request or failed a pull. The message is Docker's own.
+
+    `status` is the HTTP status, or 0 if Docker reported the error in the body of a successful response.
+    """
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -41,9 +45,12 @@ class DockerError(UnavailableError):
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """What `docker info` says. `mirrors` are those in effect, without a slash at the end.
+    """What `docker info` reports.
 
-    `containerd_socket` is None where the engine does not report it, as before version 27.
+    - `containerd_store` is true for the containerd image store, and false for the classic store.
+    - `mirrors` are the mirrors of Docker Hub that are in effect, without a trailing slash.
+    - `containerd_socket` is None if the engine does not report it, as before version 27.
+    - `namespace` is the containerd namespace that Docker uses.
     """
 
     version: str
@@ -55,7 +62,7 @@ class Engine:
 
     @property
     def reads_hosts_toml(self) -> bool:
-        """Whether `docker pull` can use a mirror for every registry. Otherwise it has one for Docker Hub alone."""
+        """Whether Docker reads hosts.toml files. If not, it can use a mirror only for Docker Hub."""
         major = re.match(r"\d+", self.version)
         return self.containerd_store and (major is None or int(major[0]) >= HOSTS_TOML_SINCE)
 
@@ -83,7 +90,9 @@ class Docker:
             raise UnavailableError(f"what answers at {self._socket} is not a Docker Engine") from error
 
     async def repo_digests(self, image: str) -> list[str] | None:
-        """The names by digest (`nginx@sha256:...`) of an image, given by name or ID; None if Docker lacks it."""
+        """Return an image's names by digest (`nginx@sha256:...`), or None if Docker lacks it. `image` is a name
+        or ID.
+        """
         try:
             return list((await self._get(f"/images/{quote(image, safe='/:@')}/json")).get("RepoDigests") or ())
         except DockerError:

@@ -1,15 +1,17 @@
-"""Adds the mirror's block to the text of a hosts.toml, or removes it, and leaves the rest unchanged. It does no I/O.
+"""Adds the mirror to the text of a hosts.toml, or removes it, and preserves the rest. This module does no I/O.
 
-containerd tries the hosts in the order of their tables, so the block goes before the first table or at the end. Two
-comment lines mark it. The result is parsed and compared with the original: the only difference may be our host, in the
-right position.
+The *block* is the lines that are added: a `[host]` table for the mirror, between two comment lines that mark it.
+containerd tries the hosts in the order of their tables, so the block goes before the first table or at the end. As a
+check, the result is parsed and compared with the original. It may differ only by the block's keys, and the mirror must
+be in the intended position.
 
 The containerd of K3s and RKE2 falls back to the registry only if the file has a `server` key or lists no host. So if
-our host is the only one, the block has `server = ""`, which other builds of containerd treat as absent. A file that
-lists other hosts gets no such key, because leaving it out is how K3s forbids the registry.
+the mirror is the only host, the block includes `server = ""`. Other builds of containerd treat that like a missing key.
+A file that lists other hosts gets no `server` key, because K3s omits the key on purpose to forbid the registry.
 
-If the mirror is the registry, containerd must ask no other host. A table cannot be disabled from outside, so the
-operator's lines below the block are commented out until the block is removed.
+For pushed images, the mirror is itself the registry, and containerd must ask no other host. hosts.toml has no key that
+disables a host. So in this case the block goes first, and the operator's lines are commented out until the block is
+removed.
 
 Source: containerd docs/hosts.md, and core/remotes/docker/config/hosts.go for the order; the same file in
 k3s-io/containerd (`parseHostsFile`).
@@ -26,8 +28,12 @@ from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.core.plain_text import BYTE_ORDER_MARK
 
 CAPABILITIES: Final = ("pull", "resolve")
+"""The kinds of request that the runtime always sends to the mirror: objects by digest, and tag lookups."""
 REFERRERS: Final = "referrers"
-"""A capability since containerd 2.2 and Docker 29.1. Older versions ignore a file that names it."""
+"""The capability for referrers requests, such as lookups of signatures.
+
+It exists since containerd 2.2 and Docker 29.1. Older versions ignore a whole file that names it.
+"""
 
 _BEGIN = re.compile(
     r"^# >>> skvaller(?P<file> made-file)?(?: made-directories=(?P<directories>\d{1,3}))?"
@@ -43,14 +49,17 @@ _COMMENT_ABOVE = re.compile(r"(?:^[ \t]*#[^\n]*\n)+\Z", re.MULTILINE)
 
 
 class HostsTextError(FileTextError):
-    """The block cannot be added to the text, or the existing block is damaged. Nothing was changed."""
+    """The block cannot be added to the text, or the existing block is damaged."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mirror:
-    """The content of our block: the mirror's URL, and the registry's URL if containerd cannot derive it.
+    """The content of the block.
 
-    `server` is used only in files that we create. The operator's own file already says where its registry is.
+    - `url` is the mirror's URL.
+    - `server` is the registry's URL, if containerd cannot derive it from the name. It is written only into files that
+      we create, because an operator's file already says where its registry is. See also `is_registry`.
+    - `referrers` is whether the mirror gets the capability `REFERRERS`.
     """
 
     url: str
@@ -59,7 +68,10 @@ class Mirror:
 
     @property
     def capabilities(self) -> list[str]:
-        """What the runtime asks the mirror for. A `server` has all capabilities anyway."""
+        """The capabilities in the mirror's table.
+
+        If the mirror is the registry, `REFERRERS` is omitted, because a `server` has all capabilities anyway.
+        """
         return [*CAPABILITIES, REFERRERS] if self.referrers and not self.is_registry else [*CAPABILITIES]
 
     @property
@@ -70,14 +82,22 @@ class Mirror:
 
 @dataclass(frozen=True, slots=True)
 class Created:
-    """Whether we created the file, and how many directories above it. The block records this for the cleanup."""
+    """What `skvaller configure` created for a hosts.toml. The block records this, so that a cleanup can remove it.
+
+    - `file` is whether the file itself was created.
+    - `directories` is the number of parent directories that were created.
+    """
 
     file: bool = False
     directories: int = 0
 
 
 def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) -> str:
-    """Add our block to a text that has none, before or after the other hosts. Raises `HostsTextError`."""
+    """Add the block to a text that has none. Raises `HostsTextError`.
+
+    `made` is recorded in the block. If `first` is true, the mirror goes before the other hosts, and otherwise after
+    them.
+    """
     if text.startswith(BYTE_ORDER_MARK):  # it stays the first character
         return BYTE_ORDER_MARK + with_block(text[1:], mirror, made, first=first)
     if mirror.is_registry:
@@ -108,9 +128,9 @@ def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) 
 
 
 def without_block(text: str) -> tuple[str, Created | None]:
-    """The text without our block, and what we had created; `(text, None)` if it has no block.
+    """Return the text without the block, and what the block recorded as created. Without a block, that is None.
 
-    Raises `HostsTextError` if only a part of the block is left.
+    Raises `HostsTextError` if the comment lines that mark the block are incomplete, repeated or out of order.
     """
     if text.startswith(BYTE_ORDER_MARK):
         base, created = without_block(text[1:])
@@ -142,18 +162,18 @@ def has_referrers(text: str, url: str) -> bool:
     return table == {"capabilities": [*CAPABILITIES, REFERRERS]}
 
 
-def _parse(text: str, complaint: str) -> dict[str, Any]:
+def _parse(text: str, message: str) -> dict[str, Any]:
     try:
         return parse_toml(text)
     except TOML_ERRORS as error:
-        raise HostsTextError(f"{complaint}: {error}") from None
+        raise HostsTextError(f"{message}: {error}") from None
 
 
 def _first_table(text: str) -> int:
-    """The offset of the first table, including the comment lines right above it; the end if there is no table.
+    """Return the offset of the first table, including the comment lines right above it; the end if there is no table.
 
-    A line can also start with a bracket inside a multi-line list or string. The text above such a line is not valid
-    TOML by itself.
+    A line inside a multi-line list or string can also start with a bracket. Such a line is recognized because the text
+    above it is not valid TOML by itself.
     """
     for candidate in _TABLE.finditer(text):
         above = text[: candidate.start()]

@@ -1,9 +1,9 @@
 """Creates links so that nerdctl still finds a registry's hosts.toml when there is a `_default`.
 
 For `registry.corp`, nerdctl 2 tries `registry.corp_443_`, `registry.corp:443` and `_default` before `registry.corp`.
-Our `_default` would therefore hide the operator's settings for that registry: its address, certificates or cache. A
-link with the first of these names points to the registry's directory. Its target has a distinctive spelling
-(`./registry.corp/`), by which `unlink` recognizes it.
+Our `_default` would therefore hide the operator's settings for that registry, such as its address, certificates or
+cache. So this module creates `registry.corp_443_` as a link to the registry's directory. The link's target is spelled
+in an unusual way (`./registry.corp/`), so that `unlink` can tell our links from the operator's.
 
 Source: nerdctl, pkg/imgutil/dockerconfigresolver/hostsstore.go (`hostDirsFromRoot`).
 """
@@ -26,9 +26,9 @@ SUFFIX = "_443_"
 
 
 def link(root: Path, names: Collection[str]) -> list[Change]:
-    """Create a link for each of the directories `names` that nerdctl would miss, and return the new links.
+    """Create a link for each directory in `root` that nerdctl would miss, and return the changes.
 
-    Does nothing on a machine without nerdctl.
+    `names` lists the existing directories. Does nothing on a machine without nerdctl.
     """
     if shutil.which("nerdctl") is None:
         return []
@@ -38,7 +38,7 @@ def link(root: Path, names: Collection[str]) -> list[Change]:
 
 
 def unlink(root: Path) -> list[Change]:
-    """Remove the links that `link` created, and return them."""
+    """Remove the links that `link` created, and return the changes."""
     return [guarded(path, partial(_unlink, path)) for path in sorted(root.glob(f"*{SUFFIX}")) if _is_ours(path)]
 
 
@@ -56,7 +56,7 @@ def _unlink(path: Path) -> Change:
 
 
 def _is_ours(path: Path) -> bool:
-    return path.is_symlink() and os.readlink(path) == _target(path)  # noqa: PTH115 - a Path would lose the marks
+    return path.is_symlink() and os.readlink(path) == _target(path)  # noqa: PTH115 - a Path would drop the slashes
 
 
 def _target(path: Path) -> str:

@@ -1,15 +1,19 @@
 """Configures podman, skopeo, Buildah and CRI-O to use the mirror, with a drop-in file for their registries.conf.
 
-These clients do not tell a mirror which registry they mean. So they get a port for each registry
-(`mirror.config.settings.registry_ports`), or else a path that starts with its name (`127.0.0.1:29990/docker.io`). Such
-a path cannot contain the registry's port. They also have no default mirror, so each registry must be named.
+A *drop-in* is a file in registries.conf.d, which these clients read after the *main file*, registries.conf.
 
-A `[[registry]]` table replaces the whole table with the same prefix in earlier files. So our file, which sorts last,
-repeats the operator's tables for the named registries and adds the mirror. It records the options that it was written
-with, so that `review` can detect that it is out of date.
+These clients do not tell a mirror which registry a request is for. So the mirror's address has to show it: either by a
+separate port for each registry (`mirror.config.settings.registry_ports`), or by a path that starts with the registry's
+name (`127.0.0.1:29990/docker.io`). A path does not work if the registry's name includes a port. The clients also have
+no default mirror, so each registry must be named.
 
-These clients never send a registry's credentials to a mirror. A registry port can have a login of its own (`podman
-login 127.0.0.1:29996`). All other private images come from the registry.
+A `[[registry]]` table applies to the image names with a certain *prefix*, and replaces the whole table with the same
+prefix in earlier files. So our drop-in, whose name sorts last, repeats the operator's tables for the named registries
+and adds the mirror to them. The drop-in also records the options that it was written with, so that `review` can detect
+that it is out of date.
+
+These clients never send a registry's credentials to a mirror. A user can log in at a registry's port separately
+(`podman login 127.0.0.1:29996`). Without such a login, private images come directly from the registry.
 
 Source: containers-registries.conf(5); containers/image, pkg/sysregistriesv2 (`updateWithConfigurationFrom`).
 """
@@ -49,9 +53,11 @@ if TYPE_CHECKING:
 
 REGISTRIES_CONF: Final = Path("/etc/containers/registries.conf")
 DROP_IN: Final = "zz-skvaller.conf"
-"""This name sorts after the other drop-ins, because the last file takes precedence."""
+"""The name of our drop-in. It sorts after the usual names of drop-ins, because the last file takes precedence."""
 MADE: Final = "# Made by `skvaller configure`, made-directories="
+"""The start of the drop-in's first line. The number of directories that were created for the drop-in follows."""
 WITH: Final = "# Its options: "
+"""The start of the line that records the options with which the drop-in was written."""
 
 _HEAD: Final = (
     "# It is replaced as a whole when that runs again, and goes with `skvaller cleanup`.\n"
@@ -61,9 +67,13 @@ _HEAD: Final = (
 
 @dataclass(frozen=True, slots=True)
 class RegistriesConf:
-    """What to configure: the main file, the URL of the agent's client port, and the names of the registries.
+    """The options of `configure`.
 
-    `ports` are the agent's ports for single registries, on the same address.
+    - `file` is the main file.
+    - `mirror` is the URL of the agent's client port.
+    - `registries` are the names of the registries to mirror.
+    - `mode` is the mirror's position among a registry's existing mirrors.
+    - `ports` are the agent's ports for single registries, on the same address as `mirror`.
     """
 
     file: Path
@@ -75,10 +85,12 @@ class RegistriesConf:
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """What `configure` would do now.
+    """What `configure` would do if it ran again now.
 
-    `command` is the command that wrote the drop-in, and `outdated` says whether it would write something else now.
-    `skipped` has the reason for each prefix that would get no table. If `error` is set, neither is known.
+    - `command` is the command that wrote the drop-in.
+    - `outdated` is true if that command would now write a different drop-in.
+    - `skipped` maps each prefix that would not get the mirror to the reason.
+    - `error` says why the check failed. If it is set, `outdated` and `skipped` are unknown.
     """
 
     command: str
@@ -88,14 +100,16 @@ class Review:
 
 
 def configure(options: RegistriesConf) -> list[Change]:
-    """Write the drop-in. Returns its result, and one for each table that cannot use the mirror."""
+    """Write the drop-in and the signature settings. Returns the changes, and a `SKIPPED` for each unmirrored prefix."""
     ours = drop_in(options.file)
     changes = sweep(ours.parent, [ours])
     skipped: list[Change] = []
     changes.append(guarded(ours, partial(_configure, ours, options, skipped)))
     if not changes[-1].failed:
-        places = {each.registry: _port_location(each, options.mirror) for each in options.ports}
-        change = signatures.write(options.file.absolute(), places, signatures.entries_in(options.file.absolute()))
+        port_locations = {each.registry: _port_location(each, options.mirror) for each in options.ports}
+        change = signatures.write(
+            options.file.absolute(), port_locations, signatures.entries_in(options.file.absolute())
+        )
         changes += [change] if change.action is not Action.UNCHANGED else []
     return changes + skipped
 
@@ -109,7 +123,7 @@ def cleanup(file: Path) -> list[Change]:
 
 
 def review(file: Path) -> Review | None:
-    """Check the drop-in of a main file, without changing it; None if we have written none."""
+    """Check whether the drop-in of a main file is up to date, without changing it. None if we have written none."""
     ours = drop_in(file)
     command = "skvaller configure --runtime podman" + ("" if file == REGISTRIES_CONF else f" --registries-conf {file}")
     try:
@@ -136,32 +150,35 @@ def text_with_mirror(
     later: Iterable[tuple[str, Table]] = (),
     signed: Collection[str] = (),
 ) -> tuple[str, dict[str, str]]:
-    """The tables of the drop-in, and the reason for each prefix that gets none. `documents` are in podman's order.
+    """Return the text of the drop-in's tables, and the reason for each prefix that does not get the mirror.
 
-    `later` has the files that take precedence over the drop-in, with their names. `signed` has the names for which a
-    signature store is configured. Raises `FileTextError` for a value that cannot be copied.
+    - `documents` are the parsed files that podman reads before the drop-in, in podman's order.
+    - `later` has the name and content of each file that podman reads after the drop-in.
+    - `signed` has the registries and repositories for which a signature store is configured.
+
+    Raises `FileTextError` for a value that cannot be copied.
     """
     documents, later = list(documents), list(later)
     known, repeated = _merged(documents, alone=len(documents) == 1 and not later)
-    outranked = {prefix: name for name, document in later for prefix, _ in _tables(document)}
-    every = [*known, *outranked]
+    overridden = {prefix: name for name, document in later for prefix, _ in _tables(document)}
+    all_prefixes = [*known, *overridden]
     with_port = {each.registry for each in ports}
     parts, skipped = [], {}
     for registry in sorted(set(registries)):
-        prefixes = sorted({registry, *(prefix for prefix in every if prefix.startswith(f"{registry}/"))})
-        wildcard = next((each for each in every if each.startswith("*.") and registry.endswith(each[1:])), None)
+        prefixes = sorted({registry, *(prefix for prefix in all_prefixes if prefix.startswith(f"{registry}/"))})
+        wildcard = next((each for each in all_prefixes if each.startswith("*.") and registry.endswith(each[1:])), None)
         unsigned = registry in with_port or not any(f"{name}/".startswith(f"{registry}/") for name in signed)
         for prefix in prefixes:
             table = known.get(prefix, {})
-            place = _mirror_location(str(table.get("location") or prefix), mirror, ports)
-            if prefix in outranked:
-                skipped[prefix] = f"{outranked[prefix]} overrides it; rename that file so that it sorts earlier"
+            mirror_location = _mirror_location(str(table.get("location") or prefix), mirror, ports)
+            if prefix in overridden:
+                skipped[prefix] = f"{overridden[prefix]} overrides it; rename that file so that it sorts earlier"
             elif not table and wildcard is not None:
                 skipped[prefix] = f"{wildcard} covers it; give it a [[registry]] of its own"
-            elif reason := _why_not(registry, table, place, mode, unsigned=unsigned):
+            elif reason := _why_skip(registry, table, mirror_location, mode, unsigned=unsigned):
                 skipped[prefix] = reason
             else:
-                ours = {"location": place} | ({"insecure": True} if mirror.startswith("http:") else {})
+                ours = {"location": mirror_location} | ({"insecure": True} if mirror.startswith("http:") else {})
                 parts.append(_table(prefix, table, ours, mode))
                 repeated.pop(prefix, None)
     parts += [_table(prefix, table, None, mode) for prefix, table in sorted(repeated.items())]
@@ -169,10 +186,11 @@ def text_with_mirror(
 
 
 def _merged(documents: Iterable[Table], *, alone: bool) -> tuple[dict[str, Table], dict[str, Table]]:
-    """The table that applies to each prefix, and the tables that the drop-in must repeat so that they still apply.
+    """Return the table that applies to each prefix, and the tables that the drop-in must repeat.
 
-    If there is one file `alone`, the first of two tables with the same prefix applies. With any drop-in, the last one
-    does.
+    `alone` is true if the main file is podman's only file so far. If that file has two tables with the same prefix,
+    podman uses the first. As soon as any drop-in exists, podman uses the last instead. So our drop-in must repeat the
+    first table to keep it in effect.
     """
     known: dict[str, Table] = {}
     repeated: dict[str, Table] = {}
@@ -185,13 +203,13 @@ def _merged(documents: Iterable[Table], *, alone: bool) -> tuple[dict[str, Table
     return known, repeated
 
 
-def _why_not(registry: str, table: Table, place: str | None, mode: Mode, *, unsigned: bool) -> str:
+def _why_skip(registry: str, table: Table, mirror_location: str | None, mode: Mode, *, unsigned: bool) -> str:
     """Why the mirror cannot be added to a table; empty if it can."""
     if table.get("blocked"):
         return "it is blocked"
     if registry in {"localhost", "127.0.0.1"}:
         return f"it would also match {registry}:5000 and every other port; name it with its port"
-    if place is None:
+    if mirror_location is None:
         return "its name has a port, which a path cannot contain; give it a port with --registry-ports"
     if not unsigned:
         return "its signatures would not be found through a path; give it a port with --registry-ports"
@@ -216,7 +234,7 @@ def _configure(ours: Path, options: RegistriesConf, skipped: list[Change]) -> Ch
 
 
 def _text(ours: Path, options: RegistriesConf, old: str | None) -> tuple[str, dict[str, str]]:
-    """The wanted text of the drop-in, and the reason for each prefix without a table. Raises `FileTextError`."""
+    """Return the drop-in's new text, and the reason for each prefix without the mirror. Raises `FileTextError`."""
     others = [options.file.absolute(), *(file for file in sorted(ours.parent.glob("*.conf")) if file != ours)]
     documents = [(file, _parse(file, text)) for file in others if (text := read(file)) is not None]
     entries = signatures.entries_in(options.file.absolute())
@@ -274,10 +292,10 @@ def _tables(document: Table) -> Iterator[tuple[str, Table]]:
 def _tables_of_version_1(registries: Any) -> list[Table]:
     """Convert a file of version 1 to tables of version 2. The file itself can stay beside drop-ins of version 2."""
     tables: dict[str, dict[str, Any]] = {}
-    for key, meaning in (("insecure", "insecure"), ("block", "blocked")):
+    for key, new_key in (("insecure", "insecure"), ("block", "blocked")):
         section = registries.get(key) if isinstance(registries, dict) else None
         for name in (section.get("registries") or []) if isinstance(section, dict) else []:
-            tables.setdefault(str(name), {"location": str(name)})[meaning] = True
+            tables.setdefault(str(name), {"location": str(name)})[new_key] = True
     return list(tables.values())
 
 
@@ -307,7 +325,7 @@ def _parse(file: Path, text: str) -> Table:
 
 
 def _mirror_location(location: str, mirror: str, ports: Iterable[RegistryPort]) -> str | None:
-    """The mirror's location for a registry's location; None if the mirror cannot serve it."""
+    """Return the mirror's address to use in place of a registry's `location`; None if the mirror cannot serve it."""
     url = urlsplit(mirror)
     registry, slash, path = location.partition("/")
     for each in ports:

@@ -1,5 +1,6 @@
-"""The runtimes that `mirror.pull.outages.probes` can tell to pull an image: containerd through its CRI plugin, and
-Docker.
+"""Makes a runtime pull an image for `mirror.pull.outages.probes`, and returns the error that the runtime reports.
+
+containerd is asked through its CRI plugin, and Docker through its Engine API.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 REDIRECT_SINCE: Final = (1, 7)
-"""containerd 2.1 needs the redirect and 1.6 does not. It works with the versions in between either way."""
+"""The first containerd version for which `ContainerdPulls.needs_redirect` is true.
+
+containerd 2.1 needs the redirect and 1.6 does not. The versions in between work either way.
+"""
 
 
 class ContainerdPulls:
@@ -27,7 +31,7 @@ class ContainerdPulls:
         self._socket = socket
 
     async def needs_redirect(self) -> bool:
-        """Whether a mirror's 404 hides the registry's error."""
+        """Whether the agent must redirect a probe to the registry, because a 404 would hide the registry's error."""
         await in_thread_or_here(import_module, "mirror.stores.containerd.cri")  # gRPC is slow to load
         from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415
 
@@ -53,13 +57,16 @@ class DockerPulls:
         self._socket = socket
 
     async def needs_redirect(self) -> bool:
-        """The containerd store does. The classic store is recognized by its request, and gets none."""
+        """Always True, because Docker with the containerd image store needs the redirect.
+
+        The agent recognizes Docker's classic image store by its requests, and does not redirect those.
+        """
         return True
 
     async def pull_error(self, image: str) -> PullFailure | None:
         """The error of a pull, if any. Raises `UnavailableError` if Docker is down."""
         if self._socket == SOCKET and await in_thread_or_here(dockerd_arguments) is None:
-            raise UnavailableError("Docker is not running")  # systemd would start it for a connection
+            raise UnavailableError("Docker is not running")  # connecting would make systemd start Docker
         try:
             await Docker(self._socket).pull(image)
         except DockerError as error:

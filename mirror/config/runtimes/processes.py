@@ -1,4 +1,4 @@
-"""Inspects a running runtime through /proc. Most of that needs root, and none of it works from a pod."""
+"""Inspects the process of a running runtime through /proc. This usually needs root, and does not work from a pod."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ def listener(path: Path) -> Path:
         connection.settimeout(CONNECT_S_MAX)
         connection.connect(str(path))
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return Path("/proc", str(_CREDENTIALS.unpack(credentials)[0]))  # 0, which does not exist, from a pod
+    # From a pod, the process ID is 0, and /proc/0 does not exist.
+    return Path("/proc", str(_CREDENTIALS.unpack(credentials)[0]))
 
 
 def environment(process: Path) -> dict[str, str]:

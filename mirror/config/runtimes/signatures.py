@@ -1,11 +1,13 @@
 """Tells podman and related tools where to find the signatures of images that come from the mirror.
 
-They look up their registries.d settings (`lookaside`, `use-sigstore-attachments`) under the location that an image is
-really pulled from. So a registry port needs the same entries as its registry, or an image that must be signed is
-rejected. The copies go into a file of our own in that directory.
+These tools keep their signature settings (`lookaside`, `use-sigstore-attachments`) in the directory registries.d. They
+look the settings up under the address that an image is actually pulled from. With the mirror, that is one of the
+agent's registry ports (`mirror.config.settings.registry_ports`). So the port's address needs the same entries as its
+registry, or an image that must be signed is rejected. This module copies the entries into a file of its own in
+registries.d.
 
-Only the format of containers-registries.d(5) is parsed: a table of names below `docker`, each with plain values. If a
-file contains anything else, podman is not configured to use the mirror.
+It parses only the subset of YAML that containers-registries.d(5) describes: a table of names below `docker`, each with
+plain values. If a file contains anything else, podman is not configured to use the mirror.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ NAME: Final = "zz-skvaller.yaml"
 MADE: Final = (
     "# Made by `skvaller configure` and removed by `skvaller cleanup`: what stands elsewhere for these registries.\n"
 )
+"""The first line of our file, by which it is recognized."""
 LOOKASIDE: Final = re.compile(r"(?:lookaside|sigstore)(?:-staging)?\s*:")
+"""Matches a setting that names a signature store."""
 
 _COMMENT = re.compile(r"(?:^|\s)#.*$")
 _NAME = re.compile(r"""(?P<indent> +)(?P<quote>["']?)(?P<name>[^\s"']+)(?P=quote)\s*:""")
@@ -45,12 +49,15 @@ def entries_in(registries_conf: Path) -> Entries:
 
 
 def write(registries_conf: Path, places: Mapping[str, str], entries: Entries) -> Change:
-    """Copy each registry's entries for its port, whose location is in `places`. Without entries, remove the file."""
+    """Write a file that repeats each registry's `entries` under the address of the registry's port.
+
+    `places` maps a registry to that address. If there is nothing to repeat, the file is removed.
+    """
     text = ""
-    for registry, place in sorted(places.items()):
+    for registry, address in sorted(places.items()):
         for name, values in sorted(entries.items()):
             if name == registry or name.startswith(f"{registry}/"):
-                text += f"  {place}{name.removeprefix(registry)}:\n" + "".join(f"    {value}\n" for value in values)
+                text += f"  {address}{name.removeprefix(registry)}:\n" + "".join(f"    {value}\n" for value in values)
     file = registries_conf.parent / DIRECTORY / NAME
     return guarded(file, partial(_write, file, f"{MADE}docker:\n{text}" if text else None))
 

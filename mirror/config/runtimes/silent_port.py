@@ -1,7 +1,8 @@
 """Detects a program that holds the agent's client port and never answers.
 
-A runtime falls back to the registry when the mirror refuses the connection or sends an error. If the mirror accepts the
-connection and stays silent, the pull hangs for minutes. So `skvaller configure` keeps runtimes away from such a port.
+A runtime falls back to the registry when the mirror refuses the connection or sends an error. But if the mirror accepts
+the connection and never answers, the pull hangs for minutes. So `skvaller configure` does not point a runtime at such a
+port.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from typing import Final
 from urllib.parse import urlsplit
 
 ANSWER_S_MAX: Final = 10.0
-"""A starting agent on a busy node answers sooner, and a stalled one closes its port after three seconds."""
+"""How long to wait for an answer before the port counts as unresponsive.
+
+An agent answers sooner, even while it starts on a busy node. A stalled agent closes its port after three seconds.
+"""
 
 
 def is_silent(url: str) -> bool:

@@ -20,11 +20,11 @@ _GROUPS: Final = {
     "Logging": "log_*",
     "Tuning": "*",
 }
-"""A setting belongs to the first group that has a pattern for its name."""
+"""Maps each group's title to patterns for setting names. A setting belongs to the first group that matches it."""
 
 
 def grouped_settings() -> dict[str, list[Field[Any]]]:
-    """Every setting once, under the title of its group."""
+    """Return the settings by the title of their group. Each setting appears once."""
     left = {setting.name: setting for setting in fields(Settings)}
     return {
         title: [left.pop(name) for pattern in patterns.split() for name in matching(left, pattern)]

@@ -20,7 +20,7 @@ def client_url() -> str:
 
 
 def secret_file() -> Path | None:
-    """The cluster secret of this machine's agent, if one is configured."""
+    """The path of the file with the cluster secret of this machine's agent, or None if none is configured."""
     named = configured("secret_file")
     return Path(named) if named else None
 

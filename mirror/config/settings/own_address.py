@@ -1,7 +1,8 @@
-"""`address = "auto"`: the address at which other machines reach this one, detected from the routing table.
+"""Implements `address = "auto"`: detects the address at which other machines reach this one.
 
-It is the source address of the route to the seeds, or else of the default route. With IPv6 it is a stable address:
-temporary ones (RFC 8981) expire within days. Detection sends no packet, but it resolves the seeds' host names.
+The detected address is the source address of the route to the seeds, or else of the default route. With IPv6, a stable
+address is preferred, because temporary addresses (RFC 8981) expire within days. Detection only consults the routing
+table and sends nothing to the seeds, but it does resolve their host names.
 """
 
 from __future__ import annotations
@@ -27,14 +28,18 @@ if TYPE_CHECKING:
     from mirror.config.settings.settings import Settings
 
 ANYWHERE: Final = ("192.0.2.1", "2001:db8::1")
-"""Documentation addresses (RFC 5737, RFC 3849). Only a default route matches them."""
+"""The destinations for looking up the default route.
+
+They are documentation addresses (RFC 5737, RFC 3849), so normally no other route matches them.
+"""
 SEEDS_MAX: Final = 4
 """The maximum number of seeds whose routes are looked up."""
 CHECK_S: Final = 10.0
+"""How often `watch_address` checks whether the address has changed."""
 NOT_FOUND: Final = "this machine has no route to a seed and no default route: set its address, as in --address 10.0.0.7"
 _IPV6_ADDR_PREFERENCES: Final = 72
 _IPV6_PREFER_SRC_PUBLIC: Final = 2
-"""From linux/in6.h (RFC 5014)."""
+"""The socket option, and its value, that prefer a stable IPv6 source address (linux/in6.h, RFC 5014)."""
 
 log = logging.getLogger("mirror.address")
 
@@ -67,7 +72,10 @@ def detect(seeds: Sequence[str]) -> str:
 
 
 def successor(address: str, seeds: Sequence[str]) -> str:
-    """The address that has replaced `address`, or "". A link or name server that is down is no change. Blocks."""
+    """Return the machine's new address if it has replaced `address`, and otherwise "". Blocks.
+
+    A network link or a name server that is down does not count as a change of address.
+    """
     found = _sources(_hosts(seeds)) or ([] if is_assigned(address) else _sources(ANYWHERE))
     return found[0] if found and address not in found else ""
 
@@ -96,9 +104,10 @@ def source_addresses(host: str) -> list[str]:
 
 
 def _sources(hosts: Iterable[str]) -> list[str]:
-    """The source addresses for these hosts that other machines can use.
+    """Return the source addresses for these hosts, without those that other machines cannot reach.
 
-    That excludes loopback, which occurs because Debian resolves a machine's own name to 127.0.1.1, and IPv6 link-local.
+    Those are IPv6 link-local and loopback addresses. Loopback occurs if a seed is this machine itself, because Debian
+    resolves a machine's own name to 127.0.1.1.
     """
     found = [ip_address(address) for host in hosts for address in source_addresses(host)]
     return [str(each) for each in found if not each.is_loopback and not (each.version == 6 and each.is_link_local)]

@@ -17,30 +17,32 @@ if TYPE_CHECKING:
 _WILDCARD: Final = re.compile(r"[*?]|\[!?\]?[^\]]*\]")
 """A wildcard in an image pattern. In a registry pattern, brackets enclose an IPv6 address instead."""
 _STAR_FILLERS: Final = ("1", "", "[1", "1]")
+"""The texts that are tried in place of `*`. The brackets complete a pattern for part of an IPv6 address."""
 
 
 def matches_some_registry(pattern: str) -> bool:
-    """Whether any registry's name matches the pattern."""
+    """Whether a valid registry name can match the pattern."""
     return any(_parses(parse_registry, pattern.replace("?", "1").replace("*", filler)) for filler in _STAR_FILLERS)
 
 
 def matches_some_image(pattern: str) -> bool:
-    """Whether any `repository` or `repository:tag` matches the pattern."""
+    """Whether a valid `repository` or `repository:tag` can match the pattern."""
     name, colon, tag = _WILDCARD.sub("a", pattern).partition(":")
     return _parses(parse_name, name) and (not colon or _parses(Tag.parse, tag))
 
 
 def hiding_registry_pattern(pattern: str, earlier: Iterable[str]) -> str | None:
-    """An earlier pattern that takes precedence for every registry that this one matches.
+    """Return a pattern in `earlier` that takes precedence for every registry that `pattern` matches, or None.
 
-    Patterns with a port precede those without, and `*` comes last, regardless of their order in the file.
+    The order in the file only matters among patterns of the same kind. Patterns with a port always precede those
+    without, and `*` always comes last.
     """
     rivals = (each for each in earlier if "*" not in {each, pattern} and (":" in each) == (":" in pattern))
     return next((each for each in rivals if _includes(each, pattern)), None)
 
 
 def hiding_image_pattern(pattern: str, earlier: Iterable[str]) -> str | None:
-    """An earlier pattern that matches every tag that this one matches."""
+    """Return a pattern in `earlier` that matches every `repository:tag` that `pattern` matches, or None."""
     name, _, tag = pattern.partition(":")
     for each in earlier:
         other_name, _, other_tag = each.partition(":")

@@ -1,9 +1,12 @@
-"""Parses `registry_ports`: extra client ports that each serve one registry, for clients that do not name it.
+"""Parses `registry_ports`: extra client ports that each serve one registry.
 
-podman, skopeo and similar clients can instead use a path that starts with the registry's name. However, they learn how
-to authenticate from `/v2/`, which all such paths share, so they never request a token. Registries that require one even
-for public images (Docker Hub) then refuse them. On a port of its own, `/v2/` returns that registry's challenge, the
-registry's name may include a port, and the client uses the credentials that it has stored for the port.
+podman, skopeo and similar clients do not tell a mirror which registry a request is for. They can be pointed at a path
+that starts with the registry's name. However, they learn how to authenticate from `/v2/`, which all such paths share,
+so they never request a token. A registry that requires a token even for public images, such as Docker Hub, then refuses
+their requests.
+
+A separate port for a registry has three advantages. Its `/v2/` returns that registry's authentication challenge. The
+registry's name may include a port. And the client sends the credentials that it has stored for the port.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from mirror.core.oci import InvalidReferenceError, parse_registry
 from mirror.core.options import read_port, words
 
 REGISTRY_PORTS_MAX: Final = 16
-"""Each one is a listening socket with its own connections."""
+"""The maximum number of registry ports. Each one is a listening socket with its own connections."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,11 +1,12 @@
 """Parses the per-registry tables of the settings file, such as `[registries."docker.io"]`.
 
-`POLICY_KEYS` declares the rules, and `PLACE_KEYS` the keys that say where a registry is. The parser and the JSON schema
-both use these declarations. A table is named after a registry or a pattern (`*.corp.example`, `*`). Only a table for a
-single registry can have `PLACE_KEYS`.
+A table has two kinds of keys. `POLICY_KEYS` declares the rules, such as what is mirrored and who may pull. `PLACE_KEYS`
+declares the keys that say how to reach the registry, such as its URL and certificates. The parser and the JSON schema
+both use these declarations. A table is named after a registry or a pattern of registries (`*.corp.example`, `*`). Only
+a table for a single registry can have `PLACE_KEYS`.
 
-The patterns in `include`, `exclude` and `tag_rules` match repository names. A pattern that starts with a registry, as
-image names do, applies only to that registry.
+The patterns in `include`, `exclude` and `tag_rules` match repository names. Such a pattern may start with a registry,
+as in `quay.io/team/*`, and then applies only to that registry.
 """
 
 from __future__ import annotations
@@ -47,7 +48,9 @@ class TableError(ValueError):
 
 
 class UnknownKeyError(TableError):
-    """A table has an unknown key. The message is complete, and names the nearest known key."""
+    """A table has an unknown key. The message is a complete error, which suggests a similar known key if there
+    is one.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,10 @@ class RegistrySettings:
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """One key of a table: its parser, its JSON schema and its help. The parser's ValueError says what is allowed."""
+    """The declaration of one key: its parser, its JSON schema and its help text.
+
+    For an invalid value, `read` raises a ValueError whose message describes the allowed values.
+    """
 
     read: Callable[[Any], Any]
     schema: Mapping[str, Any]
@@ -69,7 +75,7 @@ class Key:
 
 @contextmanager
 def without_files() -> Iterator[None]:
-    """Within this block, tables may name certificates and keys that exist only on the nodes."""
+    """Parse tables within this block without opening their certificates and keys, which may exist only on the nodes."""
     token = _OPENS_FILES.set(False)
     try:
         yield
@@ -78,7 +84,10 @@ def without_files() -> Iterator[None]:
 
 
 def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
-    """Read all tables, by name. Raises `TableError`."""
+    """Parse the value of `registries` into settings by registry name or pattern. Raises `TableError`.
+
+    Each table inherits the keys that it does not set from the table `*`.
+    """
     if not isinstance(tables, Mapping):
         raise TableError((), 'tables, such as [registries."docker.io"]')
     values = {name: _read_table((name,), table, {**POLICY_KEYS, **PLACE_KEYS}) for name, table in tables.items()}
@@ -100,9 +109,10 @@ def read_words(text: str) -> Mapping[str, RegistrySettings]:
 def combine(
     tables: Mapping[str, Mapping[str, Any]], words: Mapping[str, Mapping[str, Any]]
 ) -> Mapping[str, Mapping[str, Any]]:
-    """Merge the tables of a flag or variable (`words`) into those of the file.
+    """Merge the tables from a flag or environment variable (`words`) into the `tables` from the settings file.
 
-    They replace the endpoints of their registries. The file's rules still apply, unless `words` sets the same key.
+    For a registry in `words`, the file's URL, certificates and mirrors are dropped. The file's rules for that registry
+    still apply, unless `words` sets the same key.
     """
     tables = _by_name(tables)
     places = {}
@@ -125,7 +135,7 @@ def split_words(text: str) -> Mapping[str, Mapping[str, Any]]:
 
 
 def _check_patterns(tables: Mapping[str, Mapping[str, Any]]) -> None:
-    """Raise `TableError` for a rule that can never match: it would look like protection, and do nothing."""
+    """Raise `TableError` for a rule that can never match. An operator might rely on it, but it would do nothing."""
     earlier: list[str] = []
     for name, table in tables.items():
         registry = _read_name(name)
@@ -149,9 +159,10 @@ def _check_image_pattern(keys: tuple[str, ...], table: str, pattern: str) -> Non
 
 
 def _inherited_protection(name: str, tables: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """The `authorize` and `unreachable` values that a table inherits if it does not set `authorize` itself.
+    """Return the `authorize` and `unreachable` values that the table `name` inherits if it does not set `authorize`.
 
-    They come from the table that would apply without it, so that adding a table never removes protection by accident.
+    They come from the best matching other table that sets `authorize`. So adding a more specific table does not remove
+    a registry's protection by accident.
     """
     if "authorize" in tables[name]:
         return {}
@@ -161,9 +172,9 @@ def _inherited_protection(name: str, tables: Mapping[str, Mapping[str, Any]]) ->
 
 
 def _by_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """The tables under the registry names that runtimes use.
+    """Return the tables under the canonical names of their registries, which are the names that runtimes use.
 
-    Two tables for one registry are merged, and the one with the canonical name takes precedence.
+    If two tables name the same registry, they are merged, and the one with the canonical name takes precedence.
     """
     found: dict[str, dict[str, Any]] = {}
     for name, table in tables.items():
@@ -174,7 +185,10 @@ def _by_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any
 
 
 def _named_in_patterns(tables: Mapping[str, Mapping[str, Any]]) -> set[str]:
-    """The registries that image patterns start with, in tables whose own name is a pattern."""
+    """Return the registries that are named in the image patterns of a pattern's table.
+
+    For example, `exclude = ["quay.io/team/*"]` in the table `*` names `quay.io`.
+    """
     patterns = [
         pattern
         for name, table in tables.items()
@@ -237,7 +251,10 @@ def _read_table(place: tuple[str, ...], table: object, keys: Mapping[str, Key]) 
 
 
 def _is_part_of_name(place: tuple[str, ...], name: str, keys: Mapping[str, Key]) -> bool:
-    """Whether a nested table is really the next part of a registry name that lacks its quotation marks."""
+    """Whether the nested table `name` is really part of a registry name that lacks its quotation marks.
+
+    TOML reads `[registries.docker.io]` as a table `io` inside a table `docker`.
+    """
     if len(place) != 1 or is_registry(place[0]) or is_pattern(place[0]):
         return False
     return keys[name].schema.get("type") != "object" if name in keys else not question(name, keys)
@@ -268,10 +285,10 @@ def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
         raise TableError((name, next(iter(place))), "the name of one registry: a pattern cannot have an endpoint")
     mirrors = place.pop("mirrors", ())
     try:
-        itself = _endpoint({"url": usual_endpoint(name).url, **place})
+        registry_endpoint = _endpoint({"url": usual_endpoint(name).url, **place})
     except TableError as error:
         raise TableError((name, *error.keys), str(error)) from error
-    return RegistrySettings(policy, (*mirrors, itself))
+    return RegistrySettings(policy, (*mirrors, registry_endpoint))
 
 
 def _endpoint(values: Mapping[str, Any]) -> Endpoint:

@@ -13,7 +13,10 @@ _ALLOWED: Final = "true, false, or repositories without a tag, such as nginx, qu
 
 
 def read_repositories(text: str) -> tuple[str, ...]:
-    """Patterns for the full names of repositories, in which `*` matches any text. Raises ValueError."""
+    """Parse the setting into patterns for full repository names, in which `*` matches any text. Raises ValueError.
+
+    `true` gives the single pattern `ALL`, and `false` gives no patterns.
+    """
     with suppress(ValueError):
         return (ALL,) if read_flag(text.strip()) else ()
     patterns = tuple(dict.fromkeys(map(_full_pattern, words(text))))
@@ -23,6 +26,7 @@ def read_repositories(text: str) -> tuple[str, ...]:
 
 
 def _full_pattern(pattern: str) -> str:
+    """Expand a pattern as an image name would be expanded: `nginx` becomes `docker.io/library/nginx`."""
     if "@" in pattern or ":" in pattern.rpartition("/")[2]:
         raise ValueError(f"{_ALLOWED} (not {pattern[:100]!r})")
     if "/" not in pattern and is_registry(pattern):

@@ -1,4 +1,7 @@
-"""Finds secret files that other users can access. With the cluster secret, they could join and pull private images."""
+"""Finds secret files that other local users can read or change.
+
+For example, a user who can read the cluster secret can join the cluster and pull private images.
+"""
 
 from __future__ import annotations
 

@@ -71,8 +71,9 @@ if TYPE_CHECKING:
 
 ENVIRONMENT_PREFIX: Final = "SKVALLER_"
 CONFIG_VARIABLE: Final = "SKVALLER_CONFIG"
-"""Names the file, as `--config` does."""
+"""The environment variable that names the settings file, as `--config` does."""
 AUTO: Final = "auto"
+"""The value of `address` or `store` that lets the agent detect the setting."""
 STORES: Final = (AUTO, "oci-layout", "containerd")
 VERIFY: Final = ("runtime", "always")
 _SERVICE_PORT: Final = re.compile(r"(?:tcp|udp|sctp)://")
@@ -581,7 +582,7 @@ class Settings:
 
     @property
     def first_address(self) -> str:
-        """The address at which other nodes reach this one."""
+        """The first address in `advertise_address`, at which other nodes reach this one."""
         return self.advertise_address.partition(",")[0]
 
     @property
@@ -612,9 +613,9 @@ def load(
     known = {setting.name: setting for setting in fields(Settings)}
     for name, setting in known.items():
         variable = _variable(name)
-        given = {f"environment variable {variable}": read_variable(environment, variable)}
-        given[f"flag --{name.replace('_', '-')}"] = flags.get(name)
-        for where, text in given.items():
+        overrides = {f"environment variable {variable}": read_variable(environment, variable)}
+        overrides[f"flag --{name.replace('_', '-')}"] = flags.get(name)
+        for where, text in overrides.items():
             if text is not None and name == "registries":
                 _parse(setting, text, where)
                 tables = combine(tables, split_words(text))
@@ -629,10 +630,11 @@ def _variable(name: str) -> str:
 
 
 def read_variable(environment: Mapping[str, str], name: str) -> str | None:
-    """The value of an environment variable, without the line ends that some environment files leave in it.
+    """Return the value of an environment variable, without the line ends that some environment files leave in it.
 
-    Returns None if it is empty, as templates often leave it. Also returns None for a value such as `tcp://...`:
-    Kubernetes creates such variables for each Service, and their names can collide with ours.
+    Returns None if the variable is unset or empty, because templates often leave variables empty. Also returns None for
+    a value such as `tcp://...`. Kubernetes creates variables with such values for each Service, and their names can
+    collide with the names of settings.
     """
     text = environment.get(name, "").strip("\t\r\n")
     return None if not text or _SERVICE_PORT.match(text) else text

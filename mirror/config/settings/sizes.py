@@ -1,6 +1,6 @@
 """Finds size settings that are so small that the operator has probably forgotten the unit.
 
-They cause a warning and not an error, because such a file may be in use and must still load after an upgrade.
+Such a size causes a warning and not an error, because an existing settings file must still load after an upgrade.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from mirror.config.settings.settings import Settings
 
 SIZE_BYTES_MIN: Final = 1_000_000
-"""Less disk space than this holds no typical layer."""
+"""The smallest size that causes no warning. Less disk space than this would not hold a typical layer."""
 RATE_BYTES_PER_S_MIN: Final = 100_000
-"""A slower rate is probably a number of megabytes or megabits."""
+"""The smallest rate that causes no warning. A lower number was probably meant as megabytes or megabits."""
 
 _EXAMPLES: Final = {
     read_size: '"10G" or "500M"',
@@ -28,7 +28,7 @@ _EXAMPLES: Final = {
 
 
 def size_warnings(settings: Settings) -> Iterator[str]:
-    """A warning for each size that is too small to be meant. 0 is always deliberate."""
+    """Yield a warning for each size that is implausibly small. A size of 0 is assumed to be deliberate."""
     for setting in fields(settings):
         value, examples = getattr(settings, setting.name), _EXAMPLES.get(setting.metadata["parse"])
         if examples is None or not isinstance(value, int):

@@ -11,8 +11,9 @@ if TYPE_CHECKING:
 
 _PREFIX: Final = "SKV"
 _SERVICE_VARIABLE: Final = re.compile(r"\w+_(?:SERVICE_(?:HOST|PORT)(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP|SCTP)(?:_\w+)?)?)")
-"""The variables that Kubernetes creates for each Service. They start with our prefix if a Service is called
-skvaller.
+"""Matches the environment variables that Kubernetes creates for each Service.
+
+If a Service is called skvaller, its variables look like settings, but they must not cause a warning.
 """
 _HOSTS_OF_DOCKER_HUB: Final = {"docker.com", "hub.docker.com", "registry-1.docker.io", "registry.hub.docker.com"}
 

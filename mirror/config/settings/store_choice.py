@@ -1,10 +1,10 @@
 """Chooses the store when the setting `store` is `auto`. The first rule that applies decides:
 
-1. `layout_dir` or `layout_bytes_max` is set: the OCI layout.
-2. `layout_dir` has images from an earlier run: the OCI layout, so that they are still served.
-3. containerd responds, and serves pods or has images: containerd. (The containerd behind Docker's classic store does
-   neither, and a user without access to its socket gets no response.)
-4. Otherwise: the OCI layout.
+1. If `layout_dir` or `layout_bytes_max` differs from its default, use the OCI layout.
+2. If `layout_dir` has images from an earlier run, use the OCI layout, so that those images are still served.
+3. If containerd responds, and either has its CRI plugin enabled or has images, use containerd.
+4. Otherwise use the OCI layout. This covers Docker's classic store, whose containerd has neither CRI nor images, and a
+   user who has no access to containerd's socket.
 """
 
 from __future__ import annotations
@@ -26,8 +26,11 @@ if TYPE_CHECKING:
 CONTAINERD: Final = "containerd"
 LAYOUT: Final = "oci-layout"
 BOOT_S: Final = 300.0
+"""How long after the machine's start it counts as booting, so that the agent waits for containerd."""
 WAIT_S: Final = 30.0
+"""The longest time that the agent waits for containerd."""
 LOOK_S: Final = 0.5
+"""How often the agent tries to reach containerd while it waits."""
 _DEFAULTS: Final = {each.name: each.default for each in fields(Settings)}
 
 
@@ -58,7 +61,10 @@ def has_blobs(directory: Path) -> bool:
 
 
 async def _wait_for_containerd(socket: Path) -> bool:
-    """Wait for containerd while the machine boots. It may start after the agent, and the store is chosen only once."""
+    """While the machine boots, wait for a usable containerd, and return whether one responded.
+
+    containerd may start after the agent, and the store is chosen only once.
+    """
     if os.geteuid() != 0:
         return False  # only root can use the socket
     deadline = time.monotonic() + WAIT_S
@@ -74,7 +80,7 @@ def _is_booting() -> bool:
 
 
 async def _has_images(socket: Path) -> bool:
-    """Whether the containerd at `socket` serves pods, or has images."""
+    """Whether the containerd at `socket` responds, and either has its CRI plugin enabled or has images."""
     if not os.path.exists(socket):  # noqa: ASYNC240, PTH110 (unlike Path.exists, false without permission)
         return False
     from mirror.stores.containerd.runtime import NoCriError, open_runtime  # noqa: PLC0415 (loads gRPC)

@@ -13,16 +13,16 @@ from typing import Any, Final
 from mirror.core.plain_text import BYTE_ORDER_MARK
 
 TOML_ERRORS: Final = (ValueError, RecursionError)
-"""What parsing can raise. tomllib's own error is a ValueError, and so are those for invalid UTF-8 and for a number with
-thousands of digits. Deeply nested brackets cause a RecursionError.
+"""The exceptions that parsing can raise.
+
+tomllib's own error is a ValueError, and so are the errors for invalid UTF-8 and for a number with thousands of digits.
+Deeply nested brackets cause a RecursionError.
 """
 
 _HEADER = re.compile(r"\s*\[\[?(?P<keys>[^\[\]]+)\]\]?\s*(?:#.*)?")
 _AT_LINE = re.compile(r"\(at line (\d+), ")
 _TYPOGRAPHIC = re.compile(r"[\u00a0\u2007\u202f\u2018\u2019\u201c-\u201f]")
-"""The typographic spaces and quotation marks that come with text copied from a web page or chat. They are hard
-to see.
-"""
+"""Matches typographic spaces and quotation marks. They come with text from a web page or chat, and are hard to see."""
 _UNQUOTED = re.compile(r"""\s*(?P<key>[\w.-]+)\s*=\s*(?P<value>[^\s"'\[{#][^"'#]*)(?:#.*)?""")
 _KEY = re.compile(r"""\s*(?P<keys>(?:"[^"]*"|'[^']*'|[A-Za-z0-9_.-]|\s*\.\s*)+)\s*=""")
 
