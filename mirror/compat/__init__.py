@@ -1,5 +1,6 @@
-"""Keeps programs working that were written against an earlier release. The product does not depend on it.
+"""Backward compatibility for programs that import modules or names of an earlier release. The agent uses none of them.
 
-`former_paths` has the tables of moved modules and renamed names, and `released` applies them. `retired` has the code
-that only such programs use.
+- `former_paths` has the tables of moved modules and renamed names.
+- `released` has the import hooks that apply those tables.
+- `retired` has the code that only such programs still use.
 """

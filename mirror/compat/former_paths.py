@@ -38,7 +38,10 @@ _MOVED_PACKAGES: Final = {
     "mirror.swarm": "mirror.p2p.pieces",
     "mirror.transfers": "mirror.p2p.transfers",
 }
-"""Packages of 0.4.0. Their modules moved with them and kept their names, except those in `_MOVED_MODULES`."""
+"""Maps each moved package of 0.4.0 to its new path.
+
+Its modules moved with it and kept their names, except those in `_MOVED_MODULES`.
+"""
 _MOVED_MODULES: Final = {
     "mirror.access.checks": "mirror.pull.outages.checks",
     "mirror.access.outages": "mirror.pull.outages.detection",
@@ -102,7 +105,7 @@ _MOVED_MODULES: Final = {
     "mirror.upstream.names": "mirror.upstream.dns",
     "mirror.upstream.refusals": "mirror.upstream.error_responses",
 }
-"""Modules of 0.4.0."""
+"""Maps each module of 0.4.0 that moved on its own, or was renamed, to its new path."""
 _EARLIER_MODULES: Final = {
     "mirror.address_guard": "mirror.upstream.address_guard",
     "mirror.all_or_nothing": "mirror.access.complete_images",
@@ -210,7 +213,7 @@ _EARLIER_MODULES: Final = {
     "mirror.window": "mirror.transfers.spool_window",
     "mirror.zero_copy": "mirror.server.zero_copy",
 }
-"""Modules of the releases before 0.4.0."""
+"""Maps each module path of the releases before 0.4.0 to a later path, which may have moved again."""
 MODULES: Final[Mapping[str, str]] = {
     **_MOVED_PACKAGES,
     **{
@@ -221,6 +224,7 @@ MODULES: Final[Mapping[str, str]] = {
     **_MOVED_MODULES,
     **_EARLIER_MODULES,
 }
+"""Maps every former module or package path to its next path. Later tables override earlier ones."""
 
 _ADAPTED: Final = (
     "mirror.authorization.Attesting",
@@ -234,6 +238,7 @@ _ADAPTED: Final = (
     "mirror.suspicion.SuspicionObserver",
     "mirror.upstream.Upstream",
 )
+"""Former names that resolve to an adapter in `retired.first_release`."""
 _OTHER_ARGUMENTS: Final = (
     "mirror.explain.Explainer",
     "mirror.herd.quest.Quest",
@@ -246,6 +251,7 @@ _OTHER_ARGUMENTS: Final = (
     "mirror.takeover.take_over",
     "mirror.trail.Answer",
 )
+"""Former names whose parameters have changed. They resolve to a wrapper in `retired.arguments`."""
 _LIMITS: Final = (
     "mirror.registry.middleware.ADDRESSES_MAX",
     "mirror.registry.request.NAMES_MAX",
@@ -257,6 +263,7 @@ _LIMITS: Final = (
     "mirror.stores.layout_files.PARSED_BYTES_MAX",
     "mirror.zero_copy.JUST_NOW_MS",
 )
+"""Former constants that the agent no longer uses. They resolve to `retired.limits`."""
 NAMES: Final[Mapping[str, str]] = {
     "mirror.app.create_servers": "mirror.retired.servers.create_servers",
     "mirror.app.create_client_ports": "mirror.app.listeners.create_client_listeners",
@@ -394,3 +401,7 @@ NAMES: Final[Mapping[str, str]] = {
     "mirror.trail.read_member": "mirror.peers.headers.read_member",
     **{f"mirror.transfer.{name}": f"mirror.transfers.writer.{name}" for name in ("END_S", "GATHERED_BYTES_MAX")},
 }
+"""Maps the former dotted path of a class, function or constant to its replacement.
+
+A name needs a row only if it was renamed or has left its module.
+"""

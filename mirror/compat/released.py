@@ -33,7 +33,10 @@ def names_of(package: str) -> Callable[[str], object]:
 
 
 class Method:
-    """A released method that the agent never calls. `name` is a function in `retired`, which loads on first use."""
+    """A descriptor that keeps a released method on its class, although the agent never calls that method.
+
+    `name` is `module.function` within `mirror.compat.retired`. The module is imported when the method is first used.
+    """
 
     def __init__(self, name: str) -> None:
         self._module, _, self._function = name.rpartition(".")

@@ -18,13 +18,14 @@ if TYPE_CHECKING:
 
 
 class _Parameters:
-    """Maps released parameters to current ones.
+    """Maps the released parameters of a callable to its current ones.
 
-    `former` lists the released positional parameters in order. A renamed parameter is written as `old:new`.
+    `today` is the current callable. `former` lists the released positional parameters in order, separated by spaces. A
+    renamed parameter is written as `old:new`.
     """
 
     def __init__(self, today: Callable[..., object], former: str) -> None:
-        self._names = {word.partition(":")[0]: word.rpartition(":")[2] for word in former.split()}
+        self._names = {entry.partition(":")[0]: entry.rpartition(":")[2] for entry in former.split()}
         rest = dict(inspect.signature(today).parameters)
         positional = [rest.pop(new).replace(name=old) for old, new in self._names.items()]
         self.signature = inspect.Signature(
@@ -38,6 +39,7 @@ class _Parameters:
 
 
 def _function(today: Callable[..., object], former: str) -> Any:
+    """Return a function that takes the released parameters `former` and calls `today`."""
     parameters = _Parameters(today, former)
 
     def call(*args: object, **kwargs: object) -> object:
@@ -48,7 +50,10 @@ def _function(today: Callable[..., object], former: str) -> Any:
 
 
 def _class(today: Any, former: str) -> Any:
-    """A subclass that creates instances of today's class, so that `==`, `replace` and `isinstance` work as before."""
+    """Return a subclass of `today` whose constructor takes the released parameters `former`.
+
+    Calling the subclass creates an instance of `today` itself, so that `==`, `replace` and `isinstance` work as before.
+    """
     parameters = _Parameters(today, former)
 
     class SameInstances(type):
@@ -70,7 +75,8 @@ def _class(today: Any, former: str) -> Any:
 class Facts(NodeFacts):
     """`NodeFacts` that accepts the positional arguments of each release.
 
-    The releases differ from the eleventh argument on. It is `combined_dir` if it is a bool, and `podman` otherwise.
+    The releases differ from the eleventh argument on. If that argument is a bool, it is `combined_dir` and the current
+    order applies. Otherwise it is `podman`, and the older order applies.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

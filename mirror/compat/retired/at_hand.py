@@ -33,7 +33,9 @@ if TYPE_CHECKING:
 Headers = list[tuple[bytes, bytes]]
 
 READ: Final = "skvaller.read"
+"""The key under which `AtHand.answer` stores the parsed request in the ASGI scope."""
 _CONDITIONS: Final = frozenset({"if-none-match", "if-range"})
+"""The headers of conditional requests, which are left to the app."""
 _READER: Final = READER_HEADER.lower()
 
 
@@ -53,7 +55,7 @@ class ReadyAnswer(Protocol):
 
     @property
     def file(self) -> int:
-        """The descriptor of the file."""
+        """The file descriptor from which the body is read."""
         ...
 
     def begin(self, progress: Callable[[], int]) -> None:
@@ -76,9 +78,11 @@ FindAnswer = Callable[[bytes, "Scope"], ReadyAnswer | None]
 class AtHand:
     """The fast path that a listener tries before it calls the app.
 
-    `find` is `PromptSource.at_hand`. `source` supplies the rest of an object if its file cannot be read to the end.
-    `admits` takes the partial scope and the URL, and returns whether the listener's middleware would accept the
-    request. `tells` returns extra response headers.
+    - `find` opens a cached object without blocking, or returns None (`PromptSource.at_hand`).
+    - `source` supplies the rest of an object if its file cannot be read to the end.
+    - `admits` takes the partial ASGI scope and the URL. It returns whether the listener's middleware would accept the
+      request.
+    - `tells` returns extra response headers.
     """
 
     def __init__(
@@ -93,7 +97,7 @@ class AtHand:
         self._source = source
         self._observer = observer
         self._admits = admits
-        self._tells = tells
+        self._extra_headers = tells
 
     def answer(self, url: bytes, scope: Scope) -> Answer | None:
         """Return the response to a GET, or None if the app must handle the request.
@@ -102,15 +106,15 @@ class AtHand:
         """
         path, _, query = url.partition(b"?")
         scope["method"] = "GET"
-        asked = read_path(path.decode("latin-1")) if b"%" not in path else None
-        if asked is None or not query.startswith(b"ns=") or not self._admits(scope, url):
+        parsed_path = read_path(path.decode("latin-1")) if b"%" not in path else None
+        if parsed_path is None or not query.startswith(b"ns=") or not self._admits(scope, url):
             return None
         headers = read_headers(scope)
         if not _CONDITIONS.isdisjoint(headers):
             return None
         began_at = time.monotonic()
         try:
-            request = read_request(asked, query, headers, "", self._observer.noted)
+            request = read_request(parsed_path, query, headers, "", self._observer.noted)
         except RequestError:
             return None
         scope[READ] = request
@@ -119,7 +123,7 @@ class AtHand:
             return None
         record = ResponseRecord(began_at, reader=read_member(headers.get(_READER)), request=request)
         response = ContentResponse(record, content, request.range, self._observer)
-        response.raw_headers += self._tells()
+        response.raw_headers += self._extra_headers()
         return Answer.of(response, content, request, self._source)
 
 
@@ -142,8 +146,9 @@ class Answer:
 
     @classmethod
     def of(cls, response: ContentResponse, content: Content, request: Request, source: Source) -> Answer | None:
-        """Build the response for stored content. Return None if it is empty, or is a small file that is not in the page
-        cache.
+        """Build the response for stored content.
+
+        Return None if the content is empty, or is a small file that is not in the page cache.
         """
         body, positions = content.body, content.positions
         if isinstance(body, MemoryBody):
@@ -159,12 +164,15 @@ class Answer:
 
     @property
     def file(self) -> int:
-        """The descriptor of the file."""
+        """The file descriptor from which the body is read."""
         assert isinstance(self._content.body, FileBody)
         return self._content.body.descriptor
 
     async def rest(self, sent: int) -> AsyncGenerator[bytes, None]:
-        """Yield the body from `sent` on from any source, after reading the file failed. Raises `SourceError`."""
+        """Yield the body from byte `sent` on, taking it from `source` because reading the file failed.
+
+        Raises `SourceError`.
+        """
         if isinstance(self._content.body, FileBody):
             self._content.body.broke_off()
         start, stop = self.positions.start + sent, self.positions.stop

@@ -19,19 +19,22 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Lease
 
 HOLD_S: Final = 15.0
-"""The time after which a request goes to the registry regardless of the coordinator. That leaves 10 s for the registry
-before `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`, when the client is sent elsewhere.
+"""The time after which a request goes to the registry, whatever the coordinator says.
+
+This leaves 10 s for the registry before `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`, when the client is sent
+elsewhere.
 """
 PROMISED_S: Final = 9.0
-"""Replaces `STARVED_S` when a node in the zone has the object or is its leader, but has no free slot or no bytes yet.
+"""How long a request waits before it looks outside its zone, if a node in the zone will soon be able to serve it.
 
-A waiting request will get a slot (`mirror.p2p.peers.upload_slots`) or a new leader. Fetching from another zone
-meanwhile would duplicate bytes that this zone is about to have.
+It applies instead of `STARVED_S` when that node has the object or is its leader, but has no free upload slot or no
+bytes yet. A waiting request will get a slot (`mirror.p2p.peers.upload_slots`) or a new leader. Fetching from another
+zone meanwhile would duplicate bytes that this zone is about to have.
 """
 OUT_OF_ORDER_S: Final = 6.0
-"""The longest that a client waits for a registry that returns errors. Most such failures are brief.
+"""The longest time that a client waits for a registry that returns errors. Most such failures are brief.
 
-A registry that rate-limits says when to retry, and clients wait up to `PATIENCE_S` for that.
+This limit does not apply to a registry that rate-limits, because that registry says when to retry.
 """
 LOST_S: Final = 2.0
 """How long a request avoids a member that broke off a transfer but is still reachable."""
@@ -45,10 +48,15 @@ log = logging.getLogger("mirror.herd.source")
 
 @dataclass(slots=True)
 class Attempt:
-    """One request's search for a source: when it began, which peers failed, and which leases it holds.
+    """One request's search for a source.
 
-    A peer that was dropped as `slow` is not used as a source for some seconds. It is still alive, and may be a good
-    enough leader for other nodes.
+    - `offset` is the position in the object from which bytes are needed.
+    - `begun_at` is the event loop's time when the request began.
+    - `lost` maps each member that broke off or did not respond to the time when that was last seen.
+    - `slow` names the peers that were dropped for being slow. Such a peer is not used as a source for some seconds. It
+      is still alive, and may be a good enough leader for other nodes.
+    - `followed` names the members that the request was told to follow.
+    - `out_of_reach` names the lost or followed members that were unreachable at the last `look_again`.
     """
 
     object: str
@@ -57,15 +65,15 @@ class Attempt:
     known: bool
     lost: dict[str, float]
     slow: frozenset[str] = frozenset()
-    gaps: Gaps | None = None  # tracks pieces that arrive meanwhile
-    in_one_piece: bool = False  # a node that has part of the object has all of it
+    gaps: Gaps | None = None  # records which pieces of the object have arrived
+    in_one_piece: bool = False  # any node that has part of the object has all of it
     followed: set[str] = field(default_factory=set)
     out_of_reach: set[str] = field(default_factory=set)
     absent: set[str] = field(default_factory=set)
-    barren: str = ""  # the last leader assigned to it, if that leader responds but has no bytes
+    barren: str = ""  # the leader last assigned to the request, if that leader responds but has no bytes
     leases: dict[Scope, Lease] = field(default_factory=dict)
-    led_at: float = 0.0  # how long it had waited when it last became the zone's leader
-    alone: bool = False  # it was allowed to look outside its zone
+    led_at: float = 0.0  # how long the request had waited when this node last became the zone's leader
+    alone: bool = False  # the request was allowed to look outside its zone
     failure: UnavailableError | None = None
     soon: bool = False  # a holder is worth asking again: it had no slot or no bytes yet, or was slow
     promised: bool = False  # a slot, the first bytes or a new leader are expected
@@ -82,16 +90,17 @@ class Attempt:
         self.lost.update(dict.fromkeys(names, now))
 
     def look_again(self, closed_s: Callable[[str], float]) -> None:
-        """Keep members in `lost` for exactly as long as they are unreachable.
+        """Keep members in `lost` for as long as they are unreachable, and remove those that are reachable again.
 
-        If a node forgot a lost leader before the coordinator did, it would be told to follow that leader again, and
-        would then fall back to the registry without a lease.
+        `closed_s` returns a non-zero time for a member that is unreachable. If this node forgot a lost leader before
+        the coordinator did, it would be told to follow that leader again. It would then fall back to the registry
+        without a lease.
         """
-        closed = {name for name in (*self.lost, *self.followed) if closed_s(name)}
-        for name in self.out_of_reach - closed:
+        unreachable = {name for name in (*self.lost, *self.followed) if closed_s(name)}
+        for name in self.out_of_reach - unreachable:
             self.lost.pop(name, None)
-        self.out_of_reach = closed
-        self.lose(closed)
+        self.out_of_reach = unreachable
+        self.lose(unreachable)
 
     def waited_s(self) -> float:
         """Return the time since the request began."""
@@ -102,7 +111,7 @@ class Attempt:
         return max(0.0, HOLD_S - self.waited_s())
 
     def starving_s(self) -> float:
-        """Return how long the request has received nothing although other nodes had bytes."""
+        """Return the starving time: how long the request has received nothing although other nodes had bytes."""
         return self.waited_s() - self.idle_s
 
     def starved(self) -> bool:
@@ -110,7 +119,10 @@ class Attempt:
         return self.starving_s() > (PROMISED_S if self.promised else STARVED_S)
 
     def lead_zone(self, lease: Lease) -> None:
-        """Become the zone's leader. All the time waited now counts as starving, which uploaders use to assign slots."""
+        """Become the zone's leader. All the time waited so far now counts as starving time.
+
+        Uploaders use the starving time to decide which request gets an upload slot.
+        """
         self.leases[Scope.ZONE] = lease
         self.led_at = self.waited_s()
         self.idle_s = 0.0

@@ -1,9 +1,10 @@
 """Opens and reads a file on the event loop if the kernel can do so without disk I/O.
 
 openat2(2) with RESOLVE_CACHED (Linux 5.12) succeeds only if the path is in the kernel's name cache. preadv2(2) with
-RWF_NOWAIT reads only from the page cache. Both take a few microseconds, while using a thread takes about a hundred. If
-the kernel refuses, or it or the container's seccomp filter is too old, the functions return None and the caller must
-use a thread.
+RWF_NOWAIT reads only from the page cache. Both take a few microseconds, while using a thread takes about a hundred.
+
+The functions return None if the data is not cached, or if the kernel or the container's seccomp filter is too old for
+these calls. The caller must then use a thread.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ import os
 from typing import Final
 
 _OPENAT2: Final = 437
-"""The system call number, which is the same on all architectures that Linux has had since 2011."""
+"""The system call number of openat2(2). It is the same on the common architectures."""
 _AT_FDCWD: Final = -100
 _RESOLVE_CACHED: Final = 0x20
-_NOT_NOW: Final = frozenset({errno.EAGAIN, errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.E2BIG})
+_NEEDS_THREAD: Final = frozenset({errno.EAGAIN, errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.E2BIG})
+"""The errors of openat2(2) which mean that the path is not cached, or that the call is not available."""
 
 # PyDLL keeps the GIL. The call never blocks, but reacquiring the GIL might.
 _syscall = ctypes.PyDLL(None, use_errno=True).syscall
@@ -43,7 +45,7 @@ def open_cached(path: str) -> int | None:
     if descriptor >= 0:
         return int(descriptor)
     number = ctypes.get_errno()
-    if number in _NOT_NOW:
+    if number in _NEEDS_THREAD:
         return None
     raise OSError(number, os.strerror(number), path)
 

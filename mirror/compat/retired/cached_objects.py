@@ -1,4 +1,8 @@
-"""Released methods that open a cached object without blocking. Each returns None if the caller must use `open`."""
+"""Released methods that open a cached object without blocking. Each returns None if the caller must use `open`.
+
+Each public function is the body of the method that its docstring names. `mirror.compat.released.Method` attaches it to
+that class. In the names, "at hand" means cached.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ def open_at_hand(self: ContentDirectory, digest: Digest) -> int | None:
 
 
 def read_at_hand(self: ContentDirectory, digest: Digest, bytes_max: int) -> bytes | None:
-    """`ContentDirectory.read_at_hand`: a small object that is in the page cache."""
+    """`ContentDirectory.read_at_hand`: read an object of at most `bytes_max` bytes, if it is in the page cache."""
     file = None if self.lacks(digest) else _open(self.file(digest), lambda status: 0 < status.st_size <= bytes_max)
     return None if file is None else _read_and_close(file)
 
@@ -70,7 +74,7 @@ def layout_at_hand(self: OciLayout, request: Request) -> Content | None:
     size = self._blobs.get(digest)
     if size is None or (request.kind is Kind.MANIFEST and size > PARSED_BYTES_MAX):
         return None
-    file = _open(self.blob_file(digest), lambda status: status.st_size == size and _is_use_noted(status))
+    file = _open(self.blob_file(digest), lambda status: status.st_size == size and _has_recent_atime(status))
     if file is None:
         return None
     self._blobs.move_to_end(digest)
@@ -80,8 +84,8 @@ def layout_at_hand(self: OciLayout, request: Request) -> Content | None:
 
 
 def open_in_layout(self: LayoutFiles, digest: Digest, kind: Kind) -> tuple[int, Descriptor] | None:
-    """`LayoutFiles.open_cached`."""
-    file = _open(self.file(digest), _is_use_noted)
+    """`LayoutFiles.open_cached`: return an object's open file descriptor and its OCI descriptor."""
+    file = _open(self.file(digest), _has_recent_atime)
     if file is None:
         return None
     with closed_on_failure(file):
@@ -95,12 +99,13 @@ def open_in_layout(self: LayoutFiles, digest: Digest, kind: Kind) -> tuple[int, 
     return None
 
 
-def _is_use_noted(status: os.stat_result) -> bool:
+def _has_recent_atime(status: os.stat_result) -> bool:
+    """Return whether the file's access time is so recent that the store need not record this use."""
     return time.time() - status.st_atime < USE_NOTED_S
 
 
 def _open(path: Path, accepts: Callable[[os.stat_result], bool]) -> int | None:
-    with suppress(OSError):  # the store's `open` reports it
+    with suppress(OSError):  # the store's `open` will report the error
         if (file := open_cached(str(path))) is not None:
             with closed_on_failure(file):
                 if accepts(os.fstat(file)):

@@ -16,11 +16,14 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 TIMES: Final = 16
-"""A path is slow if it takes this many times as long as another. Busy nodes differ by less."""
+"""The factor by which a sample must take longer than the other peer's for the path to count as slow.
+
+Nodes that are merely busy differ by less.
+"""
 ENOUGH_S: Final = 0.5
-"""A sample that arrives within this time always passes. It corresponds to 130 kB/s."""
+"""The shortest time limit for a sample, however fast the other peer is. It corresponds to 130 kB/s."""
 ALONE_S: Final = 2.0
-"""The time limit if there is no other peer to compare with. It corresponds to 32 kB/s."""
+"""The longest time limit for a sample, which also applies if there is no other peer. It corresponds to 32 kB/s."""
 
 
 class SlowError(UnavailableError):
@@ -40,15 +43,15 @@ async def compare(fetch: Callable[[str], Awaitable[None]], name: str, other: str
             await fetch(other)
             limit.reschedule(began + min(max(TIMES * (clock() - began), ENOUGH_S), ALONE_S))
 
-    setting = None
+    baseline = None
     try:
         async with asyncio.timeout(ALONE_S) as limit:
             if other is not None:
-                setting = asyncio.create_task(set_limit(limit, other))
+                baseline = asyncio.create_task(set_limit(limit, other))
             await fetch(name)
     except TimeoutError:
-        little = f"it gave too little in {clock() - began:.1f} s"
-        raise SlowError(little if other is None else f"{little}, and {other} enough") from None
+        message = f"it gave too little in {clock() - began:.1f} s"
+        raise SlowError(message if other is None else f"{message}, and {other} enough") from None
     finally:
-        if setting is not None:
-            setting.cancel()
+        if baseline is not None:
+            baseline.cancel()

@@ -1,9 +1,11 @@
 """Claims the leases for a manifest's objects in one batch, before the client requests them.
 
-When the client's request arrives, the verdict is already here or on its way, so the lease does not delay the first
-objects. A lease that no client uses within `EXPECTED_S` is released, because other nodes would otherwise wait for a
-leader that has not started. Only small objects are claimed early: a large one may have to queue, and all nodes would
-then depend on the first node that got the manifest.
+A claim asks the coordinator for a lease, and a verdict is the coordinator's response. When the client's request
+arrives, the verdict is already here or on its way, so the lease does not delay the first objects.
+
+A lease that no client uses within `EXPECTED_S` is released, because other nodes would otherwise wait for a leader that
+has not started. Callers should claim only small objects early. The download of a large object may have to queue, and
+all nodes would then depend on the first node that got the manifest.
 """
 
 from __future__ import annotations

@@ -102,22 +102,22 @@ class Sized:
 
 
 class LiveObserver(Protocol):
-    """Receives the result of each reload."""
+    """An observer of attempts to reload the settings."""
 
     def reloaded(self, *, good: bool) -> None:
-        """The settings were read again."""
+        """Record that the settings were read again. `good` is whether they were valid."""
         ...
 
 
 class SuspicionObserver(Protocol):
-    """Receives suspected and wrong deliveries."""
+    """An observer of blobs from peers that may be corrupt, or that proved to be corrupt."""
 
     def suspected(self) -> None:
-        """A delivery was not committed."""
+        """Record that the runtime did not commit a blob that a peer had delivered."""
         ...
 
     def blamed(self) -> None:
-        """A peer sent wrong bytes."""
+        """Record that a peer sent wrong bytes."""
         ...
 
 
@@ -131,12 +131,12 @@ class Metrics(metrics.Metrics):
 
 def crowded(self: Herd, request: Request | Digest | None = None, *, digest: Digest | None = None) -> bool:
     """`Herd.is_crowded`, which took a blob's digest in the first release."""
-    asked = request or digest
-    if isinstance(asked, Digest):
-        asked = Request(Repository("docker.io", "any"), Kind.BLOB, asked)  # holders are found by digest alone
-    if asked is None:
+    wanted = request or digest
+    if isinstance(wanted, Digest):
+        wanted = Request(Repository("docker.io", "any"), Kind.BLOB, wanted)  # holders are found by digest alone
+    if wanted is None:
         raise TypeError("crowded() needs a request or a digest")
-    return self.is_crowded(asked)
+    return self.is_crowded(wanted)
 
 
 def answer_node(node: Node, settings: Settings, store: Store, peers: Peers, **callbacks: Any) -> routes.Answer:

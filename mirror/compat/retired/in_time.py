@@ -1,8 +1,8 @@
-"""A timeout that costs nothing if the coroutine finishes without suspending.
+"""A timeout that sets no timer if the coroutine finishes without suspending.
 
-`asyncio.timeout` looks up the task and sets a timer up front, which costs as much as all the rest of finding a blob in
-the store. Here the coroutine runs its first step without a timer. If it suspends, the rest runs under
-`asyncio.timeout`, with the same cancellation behaviour.
+`asyncio.timeout` looks up the task and sets a timer up front, which takes as long as finding a blob in the store. Here
+the coroutine runs its first step without a timer. If it suspends, the rest runs under `asyncio.timeout`, with the same
+cancellation behaviour.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ def in_time(
 ) -> Generator[Any, Any, T]:
     """Run the coroutine and return its result. Raises `TimeoutError` if it takes longer than `seconds`.
 
-    If it suspends and `crowd` is given, it is counted there as a request that waits for `registry`.
+    `crowd` limits the number of waiting requests. If the coroutine suspends, `crowd` counts it as a request that waits
+    for `registry`.
     """
     try:
         awaited = coroutine.send(None)

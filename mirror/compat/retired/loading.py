@@ -10,5 +10,8 @@ if TYPE_CHECKING:
 
 
 def cached_methods(file: Path) -> nullcontext[None]:
-    """Do nothing. Dataclasses now compile their methods as usual, which callers always had to allow for."""
+    """Return a context manager that does nothing.
+
+    This function used to cache the generated methods of dataclasses in `file`. Callers could never rely on that cache.
+    """
     return nullcontext()

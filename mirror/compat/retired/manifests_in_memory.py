@@ -22,11 +22,11 @@ MANIFEST_BYTES_KEPT_MAX: Final = 32 * 1024
 COUNT_MAX: Final = 128
 """The maximum number of cached manifests. They take at most 4 MB, and usually a few hundred KB."""
 KEPT_S: Final = 30.0
-"""The time after which the file is read again, so that a store can record on it that it was used."""
+"""The time after which an entry expires. The store then reads the file again, and can record that it is in use."""
 
 
 class Kept(NamedTuple):
-    """A verified manifest."""
+    """A verified manifest. `since` is the time at which it was cached."""
 
     descriptor: Descriptor
     data: bytes

@@ -1,9 +1,7 @@
-"""The released classes that send a file or socket to a client, as adapters on
-`mirror.core.http_server.sendfile.Sender`.
+"""The released classes that send the bytes of a file or a socket to a client.
 
-The future `done` resolves to "" if all bytes were sent, or to the reason why the source ended early. It raises
-`ClientGoneError` if the client disconnected. A caller may close its descriptors right after `stop`, before the sender's
-task has ended, so the sender uses duplicates.
+They are adapters for `mirror.core.http_server.sendfile.Sender`. A caller may close its file descriptors right after
+`stop`, before the sender's task has ended, so the sender uses duplicates of them.
 """
 
 from __future__ import annotations
@@ -26,7 +24,11 @@ if TYPE_CHECKING:
 
 
 class Mover:
-    """Sends a body to a client in a background task."""
+    """Sends a body to a client in a background task.
+
+    The future `done` resolves to "" if all bytes were sent, or to the reason why the source ended early. It raises
+    `ClientGoneError` if the client disconnected.
+    """
 
     def __init__(self, client: socket.socket, length: int, source_s: float) -> None:
         self._length = length
@@ -73,7 +75,7 @@ class Mover:
 
 
 class FileMover(Mover):
-    """Sends a part of a file. `more` is ignored: a consumer may always end a piece at its length."""
+    """Sends the bytes of `file` at `positions`. `more` is accepted for compatibility and ignored."""
 
     def __init__(
         self,
@@ -91,7 +93,7 @@ class FileMover(Mover):
 
 
 class SocketMover(Mover):
-    """Splices `length` bytes of a socket."""
+    """Splices `length` bytes from the socket `source` to the client, through `pipe`."""
 
     def __init__(self, client: socket.socket, source: socket.socket, length: int, silence_s: float, pipe: Pipe) -> None:
         super().__init__(client, length, silence_s)

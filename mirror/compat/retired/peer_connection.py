@@ -1,6 +1,7 @@
 """The connections of the former peer client. `mirror.core.http_client.connection` has replaced them.
 
-A program can still pass one to `PeerClient.keep` or to `PeerResponse`. `keep` and `init_response` adapt it.
+A program can still pass such a connection to `PeerClient.keep` or to `PeerResponse`. The functions `keep` and
+`init_response` adapt it to the current HTTP client.
 """
 
 from __future__ import annotations
@@ -32,12 +33,14 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.connection import Place
 
 CHUNK_BYTES: Final = 256 * 1024
+"""The maximum size of a body chunk that is read from a TLS connection."""
 
 
 class Connection(Protocol):
     """The interface of `PlainConnection` and `TlsConnection`."""
 
     place: Place
+    """The peer's endpoint."""
     used: bool
     """Whether the connection has already carried a response."""
     failure: str
@@ -73,7 +76,7 @@ class Connection(Protocol):
 
 
 async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float = CONNECT_S) -> Connection:
-    """Connect. Raises `UnavailableError`."""
+    """Connect to the peer at the endpoint `place` within `within_s`. Raises `UnavailableError`."""
     if place[0] == "https" and tls is None:
         raise UnavailableError("it speaks TLS, for which this agent has no certificate")
     plain = await open_socket(place, within_s)
@@ -107,7 +110,11 @@ def init_response(  # noqa: PLR0917 - the released arguments
     length: int,
     ahead: bytes,
 ) -> None:
-    """`PeerResponse` with its released arguments. `head` has a `status`, `headers` and `keep_alive`."""
+    """Initialize a `PeerResponse` from its released arguments.
+
+    `head` has the attributes `status`, `headers` and `keep_alive`. `ahead` holds the body bytes that arrived together
+    with the headers.
+    """
     parser = ResponseParser(READ_BYTES, has_body=True)
     parser.status, parser.headers, parser.keeps_connection = head.status, head.headers, head.keep_alive
     parser.length = length
@@ -164,7 +171,7 @@ class PlainConnection:
 
     def cut(self) -> None:
         """Shut the socket down, so that its reader sees the end of the stream."""
-        with suppress(OSError):  # it is closed already
+        with suppress(OSError):  # the socket is already closed
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -173,7 +180,7 @@ class PlainConnection:
 
 
 class TlsConnection:
-    """A stream under TLS."""
+    """A TLS connection, built on asyncio's streams."""
 
     def __init__(self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.place = place

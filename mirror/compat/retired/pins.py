@@ -13,12 +13,15 @@ if TYPE_CHECKING:
 
 
 def discard_oldest(self: Newest, size: int) -> int:
-    """Remove the oldest pins until they total `size` bytes or none is left. Return the bytes removed."""
+    """Remove the oldest pins until the removed ones total `size` bytes or no pin is left. Return that total."""
     return sum(pin.size for pin in self.pop_oldest(size))
 
 
 async def missing_bytes(self: ContentDirectory, free_share: float) -> int:
-    """Return how many bytes must be deleted to keep `free_share` of the disk free. 0 or less means none, or unknown."""
+    """Return how many bytes must be deleted to keep `free_share` of the disk free.
+
+    The result is 0 or less if enough is free, and 0 if the free space cannot be read.
+    """
     try:
         return -(await in_thread(DiskGuard().available, self.path, free_share)).bytes
     except OSError:

@@ -13,13 +13,18 @@ from dataclasses import dataclass
 from typing import Final
 
 PIPE_BYTES: Final = 256 * 1024
+"""The capacity of an ordinary pipe."""
 LARGE_PIPE_BYTES: Final = 1024 * 1024
+"""The capacity of a large pipe."""
 LARGE_MAX: Final = 4
-"""A new pipe is large while fewer than this many are in use. A large pipe saves a quarter of a relay's CPU time, but a
-user may have only 64 of them.
+"""The number of pipes in use below which a new pipe is made large.
+
+A large pipe saves a quarter of a relay's CPU time, but the kernel's default limit allows a user only 64 of them.
 """
 PIPES_MAX: Final = 256
+"""The maximum number of pipes in use."""
 IDLE_MAX: Final = 16
+"""The maximum number of idle pipes that are kept for reuse."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Protocols that had a single implementation, which the agent now names directly."""
+"""Protocols that had a single implementation. The agent's type annotations now use that implementation."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ class Answer(Protocol):
         ...
 
     def cut(self) -> None:
-        """End the download here."""
+        """End the download early."""
         ...

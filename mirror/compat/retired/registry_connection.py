@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mirror.upstream.urls import Origin, Url
 
 BUFFERED_BYTES_MAX: Final = 512 * 1024
-"""Reading from the connection pauses while more than this many body bytes are buffered."""
+"""The number of buffered body bytes above which reading from the connection pauses."""
 
 
 class NoAnswerError(ConnectionError):
@@ -74,7 +74,10 @@ class Connection(asyncio.Protocol):
         return response
 
     def take_transport(self) -> asyncio.Transport:
-        """Hand the transport to the caller, who must close it. It becomes a tunnel after the pending response."""
+        """Hand the transport to the caller, who must close it.
+
+        This is for CONNECT: the transport becomes a tunnel after the pending response.
+        """
         self.is_open = False
         return self.transport
 
@@ -105,8 +108,9 @@ class Connection(asyncio.Protocol):
         self.transport = self.tcp = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Feed the pending response. Unexpected bytes close the connection, or they would pass for the next
-        response.
+        """Pass the bytes to the pending response.
+
+        If no response is pending, close the connection. The bytes would otherwise be mistaken for the next response.
         """
         response = self._response
         if response is None:
@@ -135,7 +139,7 @@ class Connection(asyncio.Protocol):
 
 
 class Response(ResponseParser):
-    """A response as it arrives (a `mirror.compat.retired.streamed_body.Incoming`)."""
+    """A response that is still arriving. It implements `mirror.compat.retired.streamed_body.Incoming`."""
 
     def __init__(self, connection: Connection, silence_s: float, *, has_body: bool) -> None:
         super().__init__(HEAD_BYTES_MAX, has_body=has_body)
@@ -225,7 +229,8 @@ class Response(ResponseParser):
 
     async def _wait(self, seconds: float) -> None:
         if self._failure is not None:
-            raise copy(self._failure)  # with its traceback it would keep the whole request in a reference cycle
+            # a copy, because the stored error would gain a traceback and keep the whole request in a reference cycle
+            raise copy(self._failure)
         loop = asyncio.get_running_loop()
         waiter = self._waiter = loop.create_future()
         timer = loop.call_later(seconds, _time_out, waiter)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 async def open_rest(source: Source, request: Request) -> Content:
-    """Open the requested rest of a blob as a stream, without the pieces that have arrived meanwhile."""
+    """Open, as a stream, the part of the requested range that follows the pieces which have already arrived."""
     content = await source.open(request.behind_pieces())
     if request.gaps is None or not content.positions:
         return content

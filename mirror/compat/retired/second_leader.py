@@ -1,9 +1,11 @@
 """Lets a leader switch from the registry to another leader that downloads the same object.
 
 On saturated links a coordinator may respond so late that the node asks the next coordinator in rank, which does not
-know the leader yet. Two nodes then fetch the same object from the registry, and find that out when they renew their
-leases. Each keeps its registry connection until it has bytes from the other, so a failed attempt loses nothing. A node
-reads nothing during an attempt, so if both try at once, only the one that is behind succeeds.
+know the leader yet. Two nodes then fetch the same object from the registry. Each learns of the other, its rival, when
+it renews its lease.
+
+Each node keeps its registry connection until it has bytes from its rival, so a failed attempt to switch loses nothing.
+A node reads nothing from the registry during an attempt. So if both try at once, only the node that is behind succeeds.
 """
 
 from __future__ import annotations
@@ -24,11 +26,13 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.claims import Lease
 
 REST_BYTES_MIN: Final = 8_000_000
-"""Switching is not worth the pause if fewer bytes remain."""
+"""The number of remaining bytes above which a node tries to switch. For fewer, switching is not worth the pause."""
 TRY_S: Final = 3.0
+"""The timeout for opening the object at the rival."""
 TRIES_MAX: Final = 3
+"""The maximum number of attempts to switch."""
 PAUSE_S: Final = 5.0
-"""The time between two attempts. In the first seconds of a rollout all nodes compete for upload slots."""
+"""The time between two attempts. An early attempt may fail because all nodes compete for upload slots at first."""
 
 
 def give_way(content: Content, lease: Lease, open_at: Callable[[str, int], Awaitable[Content]]) -> None:
@@ -42,6 +46,8 @@ def give_way(content: Content, lease: Lease, open_at: Callable[[str, int], Await
 
 
 class _Body:
+    """A body that comes from the registry until it can switch to the rival leader."""
+
     def __init__(
         self, content: Content, positions: range, lease: Lease, open_at: Callable[[str, int], Awaitable[Content]]
     ) -> None:
@@ -53,7 +59,7 @@ class _Body:
         self._rest: Content | None = None
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """The bytes in order, from the registry and then perhaps from a peer."""
+        """Yield the chunks in order: from the registry, and after a switch from the rival."""
         clock = asyncio.get_running_loop().time
         position, tries, next_at = self._positions.start, TRIES_MAX, clock()
         async with aclosing(self._body.pieces()) as pieces:
@@ -89,7 +95,7 @@ class _Body:
                 rest = await self._open_at(self._lease.rival, position)
         except LeftBehindError:
             raise
-        except (SourceError, OSError):  # a time-out too
+        except (SourceError, OSError):  # includes `TimeoutError`
             return None
         if rest.positions == range(position, self._positions.stop):
             return rest

@@ -47,7 +47,11 @@ async def create_servers(
     before_leaving: list[Task] | None = None,
     guard: DiskGuard | None = None,
 ) -> list[HttpServer]:
-    """The listeners of `create_services`. Its tasks are appended to `later` and `before_leaving`."""
+    """Call `create_services` and return its listeners.
+
+    Its background tasks are appended to `later`, and the tasks to run before leaving the cluster to `before_leaving`.
+    `suspicion` is the former name of `quarantine`.
+    """
     quarantine = quarantine or suspicion
     assert quarantine is not None, "a quarantine is required"
     joining, refusals = joining or Joining(node, lambda: settings.seeds, secret), refusals or Refusals()

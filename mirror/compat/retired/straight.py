@@ -1,10 +1,12 @@
 """Relays an object directly from a holder to its only reader, and spools it only if other nodes request it.
 
-A copy in the spool costs two thirds of the throughput, and usually no other node needs it. If one does:
+Writing a copy to the spool costs two thirds of the throughput, and usually no other node needs the copy. If another
+node does request the object, there are two cases:
 
-- A node that wants a stream needs the beginning, which has already passed. A transfer therefore fetches the object
-  again from its first byte, and the reader switches to that transfer. Otherwise the holder would send all of it twice.
-- A node that wants pieces gets the beginning elsewhere. The rest becomes a transfer.
+- The node wants a stream. It needs the beginning, which this node has not kept. A transfer therefore fetches the object
+  again from its first byte, and the reader switches to that transfer. Otherwise the holder would send the whole object
+  twice.
+- The node wants pieces. It gets the beginning elsewhere, and the rest of the object becomes a transfer.
 """
 
 from __future__ import annotations
@@ -26,16 +28,20 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.transfer import Transfer
 
 RESTART_PART_MAX: Final = 1 / 3
-"""The largest share of an object that is fetched twice. From one half on, sharing the holder's link is faster."""
+"""The largest share of an object that may already have arrived when its download is restarted.
+
+That share is fetched twice. From one half on, letting both nodes download from the holder is faster.
+"""
 RESTART_S_MAX: Final = 5.0
-"""The latest time for a restart. The reader waits about as long again for the transfer to catch up."""
+"""The maximum age of a relay that is restarted. The reader waits about as long again for the transfer to catch up."""
 
 
 class StraightBody:
-    """Relays `content`, which `source` returned for `request`. It calls `over` when direct relaying ends.
+    """A body that relays `content`, which `source` returned for `request`.
 
-    `file` is the spool file of `request.gaps`, if there is one. `share` turns the rest of the object into a transfer in
-    that file, or returns None if a transfer already exists.
+    - `file` is the spool file that is reserved for pieces (`request.gaps`), if there is one.
+    - `share` turns the rest of the object into a transfer in that file. It returns None if a transfer already exists.
+    - `over` is called when direct relaying ends.
     """
 
     def __init__(
@@ -56,7 +62,7 @@ class StraightBody:
         self._body: Body = content.body
         self._file = file
         self._share = share
-        self._over = over
+        self._on_end = over
         self._transfer: Transfer | None = None
         self._began_at = asyncio.get_running_loop().time()
 
@@ -103,7 +109,7 @@ class StraightBody:
 
     async def release(self) -> None:
         """Stop exchanging pieces, and free the spool space that was reserved for them."""
-        self._over(self)
+        self._on_end(self)
         file, self._file = self._file, None
         if file is not None and self.request.gaps is not None:
             try:
@@ -128,7 +134,7 @@ class StraightBody:
         self._file = None
 
     def _record_sources(self, rest: Content) -> None:
-        """Record the sources of the rest as well, because they may be the cause of wrong bytes."""
+        """Add the peers that supplied `rest` to those of the content, because they too may have sent wrong bytes."""
         content = self._content
         content.givers += [name for name in rest.givers if name not in content.givers]
         content.relays += [name for name in rest.relays if name not in content.relays]

@@ -23,8 +23,10 @@ SILENCE_S: Final = 330.0
 (`image_pull_progress_timeout`). `mirror.core.content.resuming` looks for another source much sooner."""
 
 GATHER_BYTES: Final = 512 * 1024
-"""How many bytes to wait for before reading. The threshold is lower at both ends of a body, and is dropped after
-`mirror.core.content.socket_to_file.GATHER_S`. A higher one would fill the TCP window, which a distant registry needs.
+"""The largest number of bytes that must have arrived before the reader is woken.
+
+The threshold is lower at both ends of a body, and is dropped after `mirror.core.content.socket_to_file.GATHER_S`. With
+a higher one, unread bytes would fill the TCP window and slow down a distant registry.
 """
 RECORD_BYTES: Final = 20 * 1024
 """How many received bytes may be unreadable because they belong to an incomplete TLS record."""
@@ -38,13 +40,14 @@ class Incoming(Head, Protocol):
         ...
 
     async def read(self, silence_s: float | None = None) -> bytes:
-        """Return the next bytes, or b"" at the end. Wait up to `silence_s`, or the client's default. Raises
-        `OSError`.
+        """Return the next bytes, or b"" at the end. Raises `OSError`.
+
+        The timeout is `silence_s`, or the HTTP client's default if that is None.
         """
         ...
 
     def wake_for(self, size: int) -> None:
-        """See `mirror.core.content.socket_to_file.wake_for`."""
+        """Delay the next read until `size` bytes have arrived (see `mirror.core.content.socket_to_file.wake_for`)."""
         ...
 
     def close(self) -> None:
@@ -53,10 +56,11 @@ class Incoming(Head, Protocol):
 
 
 class StreamedBody:
-    """Yields `length` bytes of an HTTP response's body (None: all the rest), after skipping `skip` bytes.
+    """Yields a part of an HTTP response's body. `start` must be called first, and reads the first chunk.
 
-    `start` reads the first chunk in advance. The server may pause for `silence_s`. None means as long as the HTTP
-    client waits for a response.
+    - `skip` is the number of bytes to discard at the beginning.
+    - `length` is the number of bytes to yield after those. None means all the rest.
+    - `silence_s` is how long the server may pause. None means as long as the HTTP client waits for a response.
     """
 
     def __init__(self, response: Incoming, skip: int, length: int | None, silence_s: float | None = SILENCE_S) -> None:
@@ -67,7 +71,7 @@ class StreamedBody:
         self._first = b""
 
     async def start(self) -> None:
-        """Wait for the first bytes, as long as the client allows. Raises `NoBodyError`."""
+        """Wait for the first bytes, with the HTTP client's default timeout. Raises `NoBodyError`."""
         if self._length != 0:
             try:
                 self._first = await self._response.read(None)
@@ -100,8 +104,9 @@ class StreamedBody:
             raise UnavailableError(f"reading the body: {reason(error)}") from error
 
     async def _gathered(self, left: int | None) -> bytes:
-        """Read the next of the `left` remaining bytes in one large batch, because each wake-up costs more than its
-        bytes.
+        """Read the next chunk, after letting bytes accumulate. `left` is the number of bytes that remain.
+
+        Waking the reader for a few bytes takes more CPU time than processing them.
         """
         if left is None or self._length is None:  # batching would delay noticing the end
             return await self._read(self._silence_s)
@@ -129,7 +134,8 @@ async def open_streamed(request: Request, response: Incoming, origin: str, silen
     """
     try:
         descriptor, positions, skip = read_head(request, response)
-        # The runtime gets no status line before a small object is complete, so it would not wait any longer.
+        # The runtime gets no status line before a small object is complete. Its timeout for a response therefore
+        # applies, and the longer `silence_s` would be of no use.
         is_small = request.kind is Kind.MANIFEST or (descriptor.size or inf) <= IN_MEMORY_BYTES_MAX
         length = None if positions is None else len(positions)
         body = StreamedBody(response, skip, length, None if is_small else silence_s)
@@ -141,8 +147,9 @@ async def open_streamed(request: Request, response: Incoming, origin: str, silen
 
 
 async def read_whole(response: Incoming, bytes_max: int) -> bytes:
-    """Read the whole body of a response that is not a blob or manifest. Raises `OSError`, or `ValueError` if
-    too large.
+    """Read the whole body of a response that is not a blob or manifest.
+
+    Raises `OSError`, or `ValueError` if the body is larger than `bytes_max`.
     """
     data = bytearray()
     while chunk := await response.read():

@@ -1,9 +1,12 @@
 """Detects a peer that sends much more slowly than others could, and drops it so that another source takes over.
 
-The watch measures how many bytes arrived, and whether the reader keeps up. If it does not, the reader is the slow side.
-Spliced bytes never pass through Python, so for them it reads the kernel's count (`tcpi_bytes_received` of TCP_INFO,
-Linux 4.1), and checks a moment later that they were consumed. Under TLS it counts the chunks. A `RateJudge` decides
-whether a rate is too low. A source that is too slow is ended as if it had broken off.
+`ThroughputWatch` measures how many bytes arrived, and whether the reader keeps up. If the reader does not, the peer is
+not to blame and the measurement is ignored.
+
+Spliced bytes never pass through Python. For them the watch reads the kernel's count (`tcpi_bytes_received` of TCP_INFO,
+Linux 4.1), and checks a moment later that they were consumed. Under TLS it adds up the sizes of the chunks.
+
+A `RateJudge` decides whether a rate is too low. A source that is too slow is ended as if it had broken off.
 """
 
 from __future__ import annotations
@@ -25,13 +28,18 @@ if TYPE_CHECKING:
 LOOK_S: Final = 1.5
 """For how long a rate is measured before it is judged."""
 LOOKS: Final = 2
-"""How many consecutive measurements must find a source slow. One connection among many on a saturated link has bad
-moments, but a higher number keeps a slow source for longer.
+"""How many consecutive measurements must find a source slow before it is dropped.
+
+One measurement is not enough, because a connection on a saturated link is sometimes slow for a moment. A higher number
+would keep a slow source for longer.
 """
 SAMPLE_S: Final = 0.25
 """The interval between checks of whether the reader keeps up."""
 TAKEN_S: Final = 2 * GATHER_S
-"""The time in which a reader must consume the bytes that had arrived at a check. Batching takes half of it."""
+"""The time in which a reader must consume the bytes that had arrived at a check.
+
+It is twice `GATHER_S`, the time for which a reader may let bytes accumulate.
+"""
 
 
 class Rating(Enum):
@@ -56,8 +64,8 @@ async def below_floor(rate: float, _position: int) -> Rating:
 class ThroughputWatch:
     """Periodically measures a body that starts at `position` of an object. `rating` is the latest verdict.
 
-    If the body is too slow, the watch sets `left` and shuts down the connection. If it knows no connection, it calls
-    `leave`.
+    If the body is too slow, the watch sets `left` to True and shuts down the connection. If the body is not spliced
+    from a socket, the watch calls `leave` instead.
     """
 
     def __init__(self, position: int, judge: RateJudge, leave: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -126,12 +134,13 @@ class ThroughputWatch:
         if self._connection is None:
             await self._leave_body()
             return
-        with contextlib.suppress(OSError):  # it closed just now
+        with contextlib.suppress(OSError):  # the connection has just closed
             self._connection.shutdown(socket.SHUT_RDWR)
 
     def _received(self) -> int | None:
-        """Return the bytes received as chunks, or on the connection since it was opened. None if the kernel has no
-        count.
+        """Return the total size of the chunks or, for a spliced body, all bytes that its connection has ever received.
+
+        Return None if the kernel has no count.
         """
         return self._came if self._connection is None else received_on(self._connection)
 
