@@ -1,14 +1,16 @@
 """Prevents server-side request forgery: refuses connections to this machine and to cloud metadata services.
 
-The client chooses the registry (`ns`), and DNS and redirects choose its address. The agent runs on the host network, so
-an attacker who controls one of these could reach services that are meant only for the node. The guard therefore checks
-the address at the moment of connecting, when it can no longer change.
+The client chooses the registry (with the query parameter `ns`), and DNS and redirects choose its address. The agent
+runs on the host network, so an attacker who controls one of these could reach services that are meant only for the
+node. The guard therefore checks the address at the moment of connecting, when it can no longer change.
 
-It refuses loopback, link-local (where most metadata services are), multicast, the unspecified address and the other
-known metadata services. It also refuses them inside an IPv6 address: mapped, compatible, translated, NAT64, 6to4 or
-Teredo. Private networks are allowed, because many registries are there. The registry endpoints and proxies that the
-operator configured are allowed at any address. A proxy resolves names itself, so behind one the guard checks only
-literal addresses, in the first URL and in redirects.
+The guard refuses loopback, link-local (where most metadata services are), multicast, the unspecified address and the
+other known metadata services. It also refuses such an IPv4 address if it is embedded in an IPv6 address: mapped,
+compatible, translated, NAT64, 6to4 or Teredo. Private networks are allowed, because many registries are there. The
+registry endpoints and proxies that the operator configured are allowed at any address.
+
+A proxy resolves names itself. Behind a proxy the guard can therefore check only literal addresses, in the first URL and
+in redirects.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ METADATA_ADDRESSES: Final = frozenset(
         "fd20:ce::254",  # Google Cloud
     )
 )
-"""The cloud metadata services that no other rule covers."""
+"""The addresses of the cloud metadata services that are not link-local."""
 
 _LAST_32_BITS: Final = tuple(
     IPv6Network(text)
@@ -56,7 +58,7 @@ _PORTS: Final = {"http": 80, "https": 443}
 
 
 def is_refused(text: str) -> bool:
-    """Whether an address is reserved for the node itself."""
+    """Whether an IP address is one of those that the module docstring lists as refused."""
     address = ip_address(text.partition("%")[0])
     return any(
         each.is_loopback or each.is_link_local or each.is_multicast or each.is_unspecified or each in METADATA_ADDRESSES
@@ -88,8 +90,8 @@ class AddressGuard:
         if host == "invalid" or host.endswith(".invalid"):
             raise OSError(errno.ENOENT, f"{host} does not exist, by RFC 6761 section 6.4")
         results = await self._names.look_up(host, port, family)
-        if (place := (host.lower(), port)) in self._configured_hosts():
-            self._resolved[place] = frozenset(_address(each["host"]) or each["host"] for each in results)
+        if (host_port := (host.lower(), port)) in self._configured_hosts():
+            self._resolved[host_port] = frozenset(_address(each["host"]) or each["host"] for each in results)
         return results
 
     async def close(self) -> None:
@@ -107,8 +109,8 @@ class AddressGuard:
 
     def open_socket(self, info: Any) -> socket.socket:
         """Create a socket for a resolved address. Raises `OSError` if the address is refused."""
-        family, kind, protocol, _, place = info
-        self._check(str(place[0]), int(place[1]))
+        family, kind, protocol, _, host_port = info
+        self._check(str(host_port[0]), int(host_port[1]))
         return socket.socket(family, kind, protocol)
 
     def check_place(self, host: str, port: int) -> None:
@@ -147,19 +149,20 @@ def _embedded_ipv4(address: IPv4Address | IPv6Address) -> list[IPv4Address]:
 
 
 def _embedded_by_site_nat64(octets: bytes) -> list[IPv4Address]:
-    """Return the IPv4 addresses that may be embedded. The site's prefix has 48, 56, 64 or 96 bits, but we cannot tell
-    which.
+    """Return the IPv4 addresses that may be embedded in a local NAT64 address.
 
-    All octets after the IPv4 address are 0, and octet 8 is not part of it (RFC 6052, section 2.2). An address that ends
-    in 0 therefore looks like another address with a shorter prefix, and is read as that one.
+    The site's prefix has 48, 56, 64 or 96 bits, and the address does not show which. So each length is tried.
+
+    All octets after the IPv4 address are 0, and octet 8 is not part of it (RFC 6052, section 2.2). An IPv4 address that
+    ends in 0 therefore looks like another address after a shorter prefix, and is read as that other address.
     """
     embedded = []
     if any(octets[13:]) or not any(octets[9:12]):
         embedded.append(IPv4Address(octets[12:]))
     for prefix in (6, 7, 8):
-        behind = octets[prefix:8] + octets[9:]
-        if behind[3] and not any(behind[4:]):
-            embedded.append(IPv4Address(behind[:4]))
+        after_prefix = octets[prefix:8] + octets[9:]
+        if after_prefix[3] and not any(after_prefix[4:]):
+            embedded.append(IPv4Address(after_prefix[:4]))
     return embedded
 
 

@@ -1,9 +1,11 @@
 """Requests more of a blob from the URL that served its first bytes.
 
 Most registries redirect to a signed URL in a blob store. That URL is reused, so the registry itself sees one request
-for a layer, and one more each time that the URL expires. If the client's token has expired as well, an anonymous token
-is tried. For a private image that fails, and only the runtime can log in again (`mirror.core.content.resuming`). So if
-a token states its expiry, the download returns to one stream in time.
+for a layer, and one more each time that the URL expires.
+
+If the client's token has expired as well, the agent tries an anonymous token. For a private image that fails, and only
+the runtime can log in again (`mirror.core.content.resuming`). So if a token states its expiry, the download stops using
+ranges shortly before then, and requests the whole rest in one response (a *stream*).
 
 Source: RFC 9110 section 14 (range requests).
 """
@@ -32,10 +34,14 @@ if TYPE_CHECKING:
 LATENCY_S_MAX: Final = 0.5
 """The upper limit for a measured latency, so that one outlier does not slow down `mirror.upstream.ramp`."""
 EXPIRY_MARGIN_S: Final = 10.0
-"""If both the token and the URL may expire within this time, one last stream is opened, which outlives them."""
+"""How long before both the token and the URL have expired the download stops requesting ranges.
+
+It then opens one last stream, because a response that has begun continues after they expire.
+"""
 ATTEMPTS_MAX: Final = 4
-"""How often a stream is requested from a server that answers with errors."""
+"""The maximum number of requests for a stream to a server that answers with errors."""
 RETRY_S_MAX: Final = 20.0
+"""The longest pause before a stream is requested, whatever Retry-After says."""
 
 _EXPIRES: Final = re.compile(r"[?&](x-amz-|x-goog-)?expires=([0-9]{1,12})(?:&|$)", re.IGNORECASE)
 
@@ -45,9 +51,12 @@ class BadRangeError(UnavailableError):
 
 
 class BlobUrl:
-    """The URL of `first`, which answered `request` after `latency_s`.
+    """The URL from which further parts of a blob are requested.
 
-    `ask_registry` sends a request to the registry and follows its redirects. `get_token` returns an anonymous token.
+    - `first` is the response to `request`. Its URL, after redirects, is the one that is reused.
+    - `latency_s` is how long that response took to begin.
+    - `ask_registry` sends a request to the registry and follows its redirects.
+    - `get_token` returns an anonymous token for a challenge.
     """
 
     def __init__(
@@ -66,7 +75,7 @@ class BlobUrl:
         self._ask_registry = ask_registry
         self._get_token = get_token
         self._renewing = asyncio.Lock()
-        self._unused_urls = 0  # the number of URLs in a row that the server refused when they were first reused
+        self._unused_urls = 0  # how many URLs in a row were replaced before they could be reused
 
     @property
     def is_reusable(self) -> bool:
@@ -86,10 +95,11 @@ class BlobUrl:
         return response
 
     async def open_stream(self, positions: range, delay_s: float) -> Response:
-        """The rest of the blob in one response, requested after `delay_s`. Raises `UnavailableError`.
+        """Request the rest of the blob in one response, after `delay_s`. Raises `UnavailableError`.
 
-        It replaces a stream that the agent gave up for ranges. That stream would have outlasted a rate limit or a short
-        loss of the uplink, so this retries. The last resort is to request the whole blob and skip its start.
+        The response replaces a stream that the agent closed in favour of ranges. The original stream would have
+        survived a rate limit or a short network outage, so this method retries. Its last attempt requests the whole
+        blob and skips the beginning.
         """
         part = ByteRange(positions.start, positions.stop - 1)
         attempts_left, until = ATTEMPTS_MAX, _now() + REGISTRY_SILENCE_S
@@ -115,6 +125,7 @@ class BlobUrl:
         return response
 
     async def _get(self, part: ByteRange | None) -> Response:
+        """Request `part`, or the whole blob, from the current URL. Get a new URL if the server refuses that one."""
         while True:
             repeat = self._repeat
             assert repeat is not None, "the response is from a registry"
@@ -138,6 +149,7 @@ class BlobUrl:
                     return response
 
     async def _renew(self, part: ByteRange | None) -> Response:
+        """Send the request to the registry again, which yields a new URL. Retry anonymously if it is challenged."""
         try:
             try:
                 return await self._ask_registry(self.request.in_part(part))
@@ -153,7 +165,10 @@ class BlobUrl:
 
 
 def _read_expiry(response: Response) -> float:
-    """The Unix time at which a signed URL expires, or 0 if unknown. S3 and GCS state a lifetime, and CDNs a time."""
+    """Return the Unix time at which a signed URL expires, or 0 if that is unknown.
+
+    The URLs of S3 and GCS state a lifetime, and those of CDNs an absolute time.
+    """
     found = _EXPIRES.search(response.target) if response.other_origin else None
     return 0.0 if found is None else int(found[2]) + (time.time() if found[1] else 0.0)
 

@@ -1,9 +1,11 @@
-"""The agent's own logins for caches (`cache_auth_file`), and the caches that refuse it for lack of one.
+"""Logs in to caches with the agent's own credentials (`cache_auth_file`), and tracks caches that demand a login.
 
-A *cache* is a configured endpoint of a registry on another host than the registry's own. The agent logs in there for
-clients that bring no credentials, so every client on the node gets what that login may pull. The password and its
-tokens go only to the cache. A token server on another host or port gets the password only if the file has the same
-login for it. The login is never used for a protected registry, on its host, or to prove that an object is public.
+A *cache* is a configured endpoint of a registry on another host than the registry's own. The agent logs in there on
+behalf of clients that bring no credentials, so every client on the node can pull whatever that login may pull.
+
+The password and its tokens go only to the cache. A token server on another host or port gets the password only if the
+file has the same login for that server. The login is never used for a protected registry (one that authorizes each
+client), for a cache on the host of such a registry, or to prove that an object is public.
 """
 
 from __future__ import annotations
@@ -31,10 +33,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.caches")
 
 KEEP_S: Final = 300.0
-"""How long a token or password is reused, and how long a refused password is not tried: caches lock such accounts."""
+"""How long an accepted Authorization header is reused, and how long a refused password is not tried again.
+
+Caches lock an account after repeated failed logins.
+"""
 ENTRIES_MAX: Final = 4096
+"""The maximum number of remembered headers, and likewise of refused passwords. The oldest is dropped first."""
 LOGIN_S: Final = 5.0
-"""A runtime that has not logged in this long after a cache's challenge has no login that it would send to the agent."""
+"""How long a runtime gets to log in after a cache's challenge.
+
+If the cache has served nothing by then, the agent concludes that the runtime will send no login, and logs a warning.
+"""
 
 
 @dataclass(slots=True)
@@ -46,7 +55,11 @@ class _Cache:
 
 
 class CacheLogins:
-    """`get_token` sends a token request, with a registry's name, a challenge and the Basic header."""
+    """Sends requests to caches with the agent's login, and records which caches refuse the agent.
+
+    - `find_login` looks up a login in `cache_auth_file`. If it is None, the agent never logs in.
+    - `get_token` requests a token. It takes a registry's name, a challenge and the Basic header.
+    """
 
     def __init__(
         self,
@@ -74,7 +87,12 @@ class CacheLogins:
         cache.has_served, cache.refuses, cache.timer = True, False, None
 
     def refused(self, registry: str, endpoint: Endpoint, *, is_final: bool) -> bool:
-        """Record a cache's 401 or 403, which `is_final` unless a login may follow. Returns whether it ever served."""
+        """Record a cache's 401 or 403. Return whether that cache has ever served a request.
+
+        `is_final` is true if the runtime will not retry with a login. The cache counts as refusing at once if the
+        refusal is final and the cache has never served. Otherwise it counts as refusing after `LOGIN_S`, unless it
+        serves by then.
+        """
         host = read_host(endpoint.url)
         cache = self._caches.setdefault(host, _Cache())
 
@@ -96,7 +114,10 @@ class CacheLogins:
     async def send(
         self, repository: Repository, endpoint: Endpoint, send: Callable[[str | None], Awaitable[Response]]
     ) -> Response:
-        """Send an anonymous client's request, with the agent's login if the endpoint is a cache that asks for one."""
+        """Send an anonymous client's request, with the agent's login if the endpoint is a cache that asks for one.
+
+        `send` performs the request with the given Authorization header, or with none.
+        """
         if self._find_login is None or not self._registries.is_cache(repository.registry, endpoint):
             return await send(None)
         key = endpoint.url, repository
@@ -120,7 +141,7 @@ class CacheLogins:
         return response
 
     async def _log_in(self, repository: Repository, endpoint: Endpoint, challenge: Challenge | None) -> str | None:
-        """The header that answers a cache's challenge; None if the agent cannot log in."""
+        """Return the Authorization header that answers a cache's challenge, or None if the agent cannot log in."""
         assert self._find_login is not None
         path = urlsplit(endpoint.address(f"/v2/{repository.name}/manifests/")).path
         name = path.removeprefix("/v2/").removesuffix("/manifests/").strip("/")
@@ -138,12 +159,14 @@ class CacheLogins:
         else:
             try:
                 return f"Bearer {await self._get_token(repository.registry, challenge, password)}"
-            except UnavailableError as error:  # the runtime gets the challenge, and may reach that server
+            # the runtime gets the challenge, and may be able to reach the token server
+            except UnavailableError as error:
                 if isinstance(refusal := error.__cause__, RefusedError) and refusal.status == 401:
                     self._pause(endpoint, password, str(error))
         return None
 
     def _pause(self, endpoint: Endpoint, password: str, why: str) -> None:
+        """Stop using a password at this cache for `KEEP_S`, and log why."""
         _put(self._refused, (endpoint.url, password), why)
         message = "cannot log in to the cache %s, and will not try for %.0f s: %s. Check the login in cache_auth_file"
         log.warning(message, read_host(endpoint.url), KEEP_S, why)

@@ -78,12 +78,15 @@ def read_token(body: bytes) -> str | None:
 
 
 def is_basic(authorization: str | None) -> bool:
-    """Whether a client's header contains a password."""
+    """Whether an Authorization header uses the Basic scheme, and so contains a password."""
     return authorization is not None and authorization[:6].lower() == "basic "
 
 
 def expires_at(authorization: str) -> float | None:
-    """When a Bearer token expires, in seconds of Unix time, if it is a JWT that says so. It is not verified."""
+    """Return the Unix time at which a Bearer token expires, or None unless it is a JWT with an `exp` claim.
+
+    The token's signature is not verified.
+    """
     parts = authorization.partition(" ")[2].split(".")
     if len(parts) != 3:
         return None

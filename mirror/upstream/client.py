@@ -36,15 +36,15 @@ if TYPE_CHECKING:
     Tls = ssl.SSLContext | bool
 
 REDIRECTS_MAX: Final = 9
-"""As many as containerd follows."""
+"""The maximum number of redirects for one request. containerd follows the same number."""
 IDLE_S: Final = 15.0
-"""How long a connection waits for its next use; many servers close theirs soon after."""
+"""How long an idle connection is kept for reuse. Many servers close idle connections soon after this time."""
 IDLE_MAX: Final = 64
 """The limit for idle connections to all servers together. Beyond it, the oldest one is closed."""
 
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 _CERTIFICATE_REFUSED: Final = frozenset({400, 495, 496})
-"""nginx completes the handshake with a wrong client certificate, and then answers with one of these."""
+"""The statuses with which nginx rejects a client certificate, after it has completed the handshake."""
 _NOT_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
 """What OpenSSL reports when a server answers the handshake in plain text."""
 
@@ -54,7 +54,12 @@ class RedirectError(OSError):
 
 
 class _Call(NamedTuple):
-    """A request on its way through redirects. `home` is the first server, and `has_left` whether one led away."""
+    """The state of a request while it follows redirects. Most fields are the arguments of `Client.request`.
+
+    - `home` is the server of the first URL.
+    - `choices` are the TLS settings to try, one for each client certificate.
+    - `has_left` is whether a redirect has led to another server than `home`.
+    """
 
     method: str
     url: Url
@@ -67,7 +72,11 @@ class _Call(NamedTuple):
 
 
 class Client:
-    """Keeps connections until `aclose`. To connect may take `connect_s`, and a server may be silent for `silence_s`."""
+    """Sends requests, and keeps idle connections for reuse. The owner must call `aclose`.
+
+    `connect_s` is the timeout for connecting. `silence_s` is the timeout for a response's headers, and the default for
+    a pause in its body.
+    """
 
     def __init__(self, guard: AddressGuard, proxies: Proxies, *, connect_s: float, silence_s: float) -> None:
         self._guard = guard
@@ -87,16 +96,18 @@ class Client:
         tls: Tls | tuple[Tls, ...] = True,
         tls_first: bool = False,
     ) -> Response:
-        """The response after all redirects, with its head read. The caller closes it.
+        """Send a request, follow redirects, and return the last response once its headers are read.
 
-        `private` headers go only to the URL's own server, and `headers` of the same name take precedence.
-        `mirror.upstream.redirects` decides which servers get credentials. `tls` is as in `Route`, with one context for
-        each client certificate. With `tls_first`, an http URL is tried with TLS first. Raises `OSError`, and ValueError
-        for a URL or header that cannot be sent.
+        The caller must close the response. Raises `OSError`, or `ValueError` for a URL or header that cannot be sent.
+
+        - `headers` follow redirects, except that `mirror.upstream.redirects` decides which servers get credentials.
+        - `private` headers go only to the URL's own server. A header of the same name in `headers` takes precedence.
+        - `tls` is as in `Route`. It may be a tuple with one context for each client certificate.
+        - `tls_first` makes the client try an http URL with TLS first.
         """
-        place = Url.parse(url)
+        current_url = Url.parse(url)
         choices = tls if isinstance(tls, tuple) else (tls,)
-        return await self._follow(_Call(method, place, place.origin, headers, private, choices, tls_first))
+        return await self._follow(_Call(method, current_url, current_url.origin, headers, private, choices, tls_first))
 
     async def aclose(self) -> None:
         """Close all connections; responses in progress break off."""
@@ -104,60 +115,66 @@ class Client:
         await self._dialer.aclose()
 
     async def _follow(self, call: _Call) -> Response:
-        method, place, home, headers, private, choices, tls_first, has_left = call
+        method, current_url, home, headers, private, choices, tls_first, has_left = call
         for redirects in range(REDIRECTS_MAX + 1):
-            is_home = is_same_server(home, place.origin)
+            is_home = is_same_server(home, current_url.origin)
             has_left |= not is_home
             fields = [*without(private, headers), *headers] if is_home else headers
             if has_left:
-                fields = self._challengers.allowed(home, place.origin, fields)
-            ask = self._ask_tls_first if tls_first and place.origin == home else self._ask_each_certificate
+                fields = self._challengers.allowed(home, current_url.origin, fields)
+            send = (
+                self._send_tls_first if tls_first and current_url.origin == home else self._send_with_each_certificate
+            )
             try:
-                response = await ask(method, place, fields, choices)
+                response = await send(method, current_url, fields, choices)
             except OSError as error:
                 if redirects:
-                    raise RedirectError(f"it redirects to {place.origin}: {in_words(error)}") from error
+                    raise RedirectError(f"it redirects to {current_url.origin}: {in_words(error)}") from error
                 raise
             location = response.headers.get("Location") if response.status in _REDIRECTS else None
             if location is None:
                 if response.status == 401:
-                    self._challengers.challenged(home, place.origin, headers)
-                response.other_origin = "" if is_home else str(place.origin)
-                response.target = place.target
-                response.repeat = partial(self._repeat, call._replace(url=place, has_left=has_left))
+                    self._challengers.challenged(home, current_url.origin, headers)
+                response.other_origin = "" if is_home else str(current_url.origin)
+                response.target = current_url.target
+                response.repeat = partial(self._repeat, call._replace(url=current_url, has_left=has_left))
                 return response
             response.close()
-            place = place.join(location)
+            current_url = current_url.join(location)
         raise RedirectError(f"it sent more than {REDIRECTS_MAX} redirects")
 
     async def _repeat(self, call: _Call, part: ByteRange | None) -> Response:
+        """Send the request again to its final URL, for the range `part` or, with None, for the whole object."""
         wanted = [("Range", str(part))]
         return await self._follow(call._replace(headers=without(call.headers, wanted) + (wanted if part else [])))
 
-    async def _ask_tls_first(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
-        """Use plain HTTP only if the server has shown that it does not speak TLS."""
+    async def _send_tls_first(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
+        """Try an http URL with TLS. Fall back to plain HTTP only if the server has shown that it has no TLS."""
         secured = url.origin.with_tls()
         if not self._is_connected(url, choices[0]):
             try:
-                return await self._ask_each_certificate(method, url._replace(origin=secured), headers, choices)
+                return await self._send_with_each_certificate(method, url._replace(origin=secured), headers, choices)
             except ConnectError as error:
                 cause = error.os_error
                 is_other_port_closed = secured.port != url.origin.port and isinstance(cause, ConnectionRefusedError)
                 if not (speaks_plain_http(cause) or is_other_port_closed):
                     raise
-        return await self._ask(method, url, headers, choices[0])
+        return await self._send(method, url, headers, choices[0])
 
-    async def _ask_each_certificate(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
-        """Python cannot see which CAs a server accepts, so client certificates are tried in turn.
+    async def _send_with_each_certificate(
+        self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]
+    ) -> Response:
+        """Send the request with each client certificate in turn, until the server accepts one.
 
-        A certificate that has an open connection to the server comes first.
+        Python cannot see which CAs a server accepts, so it cannot pick the right certificate in advance. A certificate
+        that already has an open connection to the server is tried first.
         """
         if len(choices) == 1 or url.origin.scheme == "http":
-            return await self._ask(method, url, headers, choices[0])
+            return await self._send(method, url, headers, choices[0])
         *others, last = sorted(choices, key=lambda tls: not self._is_connected(url, tls))
         for tls in others:
             try:
-                response = await self._ask(method, url, headers, tls)
+                response = await self._send(method, url, headers, tls)
             except OSError as error:
                 if not isinstance(getattr(error, "os_error", error), ssl.SSLError | ConnectionError):
                     raise
@@ -165,9 +182,9 @@ class Client:
             if response.status not in _CERTIFICATE_REFUSED:
                 return response
             response.close()
-        return await self._ask(method, url, headers, last)
+        return await self._send(method, url, headers, last)
 
-    async def _ask(self, method: str, url: Url, headers: Fields, tls: Tls) -> Response:
+    async def _send(self, method: str, url: Url, headers: Fields, tls: Tls) -> Response:
         server = url.origin
         self._guard.check_place(server.host, server.port)
         route = Route(server, self._proxy(url), tls)
@@ -206,6 +223,6 @@ def speaks_plain_http(error: BaseException) -> bool:
 
 
 def without(fields: Fields, others: Fields) -> list[tuple[str, str]]:
-    """The headers whose names are not among those of the others."""
+    """Return the headers in `fields` whose names do not occur in `others`."""
     names = {name.lower() for name, _ in others}
     return [field for field in fields if field[0].lower() not in names]

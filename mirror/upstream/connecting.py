@@ -30,15 +30,21 @@ else:
     __getattr__ = released.names_of(__name__)
 
 HEAD_BYTES_MAX: Final = 512 * 1024
-"""The limit for a response's head. Some links to storage, and some policies for browsers, are unusually long."""
+"""The maximum size of a response's status line and headers.
+
+Signed storage URLs and the security policies that some servers send to browsers can be unusually long.
+"""
 NEXT_ADDRESS_S: Final = 0.25
 """The delay before a name's next address is tried in parallel."""
 LOGIN_WANTED: Final = 407
-"""The one status that only a proxy sends (RFC 9110 section 15.5.8)."""
+"""The status "Proxy Authentication Required", which only a proxy sends (RFC 9110 section 15.5.8)."""
 
 
 class Route(NamedTuple):
-    """How a server is reached. `tls` is a context, or else whether to verify the server with the system's CAs."""
+    """How a server is reached: through which proxy, if any, and with which TLS settings.
+
+    `tls` is an SSL context, True to verify the server with the system's CAs, or False to skip verification.
+    """
 
     server: Origin
     proxy: Url | None
@@ -46,7 +52,7 @@ class Route(NamedTuple):
 
     @property
     def is_forwarded(self) -> bool:
-        """Whether the proxy reads the requests: there is no tunnel without TLS."""
+        """Whether requests are sent to the proxy for forwarding. Only https servers are reached through a tunnel."""
         return self.proxy is not None and self.server.scheme == "http"
 
 
@@ -94,14 +100,14 @@ class Dialer:
 
     async def open_socket(self, origin: Origin) -> socket.socket:
         """Connect to the first of a server's addresses that accepts. Raises `OSError`."""
-        places: list[tuple[int, str]]
+        addresses: list[tuple[int, str]]
         try:
-            places = [(socket.AF_INET6 if ip_address(origin.host).version == 6 else socket.AF_INET, origin.host)]
+            addresses = [(socket.AF_INET6 if ip_address(origin.host).version == 6 else socket.AF_INET, origin.host)]
         except ValueError:
             found = await self._guard.resolve(origin.host, origin.port, socket.AF_UNSPEC)
-            places = [(each["family"], each["host"]) for each in found]
+            addresses = [(each["family"], each["host"]) for each in found]
         return await start_connection(
-            [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, origin.port)) for family, host in places],
+            [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, origin.port)) for family, host in addresses],
             happy_eyeballs_delay=NEXT_ADDRESS_S,
             socket_factory=self._guard.open_socket,
         )
@@ -114,7 +120,8 @@ class Dialer:
         if reading is None or (reading.done() and not _is_usable(reading)):
             reading = asyncio.create_task(in_thread_or_here(tls_context, system_cas=True, skip_verify=not tls))
             self._contexts[tls] = reading
-        return await asyncio.shield(reading)  # with little CPU it can take longer than one attempt to connect
+        # shielded, because on a busy CPU the reading can outlast one attempt to connect
+        return await asyncio.shield(reading)
 
     async def aclose(self) -> None:
         """Wait for the threads that read certificates."""

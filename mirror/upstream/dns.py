@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aiohttp.abc import ResolveResult
 
 ANSWER_S_MAX: Final = 0.9
-"""The timeout for a name server. An unresponsive server may delay one pull by at most 1 s."""
+"""How long a request waits for a DNS lookup. It is chosen so that the delay for a pull stays under 1 s."""
 FRESH_S: Final = 10.0
 """How long cached addresses are used without a new lookup."""
 NAMES_MAX: Final = 1024
@@ -53,8 +53,8 @@ async def resolve(host: str, port: int, family: AddressFamily) -> list[ResolveRe
     )
     flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     return [
-        {"hostname": host, "host": str(place[0]), "port": port, "family": kind, "proto": protocol, "flags": flags}
-        for kind, _, protocol, _, place in found
+        {"hostname": host, "host": str(address[0]), "port": port, "family": kind, "proto": protocol, "flags": flags}
+        for kind, _, protocol, _, address in found
     ]
 
 

@@ -30,9 +30,11 @@ FOR_ALL: Final = "_default"
 class Endpoint:
     """The URL of a registry API, and the settings for connecting to it.
 
-    `url` has no trailing slash. With `override_path` it includes the API path, so /v2 is not appended. `ca_files` are
-    trusted in addition to the system's CAs. `client_certificates` are pairs of a certificate and its key, which is None
-    if one file has both. `headers` are sent with each request, and may be secret.
+    - `url` has no trailing slash.
+    - `override_path` means that `url` includes the API path, so /v2 is not appended.
+    - `ca_files` are trusted in addition to the system's CAs.
+    - `client_certificates` are pairs of a certificate file and its key file. The key is None if one file has both.
+    - `headers` are sent with each request, and may be secret.
     """
 
     url: str
@@ -42,21 +44,24 @@ class Endpoint:
     skip_verify: bool = False
     headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     resolves: bool = True
-    """Whether it may resolve tags."""
+    """Whether the endpoint may be used to resolve tags."""
     gives: bool = True
-    """Whether it may serve objects. An endpoint that is only for pushes may not."""
+    """Whether objects may be pulled from the endpoint. This is false for an endpoint that is only for pushes."""
     rewrites: tuple[tuple[str, str], ...] = ()
     """Regular expressions for repository names, each with its replacement in Go's syntax (`$1`), as K3s writes them."""
     lets_log_in: bool = field(default=False, compare=False)
-    """Whether the agent relays its challenge. The runtime's own files name it, so the runtime would log in there."""
+    """Whether the agent relays this endpoint's challenges to the runtime.
+
+    This is true if the runtime's own files name the endpoint, because the runtime would then log in there by itself.
+    """
     is_proxy: bool = field(default=False, compare=False)
-    """Whether requests have to name the registry (`ns`), although this endpoint replaces that registry."""
+    """Whether this endpoint replaces the registry from another host, so that requests must name the registry (`ns`)."""
     tls_first: bool = False
     """Whether an http URL is tried with TLS first, as containerd does for a host that has TLS settings."""
     lacks_files: bool = field(default=False, compare=False)
-    """Whether its hosts.toml names a certificate that the agent cannot see."""
+    """Whether the endpoint's hosts.toml names a certificate file that the agent cannot see."""
     takes_login: bool = field(default=True, compare=False)
-    """Whether the agent may use its own login there (`mirror.upstream.cache_logins`)."""
+    """Whether the agent may use its own login at this endpoint (`mirror.upstream.cache_logins`)."""
 
     @staticmethod
     def read_url(text: object) -> str:
@@ -80,7 +85,10 @@ class Endpoint:
         return self.url + path.removeprefix("/v2") if self.override_path else self.url.removesuffix("/v2") + path
 
     def with_login(self, login: str | None) -> Endpoint:
-        """A copy with this Authorization header, if there is one. Like all `headers`, it follows no redirect."""
+        """Return a copy that sends `login` as its Authorization header, or this endpoint if `login` is None.
+
+        Like all `headers`, the login is not sent to another server after a redirect.
+        """
         if login is None:
             return self
         return replace(self, headers=(*self.without_credentials().headers, ("Authorization", login)))
@@ -92,7 +100,7 @@ class Endpoint:
 
 
 def rewritten(repository: str, rewrites: Iterable[tuple[str, str]]) -> str:
-    """The name after the first rewrite that changes it."""
+    """Apply the first rewrite that changes the repository's name. Return the name unchanged if none does."""
     for pattern, replacement in rewrites:
 
         def expand(match: re.Match[str], replacement: str = replacement) -> str:
@@ -113,10 +121,11 @@ _GROUP = re.compile(r"\$(?:\{(\w+)\}|(\$|\w+))")
 
 @dataclass(frozen=True, slots=True)
 class ExistingHosts:
-    """What a hosts.toml configures: the mirrors, and the registry `itself` if it has settings.
+    """What an existing hosts.toml of the runtime configures.
 
-    If `itself` has no `url`, it is at its default address. With `replaces_registry`, the last mirror is asked instead
-    of the registry, with the client's credentials.
+    - `mirrors` are the registry's other mirrors, in order.
+    - `itself` has the settings for the registry, if there are any. An empty `url` means the default address.
+    - `replaces_registry` means that the last mirror is asked instead of the registry, with the client's credentials.
     """
 
     mirrors: tuple[Endpoint, ...] = ()
@@ -126,7 +135,11 @@ class ExistingHosts:
 
 @dataclass(frozen=True, slots=True)
 class RuntimeTls:
-    """Whether the runtime may have TLS settings for a registry, and whether the agent is known to use the same."""
+    """What the agent knows about the runtime's TLS settings for a registry.
+
+    - `is_custom` is whether the runtime has, or may have, TLS settings of its own.
+    - `is_shared` is whether the agent is known to use the same settings as the runtime.
+    """
 
     is_custom: bool = True
     is_shared: bool = False
@@ -152,7 +165,11 @@ def read_host(url: str) -> str:
 
 
 class Registries:
-    """The endpoints of all registries. `configured` ones take precedence over those `taken` from hosts.toml files."""
+    """The endpoints of all registries. Both arguments are keyed by the registry's name.
+
+    - `configured` has the endpoints from the agent's own rules. They take precedence.
+    - `taken` has the endpoints that were read from the runtime's existing hosts.toml files.
+    """
 
     def __init__(
         self, configured: Mapping[str, tuple[Endpoint, ...]], taken: Mapping[str, ExistingHosts] | None = None
@@ -168,7 +185,7 @@ class Registries:
     ) -> None:
         """Replace all settings. Running requests keep the old ones, and certificates are read again."""
         self._configured = configured
-        self._taken = taken
+        self._existing_hosts = taken
         self._is_protected = is_protected
         self._contexts.clear()
 
@@ -176,7 +193,7 @@ class Registries:
         """A registry's endpoints in the order in which they are asked. The last one is the registry itself."""
         if configured := self._configured.get(name):
             return configured
-        taken = self._taken.get(name) or self._taken.get(FOR_ALL, ExistingHosts())
+        taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
         mirrors, itself = taken.mirrors, taken.itself or usual_endpoint(name)
         if taken.replaces_registry:
             mirrors, itself = taken.mirrors[:-1], taken.mirrors[-1]
@@ -192,13 +209,19 @@ class Registries:
         return (*mirrors, itself)
 
     def is_runtimes(self, name: str, mirror: Endpoint) -> bool:
-        """Whether the runtime asks this mirror of an open registry too, also if a rule replaces the runtime's files."""
-        taken = self._taken.get(name) or self._taken.get(FOR_ALL, ExistingHosts())
+        """Whether the runtime's own files name this mirror too. Always false for a protected registry.
+
+        The answer does not depend on whether a rule of the agent overrides those files.
+        """
+        taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
         return not self._is_protected(name) and _host(mirror) in {_host(each) for each in taken.mirrors}
 
     def runtime_has_route(self, name: str) -> bool:
-        """Whether the runtime can download as the agent does. A rule may add hosts or credentials that it lacks."""
-        taken = self._taken.get(name) or self._taken.get(FOR_ALL, ExistingHosts())
+        """Whether the runtime, without the agent, would download from the same hosts with the same settings.
+
+        This is false if a rule of the agent adds a host, headers or TLS settings, because the runtime may lack them.
+        """
+        taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
         known = {_host(each) for each in (*taken.mirrors, taken.itself or usual_endpoint(name))}
         return all(
             _host(each) in known and not (each.headers or each.client_certificates or each.ca_files or each.skip_verify)
@@ -206,15 +229,20 @@ class Registries:
         )
 
     def is_cache(self, name: str, endpoint: Endpoint) -> bool:
-        """Whether an endpoint is on another host than the registry, and neither of the two is protected."""
+        """Whether an endpoint is on another host than the registry, and neither that host nor the registry is
+        protected.
+        """
         host = _host(endpoint)
         is_other = host not in {name, _host(usual_endpoint(name))}
         return is_other and not (self._is_protected(name) or self._is_protected(host))
 
     def runtime_tls(self, name: str) -> RuntimeTls:
-        """What the registry's hosts.toml says. Nothing is known if the agent does not use such a file."""
+        """Return what the registry's hosts.toml says about TLS.
+
+        The result is the default, which means unknown, if the agent uses no such file or cannot see its certificates.
+        """
         itself = self.endpoints(name)[-1]
-        if self._configured.get(name) or itself.lacks_files or self._taken.keys().isdisjoint({name, FOR_ALL}):
+        if self._configured.get(name) or itself.lacks_files or self._existing_hosts.keys().isdisjoint({name, FOR_ALL}):
             return RuntimeTls()
         is_custom = itself.ca_files or itself.client_certificates or itself.skip_verify or itself.tls_first
         return RuntimeTls(bool(is_custom), is_shared=True)
@@ -226,9 +254,12 @@ class Registries:
 
     @property
     def credentials(self) -> Mapping[str, list[str]]:
-        """The names of the configured headers and client certificates, which may authorize this node, by registry."""
+        """For each registry, the names of its configured headers and client certificates.
+
+        A registry may accept any of these as a credential of this node.
+        """
         found: dict[str, list[str]] = {}
-        existing = {name: (*each.mirrors, *filter(None, [each.itself])) for name, each in self._taken.items()}
+        existing = {name: (*each.mirrors, *filter(None, [each.itself])) for name, each in self._existing_hosts.items()}
         for name, endpoints in {**existing, **self._configured}.items():
             names = [header for endpoint in endpoints for header, _ in endpoint.headers]
             names += [f"the certificate {pair[0]}" for endpoint in endpoints for pair in endpoint.client_certificates]
@@ -246,7 +277,10 @@ class Registries:
         return files
 
     def token_server(self, name: str, url: str) -> Endpoint:
-        """A token server that a registry or one of its mirrors names, with the TLS settings of that endpoint."""
+        """Return the endpoint for a token server's URL.
+
+        It has the TLS settings of the registry's endpoint on the same host, or else those of the registry itself.
+        """
         *mirrors, itself = self.endpoints(name)
         host = urlsplit(url).netloc.lower()
         named_by = next((each for each in (itself, *mirrors) if urlsplit(each.url).netloc.lower() == host), itself)
@@ -258,7 +292,7 @@ class Registries:
         )
 
     def contexts(self, endpoint: Endpoint) -> tuple[ssl.SSLContext | bool, ...]:
-        """An endpoint's TLS settings (`connecting.Route`), one for each client certificate. Raises `OSError`."""
+        """Return an endpoint's values for `connecting.Route.tls`, one for each client certificate. Raises `OSError`."""
         ca_files, certificates, skip_verify = key = (
             endpoint.ca_files,
             endpoint.client_certificates,
@@ -280,7 +314,7 @@ class Registries:
     def _all(self) -> Iterator[Endpoint]:
         for endpoints in self._configured.values():
             yield from endpoints
-        for taken in self._taken.values():
+        for taken in self._existing_hosts.values():
             yield from taken.mirrors
             if taken.itself:
                 yield taken.itself

@@ -23,20 +23,24 @@ if TYPE_CHECKING:
     from mirror.core.http_client.response import Response
 
 RETRY_S: Final = 1.5
-"""The backoff after a registry's error without Retry-After. Clients wait for that registry once, for a few
-seconds (`mirror.upstream.health`)."""
+"""The backoff after a registry's error without Retry-After. `mirror.upstream.health` raises it if errors persist."""
 RETRY_QUOTA_S: Final = 1.0
-"""The backoff after a 429 without Retry-After, which is often a limit per second. It grows if the errors last."""
+"""The backoff after a 429 without Retry-After. It is short because such a limit is often per second.
+
+`mirror.upstream.health` raises it if errors persist.
+"""
 RETRY_S_MAX: Final = 3600.0
-"""The limit for Retry-After, whose value may be wrong."""
+"""The longest Retry-After that is honoured, because a registry's value may be wrong."""
 REFUSAL_BYTES_MAX: Final = 64 * 1024
+"""The maximum size of a refusal's body. A larger body is dropped."""
 
 RELAYED_HEADERS: Final = ("WWW-Authenticate", "Content-Type", "Docker-Distribution-Api-Version", "Retry-After")
+"""The headers of a refusal that are passed on to the client."""
 REDIRECTED_HEADER: Final = "Skvaller-Redirected-To"
-"""Added to a refusal that comes from another host than the registry, after a redirect. It names that host."""
+"""The header that names the host from which a refusal came, if a redirect led away from the registry."""
 
 _GATEWAY_ERRORS: Final = frozenset({502, 503, 504})
-_CERTIFICATE_EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED: every runtime rejects it too
+_CERTIFICATE_EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
 
 
 class OutageError(UnavailableError):
@@ -44,7 +48,9 @@ class OutageError(UnavailableError):
 
 
 class CutOffError(OutageError):
-    """The request was not sent, because only the runtime reaches the registry."""
+    """The request was not sent, because the agent is known to be unable to reach a registry that the runtime
+    reaches.
+    """
 
 
 class TokenServerError(UnavailableError):
@@ -52,7 +58,7 @@ class TokenServerError(UnavailableError):
 
 
 class LoginMissingError(RefusedError):
-    """The refusal of a cache that has never served the agent. It shows a missing login, and not an outage."""
+    """A refusal from a cache that has never served the agent. It means that a login is missing, not that it is down."""
 
 
 class InconclusiveError(UnavailableError):
@@ -76,7 +82,7 @@ def not_allowed(registry: str) -> UnavailableError:
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
-    """An error, its cause, and so on."""
+    """Yield the error, then its `__cause__`, and so on."""
     while error is not None:
         yield error
         error = error.__cause__
@@ -88,7 +94,11 @@ def is_caused_by(error: BaseException, *kinds: type[BaseException]) -> bool:
 
 
 def lacks_ca(error: BaseException) -> bool:
-    """Whether a request failed for a certificate that the runtime may trust, or a file that only the runtime sees."""
+    """Whether a request failed because of a certificate problem that the runtime may not have.
+
+    Either a certificate file is missing for the agent, or the server's certificate is not trusted. An expired
+    certificate does not count, because the runtime rejects it too.
+    """
     return any(
         isinstance(each, FileNotFoundError)
         or (isinstance(each, ssl.SSLCertVerificationError) and each.verify_code != _CERTIFICATE_EXPIRED)
@@ -97,9 +107,10 @@ def lacks_ca(error: BaseException) -> bool:
 
 
 async def read_failure(registry: str, response: Response, read_s_max: float) -> RefusedError | UnavailableError:
-    """The error for a response without content. Closes the response.
+    """Return the error for a response without content, and close the response.
 
-    A refusal needs only its status and challenge, so a body that breaks off or is too large is dropped.
+    `read_s_max` is the timeout for reading a refusal's body. The client needs only the status and the challenge, so a
+    body that is late, incomplete or too large is dropped.
     """
     body = b""
     try:
@@ -107,7 +118,7 @@ async def read_failure(registry: str, response: Response, read_s_max: float) -> 
         if status == 429 or (status >= 500 and retry_s is not None):
             message = f"{registry} answered {status}: it limits the request rate (toomanyrequests), or is overloaded"
             return OverQuotaError(message, retry_s or RETRY_QUOTA_S)
-        if status == 501:  # it does not know the method, which others call 405
+        if status == 501:  # some registries send 501 instead of 405 for an unsupported method
             status = 405
         if not 400 <= status < 500:
             is_outage = status in _GATEWAY_ERRORS and not response.other_origin

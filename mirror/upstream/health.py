@@ -1,6 +1,7 @@
 """The health of each registry: whether it answers, how fast it sends, and whether only this agent cannot reach it.
 
-The operator sees a registry's `State`. Pulls depend only on the `Contact` with each of its servers:
+The operator sees a registry's `State`. How long a pull waits depends mainly on the `Contact` with each of the
+registry's servers. The table applies to a *known* tag: one whose last known image can be served when the wait ends.
 
 | contact | begins when | a pull of a known tag waits | ends with |
 |---|---|---|---|
@@ -10,7 +11,9 @@ The operator sees a registry's `State`. Pulls depend only on the `Contact` with 
 | slow | a pull's wait ends, but probes are answered | `WAIT_S`; after `HANGS_S`, `SHORT_WAIT_S` | a real answer |
 | hanging | as silent, but probes or challenges are answered | `SHORT_WAIT_S` | a real answer |
 
-A *real* answer is neither a probe's nor a challenge. A wait is short only within `SILENT_S` of the last failure.
+A *probe* is a request that only tests whether a server is up. A *real* answer is any response except a challenge (401)
+or the response to a probe. `SHORT_WAIT_S` applies only within `SILENT_S` of the last failure. It never applies while
+the agent is *cut off*, which means that the runtime reaches the registry and the agent does not.
 """
 
 from __future__ import annotations
@@ -31,22 +34,37 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.outages")
 
 WAIT_S: Final = 20.0
-"""The rest of `mirror.pull.oci_api.endpoints.ANSWER_S_MAX` is needed to find the last known image."""
+"""How long a pull of a known tag normally waits for a registry.
+
+The rest of `mirror.pull.oci_api.endpoints.ANSWER_S_MAX` is needed to find the last known image.
+"""
 SHORT_WAIT_S: Final = 2.0
-"""More slows every pull in an outage. Less serves old images while a distant registry comes back."""
+"""How long a pull of a known tag waits for a server that is considered down.
+
+A higher value slows every pull in an outage. A lower one serves old images although a distant registry is back.
+"""
 SILENT_S: Final = 60.0
+"""How long after a server's last failure `SHORT_WAIT_S` still applies."""
 HANGS_S: Final = 60.0
-"""A server that answers probes and no real request for this long is down."""
+"""The time after which a server that answers probes, but no real requests, is considered down."""
 LATELY_S: Final = 600.0
-"""How long a failure is reported. Longer reports failures that are over, and shorter ends before an operator looks."""
+"""How long a failure is reported after it was last seen.
+
+A higher value reports failures that are over. With a lower one, the report may be gone before an operator looks.
+"""
 MEASURED_S: Final = 2.0
-"""A shorter download says nothing about the rate."""
+"""The minimum duration of downloads from which a rate is calculated. Shorter ones give no reliable rate."""
 WAITED_S: Final = 4.0
+"""How long a registry's errors must last before the backoff is raised to `IN_VAIN_S`."""
 IN_VAIN_S: Final = 60.0
-"""The backoff for downloads after `WAITED_S` of errors. No client waits that long, so runtimes fall back at once."""
+"""The minimum backoff for downloads once errors have lasted for `WAITED_S`.
+
+No client waits that long, so runtimes fall back to the registry at once.
+"""
 MIRROR_S: Final = 25.0
-"""How long an answer of a registry's mirror counts as recent: longer than a pull waits for a tag."""
+"""How long a response from a registry's mirror counts as recent. It is longer than a pull waits for a tag."""
 REGISTRIES_MAX: Final = 256
+"""The number of registries whose health is kept. The least recently used one is dropped once its downloads end."""
 
 
 class Server(Enum):
@@ -58,7 +76,7 @@ class Server(Enum):
 
 
 class Contact(Enum):
-    """See the module's table."""
+    """How well one server responds to this agent. The table in the module docstring defines the values."""
 
     ANSWERING = auto()
     FAILED = auto()
@@ -68,6 +86,7 @@ class Contact(Enum):
 
 
 _EFFECT: Final = "Tags resolve to their last known image, and images that no node holds cannot be pulled"
+"""What an outage or a rate limit means for users, as a part of log messages."""
 _BEGINNINGS: Final = {
     State.DOWN: f"%s is down: %s. {_EFFECT}",
     State.RATE_LIMITED: f"%s limits the request rate: %s. {_EFFECT}",
@@ -75,11 +94,13 @@ _BEGINNINGS: Final = {
     "and nodes still share layers. Give the agent the runtime's proxy (HTTPS_PROXY, HTTP_PROXY), its CA (ca_file), "
     "and the same name servers and firewall rules",
 }
+"""The log message for entering each state. Its arguments are the registry and the reason."""
 _ENDS: Final = {
     State.DOWN: "%s is up again: the outage ended after %.0f s",
     State.RATE_LIMITED: "%s is up again: the rate limit ended after %.0f s",
     State.CUT_OFF: "the agent reaches %s again, after %.0f s",
 }
+"""The log message for leaving each state. Its arguments are the registry and the state's duration."""
 
 
 @dataclass(slots=True)
@@ -97,7 +118,13 @@ class _Server:
 
 @dataclass(slots=True)
 class MirrorHealth:
-    """The `status` of a mirror's latest refusal, why one is `untrusted`, and how many tags they are working on."""
+    """The recent problems of a registry's other mirrors.
+
+    - `status` is the HTTP status of the latest refusal, or 0.
+    - `untrusted` says why a mirror's certificate could not be verified, or is "". `untrusted_url` is that mirror.
+    - `slow_requests` is the number of tag requests that are waiting for a mirror that is up, but slow.
+    - `failed_at` is the time of the latest refusal or certificate failure.
+    """
 
     status: int = 0
     untrusted: str = ""
@@ -125,7 +152,7 @@ class _Registry:
 
 
 class Condition:
-    """The health of the registries that were asked, by name."""
+    """The health of each registry that this agent has contacted. `clock` returns seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -156,7 +183,7 @@ class Condition:
 
     def report(self, name: str, state: State, reason: str = "") -> None:
         """Set or confirm a registry's state. A change is logged."""
-        registry, now = self._of(name), self._clock()
+        registry, now = self._record(name), self._clock()
         reason = "it" + reason.removeprefix(name) if reason.startswith(f"{name} ") else reason
         if state is not registry.state or self.status(name) is None:
             if state is not State.UP:
@@ -167,23 +194,26 @@ class Condition:
         registry.state_at, registry.reason = now, reason
 
     def resolved(self, name: str) -> None:
-        """A tag was resolved, perhaps by another node. Docker Hub does that while it limits downloads."""
-        if self.status(name) is None or not (name in self.cut_off or self._of(name).limits_downloads):
+        """Record that a tag was resolved, perhaps by another node. This normally means that the registry is up.
+
+        It does not if the agent is cut off, or if downloads are rate-limited: Docker Hub still resolves tags then.
+        """
+        if self.status(name) is None or not (name in self.cut_off or self._record(name).limits_downloads):
             self.report(name, State.UP)
 
     def reached(self, name: str) -> None:
-        """The registry answered a probe, so the agent is not cut off."""
+        """Record that the registry, or one of its mirrors, was reached. The agent is then no longer cut off."""
         if name in self.cut_off:
             self.report(name, State.UP)
 
     def download_limited(self, name: str, why: str) -> None:
-        """A rate limit has prevented the download of a manifest."""
+        """Record that a rate limit has prevented the download of a manifest."""
         self.report(name, State.RATE_LIMITED, why)
-        self._of(name).limits_downloads = True
+        self._record(name).limits_downloads = True
 
     def downloaded(self, name: str) -> None:
-        """The registry has sent a manifest."""
-        if self._of(name).limits_downloads:
+        """Record that the registry has sent a manifest, which ends a rate limit on downloads."""
+        if self._record(name).limits_downloads:
             self.report(name, State.UP)
 
     def silent(self, name: str, why: str, server: Server = Server.REGISTRY) -> None:
@@ -194,7 +224,10 @@ class Condition:
         each.failed_at, each.why = self._clock(), why
 
     def timed_out(self, name: str, server: Server, contact: Contact, waited_s: float) -> None:
-        """Record that a pull has waited for a server in vain."""
+        """Record that a pull has waited `waited_s` for a server without a result, and set the server's `contact`.
+
+        The server does not become silent if it has answered another request during that wait.
+        """
         each, now = self._server(name, server), self._clock()
         if contact is Contact.SILENT and each.answered_at > now - waited_s:
             return
@@ -203,7 +236,7 @@ class Condition:
         each.contact, each.failed_at, each.why = contact, now, each.why or "it did not answer in time"
 
     def answered(self, name: str, server: Server = Server.REGISTRY, *, is_real: bool = True) -> None:
-        """Record an answer, with any status."""
+        """Record a response with any status. `is_real` is false for a challenge and for the response to a probe."""
         each = self._server(name, server)
         if is_real or not each.needs_real_answer:
             each.contact, each.answered_at, each.why = Contact.ANSWERING, self._clock(), ""
@@ -213,7 +246,7 @@ class Condition:
         each = self._server(name, server)
         is_down = each.contact in {Contact.SILENT, Contact.HANGING} or self.hangs(name, server)
         is_recent = self._clock() - each.failed_at < SILENT_S
-        return SHORT_WAIT_S if is_down and is_recent and self._of(name).state is not State.CUT_OFF else WAIT_S
+        return SHORT_WAIT_S if is_down and is_recent and self._record(name).state is not State.CUT_OFF else WAIT_S
 
     def hangs(self, name: str, server: Server = Server.REGISTRY) -> bool:
         """Whether real requests have had no answer for `HANGS_S`."""
@@ -221,37 +254,41 @@ class Condition:
         return each.needs_real_answer and self._clock() - each.since >= HANGS_S
 
     def quiet_s(self, name: str, server: Server) -> float:
-        """The time since a server's last answer that counts."""
+        """The time since a server's last answer. While the server is slow or hanging, only a real answer counts."""
         return self._clock() - self._server(name, server).answered_at
 
     def failing_s(self, name: str, server: Server = Server.REGISTRY) -> float | None:
-        """For how long a server has not answered this agent; None if it never did."""
+        """How long a server has been failing: 0 if it is answering, and None if it has never answered this agent."""
         each = self._server(name, server)
         if each.answered_at == -inf:
             return None
         return 0.0 if each.contact is Contact.ANSWERING else self._clock() - each.since
 
     def silences(self, within_s: float = LATELY_S) -> dict[str, str]:
-        """The registries that did not answer their latest request, each with the reason."""
+        """The registries whose latest request got no answer and failed within `within_s`, each with the reason."""
         servers = ((name, each.servers[Server.REGISTRY]) for name, each in self._registries.items())
         return {name: each.why for name, each in servers if each.why and each.failed_at > self._clock() - within_s}
 
     def mirrors(self, name: str) -> MirrorHealth:
         """The record of a registry's other mirrors, for the caller to read or update. Old failures are dropped."""
-        mirrors, now = self._of(name).mirrors, self._clock()
+        mirrors, now = self._record(name).mirrors, self._clock()
         if now - mirrors.failed_at > MIRROR_S:
             mirrors.status, mirrors.untrusted = 0, ""
         return mirrors
 
     def mirror_failed(self, name: str) -> MirrorHealth:
-        """The same, for a caller that records a failure."""
+        """Record the time of a mirror's failure, and return the mirrors' record so that the caller can add details."""
         mirrors = self.mirrors(name)
         mirrors.failed_at = self._clock()
         return mirrors
 
     def refuses(self, name: str, retry_s: float) -> float:
-        """Record an error, and return the backoff: `retry_s`, or at least `IN_VAIN_S` once errors have lasted."""
-        registry, now = self._of(name), self._clock()
+        """Record a registry's error response, and return the backoff to use.
+
+        The backoff is `retry_s` at first. It is at least `IN_VAIN_S` once the errors have lasted longer than both
+        `WAITED_S` and the first backoff.
+        """
+        registry, now = self._record(name), self._clock()
         if now - registry.errors_since > LATELY_S:
             registry.errors_since, registry.first_backoff_s = now, retry_s
         elif now - registry.errors_since >= max(registry.first_backoff_s, WAITED_S):
@@ -260,7 +297,7 @@ class Condition:
 
     def gives(self, name: str) -> None:
         """Record a successful response. It resets the backoff, unless downloads of manifests are still limited."""
-        registry = self._of(name)
+        registry = self._record(name)
         if not registry.limits_downloads:
             registry.errors_since = -inf
         if registry.state is None:
@@ -268,14 +305,17 @@ class Condition:
 
     def begins(self, name: str) -> None:
         """Record the start of a download."""
-        registry = self._of(name)
+        registry = self._record(name)
         if not registry.downloads:
             registry.downloads_since, registry.downloaded_bytes = self._clock(), 0
         registry.downloads += 1
 
     def ends(self, name: str, taken: int) -> None:
-        """Record the end of a download of `taken` bytes. A rate covers all concurrent downloads."""
-        registry = self._of(name)
+        """Record the end of a download that received `taken` bytes.
+
+        When the last concurrent download from the registry ends, one rate is calculated for all of them.
+        """
+        registry = self._record(name)
         registry.downloads -= 1
         registry.downloaded_bytes += taken
         took_s = self._clock() - registry.downloads_since
@@ -289,14 +329,15 @@ class Condition:
         return {name: int(each.bytes_s) for name, each in self._registries.items() if each.slow_at > since}
 
     def _server(self, name: str, server: Server) -> _Server:
-        """A server's record. Without further failures, its contact counts only as failed after some time."""
-        each = self._of(name).servers[server]
+        """Return a server's record. A silent, slow or hanging contact becomes failed if its last failure is old."""
+        each = self._record(name).servers[server]
         lasts_s = LATELY_S if each.needs_real_answer else SILENT_S
         if each.contact is not Contact.ANSWERING and self._clock() - each.failed_at > lasts_s:
             each.contact = Contact.FAILED
         return each
 
-    def _of(self, name: str) -> _Registry:
+    def _record(self, name: str) -> _Registry:
+        """Return a registry's record, creating it if necessary, and mark it as recently used."""
         if name not in self._registries:
             self._registries[name] = _Registry()
         self._registries.move_to_end(name)

@@ -1,8 +1,10 @@
 """Records which endpoint a runtime's token is for: the registry, or a cache in front of it.
 
-A runtime answers the challenge that the agent relays, and then sends the token without saying who issued it. So a token
-belongs to the first endpoint that the agent sends it to, and no other endpoint sees it. A password belongs to the
-image, and goes to every endpoint that asks for one, as it would without the agent.
+A runtime answers the challenge that the agent relays, and then sends the token without saying who issued it. The agent
+therefore assigns a token to the first endpoint that it sends the token to, and shows it to no other endpoint.
+
+A password is different, because the runtime chooses it by the image's name. It goes to every endpoint that asks for
+one, as it would without the agent.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from typing import Final
 from mirror.upstream.challenge import is_basic
 
 TOKENS_MAX: Final = 4096
-"""Beyond this, the oldest token is forgotten."""
+"""The maximum number of remembered tokens. The oldest is forgotten first."""
 
 
 class Logins:
@@ -26,11 +28,13 @@ class Logins:
         self._urls: OrderedDict[bytes, str] = OrderedDict()
 
     def place(self, authorization: str | None) -> str | None:
-        """The URL of the endpoint that a header is for; None if it is no token, or has not been sent yet."""
+        """Return the URL of the endpoint that a token is assigned to. None for a password or an unassigned token."""
         return self._urls.get(self._hash(authorization)) if authorization is not None else None
 
     def claim(self, url: str, authorization: str | None) -> bool:
-        """Whether an endpoint may see a header. A token that has not been sent yet belongs to it from now on."""
+        """Return whether the endpoint at `url` may see this Authorization header. An unassigned token is assigned to
+        it.
+        """
         if authorization is None or is_basic(authorization):
             return True
         place = self._urls.setdefault(self._hash(authorization), url)

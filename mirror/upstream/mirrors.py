@@ -39,11 +39,14 @@ T = TypeVar("T")
 Ask = Callable[["Endpoint", "Request"], Awaitable[T]]
 
 MIRROR_S_MAX: Final = 4.0
-"""How long a mirror may take to answer. A higher value leaves less time for the registry behind it."""
+"""The timeout for a mirror's response. A higher value leaves less time for asking the registry afterwards."""
 PING_AFTER_S: Final = 1.0
-"""When the agent checks whether a late cache is up: before the end of the shortest wait for a tag."""
+"""The delay after which the agent checks whether a cache that has not yet resolved a tag is up.
+
+It is less than the shortest time that a pull waits for a tag (`mirror.upstream.health.SHORT_WAIT_S`).
+"""
 PAUSES_S: Final = (0.05,) * 5
-"""The pauses after a cache's 429, as in containerd."""
+"""The pauses before each repetition of a request that a cache answered with 429. containerd uses the same."""
 
 
 class _LateError(UnavailableError):
@@ -51,7 +54,10 @@ class _LateError(UnavailableError):
 
 
 class Mirrors:
-    """`ping` requests `/v2/` of a registry's mirror, and raises `UnavailableError` if there is no answer."""
+    """Tries the endpoints of a registry in order.
+
+    `ping` requests `/v2/` from a registry's mirror, and raises `UnavailableError` if there is no answer.
+    """
 
     def __init__(
         self,
@@ -67,9 +73,10 @@ class Mirrors:
         self._logins = Logins()
 
     async def first(self, request: Request, ask: Ask[T]) -> T:
-        """The first usable response of the registry's mirrors, or else that of the registry.
+        """Call `ask` for each mirror and then for the registry, and return the first usable result.
 
-        A mirror's content is verified here if possible: a caller that hashes it later could not try the next mirror.
+        A mirror's content is verified here if possible, even if the caller would hash it too. By the time that the
+        caller found wrong bytes, it would be too late to try the next mirror.
         """
         registry = request.repository.registry
         *mirrors, itself = self._registries.endpoints(registry)
@@ -93,10 +100,13 @@ class Mirrors:
         try:
             return await self._ask_itself(itself, replace(request, authorization=None), ask)
         except RefusedError as refusal:
-            raise refusal.without_challenge() from refusal  # a runtime keeps its first challenge
+            # the runtime already has a cache's challenge, and would ignore a second one
+            raise refusal.without_challenge() from refusal
 
     async def _ask_itself(self, itself: Endpoint, request: Request, ask: Ask[T]) -> T:
-        """Ask the last endpoint. It is a cache too if the runtime's files forbid the registry."""
+        """Ask the last endpoint. It is the registry, or a cache if the runtime's files replace the registry
+        with one.
+        """
         try:
             answer = await ask(itself, request)
         except RefusedError as error:
@@ -122,7 +132,7 @@ class Mirrors:
         self._health.mirror_failed(registry).status = error.status
         self._reached(registry, mirror.url)
         if error.status == 404 and is_signature_lookup(request):
-            raise error  # Docker would ask no further either
+            raise error  # Docker without the agent would also stop at this 404
         if error.status not in {401, 403} or request.all_or_nothing:
             return
         may_log_in = request.authorization is None and _offers_login(mirror, request, error)
@@ -130,19 +140,27 @@ class Mirrors:
         if may_log_in:
             raise error if has_served else LoginMissingError(error.status, error.headers, error.body)
         if self._registries.is_runtimes(registry, mirror):
-            # If the cache has served before, it may be broken, and `refused = "keep"` has to see its refusal.
+            # A cache that has served before may now be broken. Its refusal is passed on, so that the rule `refused =
+            # "keep"` can serve the last known image.
             lacks_login = NotFoundError(f"the agent has no login for {read_host(mirror.url)}")
             raise error.without_challenge() if has_served else lacks_login
 
     def _reached(self, registry: str, url: str | None = None) -> None:
-        """The mirror at `url` answered, or with None, some mirror served. A missing CA may no longer matter then."""
+        """Clear the record of an untrusted mirror once it no longer matters.
+
+        `url` is a mirror that has answered, which clears only its own record. None means that some mirror has served
+        the request, which clears the record of any mirror.
+        """
         health = self._health.mirrors(registry)
         if health.untrusted and url in {None, health.untrusted_url}:
             health.untrusted = ""
             self._health.reached(registry)
 
     async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
-        """Ask a mirror. For a tag at a cache, the time limit is lifted if the cache is up and does not hang."""
+        """Ask a mirror. A tag request to one of the runtime's caches gets the timeout `MIRROR_S_MAX` here.
+
+        That timeout is lifted if the cache answers a ping, unless it has been failing real requests for a long time.
+        """
         registry = request.repository.registry
         if not may_be_slow(mirror, request):
             return await self._ask(mirror, request, ask)
@@ -190,10 +208,10 @@ class Mirrors:
 
 
 def may_be_slow(mirror: Endpoint, request: Request) -> bool:
-    """Whether `Mirrors` limits the time of this request itself: that is so for a tag at one of the runtime's caches."""
+    """Whether this is a tag request to one of the runtime's caches. `Mirrors` then manages the timeout itself."""
     return mirror.lets_log_in and not isinstance(request.reference, Digest)
 
 
 def _offers_login(mirror: Endpoint, request: Request, refusal: RefusedError) -> bool:
-    """Whether the runtime would log in at a mirror that refused it, if there were no agent."""
+    """Whether the runtime, if it used this mirror directly, would respond to the refusal by logging in."""
     return refusal.has_challenge and mirror.lets_log_in and not request.all_or_nothing

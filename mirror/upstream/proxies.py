@@ -64,8 +64,11 @@ class Proxies:
 
 @dataclass(frozen=True, slots=True)
 class Exempt:
-    """An entry of `NO_PROXY`: a network, or a domain suffix (`.corp`, or "" for all). An empty `port` matches
-    any port.
+    """An entry of `NO_PROXY`, which names either a network or a domain.
+
+    - `suffix` is the domain with a leading dot (`.corp`), or "" for all hosts.
+    - `names_itself` is whether the domain itself matches, and not only its subdomains.
+    - `port` restricts the entry to one port, or is "" for any port.
     """
 
     network: IPv4Network | IPv6Network | None = None
@@ -99,9 +102,10 @@ class Exempt:
 
 
 def _read_url(text: str) -> str:
-    """Normalize a proxy's URL. The default scheme is http. Everything before the last `@` is the login, and is escaped.
+    """Normalize a proxy's URL. The default scheme is http.
 
-    Otherwise a `#` or `/` in a password would turn its first part into a port, which error messages quote.
+    Everything before the last `@` is the login, and is escaped. Otherwise a `#` or `/` in a password would make the
+    start of that password parse as a port, and error messages would quote it.
     """
     scheme = next((each for each in _SCHEMES if text.lower().startswith(each)), "")
     login, at, address = text[len(scheme) :].rpartition("@")

@@ -1,11 +1,12 @@
 """Decides how many connections a download uses. This module has no clock and does no I/O.
 
-A download starts with one connection, and doubles the number as a *trial*. It keeps the new connections if the node as
-a whole then receives more, from registries and peers together. Its own rate would mislead: on a full link, more
-connections only take bandwidth from the other layers. After a failed trial it goes back, and waits longer each time
-before the next one.
+A download starts with one connection, and doubles the number as a *trial*. It keeps the new connections only if both
+its own rate and the total rate of the node (from registries and peers) rise. Its own rate alone would mislead: on a
+full link, more connections only take bandwidth from the other layers. After a failed trial the download returns to the
+previous number, and each failure lengthens the pause before the next trial.
 
-Ranges can also be slower than one stream, for example if the server throttles some connections. `Speeds` detects that.
+One connection carries the blob as a single response, the *stream*. Several connections carry *ranges*. Ranges can be
+slower than the stream, for example if the server throttles some connections. `Speeds` detects that.
 """
 
 from __future__ import annotations
@@ -17,39 +18,56 @@ from typing import Final, NamedTuple
 CONNECTIONS_MAX: Final = 16
 """The default of the setting `registry_connections`."""
 SAMPLE_S: Final = 0.2
+"""The minimum duration of a sample (one measurement of the rate). A sample also lasts at least twice the latency."""
 SAMPLE_BYTES: Final = 512 * 1024
-"""A rate is measured over at least this time, two requests' latency, and this many bytes on each connection."""
+"""The minimum number of bytes in a sample, for each connection."""
 TRIAL_SAMPLES: Final = 4
 """How many samples new connections get to show a gain. They first need a handshake and TCP's slow start."""
 GAIN_MIN: Final = 0.3
-"""A new connection has to add this share of what an old one carried."""
+"""The minimum gain for each new connection in a successful trial, as a share of an old connection's rate."""
 BLOCKED_SHARE_MAX: Final = 0.5
-"""A download that waits for its reader for a larger share of the time gets no further connections."""
+"""The share of the time that a download may spend waiting for its reader and still get more connections."""
 LEFT_S_MIN: Final = 1.5
-"""A stream that will end sooner is not split. Closing it loses the bytes in flight, which are those of one
-round trip.
+"""The minimum remaining duration of a stream that is split into ranges.
+
+Closing the stream loses one round trip's worth of bytes in flight, which a shorter remainder would not make up for.
 """
 PAUSE_S: Final = 2.0
+"""The pause before the next trial, after the first failed trial or range."""
 PAUSE_FACTOR: Final = 4
-"""The pause after the first failed trial or range, and how much longer each further one is."""
+"""The factor by which the pause grows with each further failure."""
 STREAM_PAUSE_S: Final = 8.0
-"""The shortest pause after a second connection has added nothing, because each such trial loses bytes in flight."""
+"""The minimum pause after a download has returned to one stream because more connections did not help.
+
+It is longer than `PAUSE_S`, because each trial that replaces the stream loses the stream's bytes in flight.
+"""
 
 LAG_FACTOR: Final = 4
+"""How many times slower than recent ranges a range must be to count as lagging."""
 LAG_S: Final = 1.0
+"""The fixed part of the time that a range gets for its handshake and TCP's slow start, before it can lag."""
 LAG_LATENCIES: Final = 4
-"""A range lags if it is `LAG_FACTOR` times slower than recent ranges. It first gets `LAG_S` plus `LAG_LATENCIES` times
-the server's latency, for a handshake and TCP's slow start."""
+"""The variable part of that time (see `LAG_S`), in multiples of the server's latency."""
 RECENT_RANGES: Final = 5
+"""The number of completed ranges whose median rate a running range is compared with."""
 SLOWER_SHARE: Final = 0.75
+"""The share of the stream's rate below which all ranges together count as slow."""
 SLOWER_S: Final = 1.0
+"""The length of a period over which the combined rate of the ranges is measured."""
 SLOWER_PERIODS: Final = 2
-"""Ranges have failed if they stay below this share of one stream's rate for `SLOWER_PERIODS` periods of `SLOWER_S`. One
-period is not enough, because a single range that lags can spoil it."""
+"""The number of consecutive slow periods after which the ranges are given up.
+
+One period is not enough, because a single range that lags can make it slow.
+"""
 
 
 class Progress(NamedTuple):
-    """Running totals: the bytes of this download and of all on the node, and the time spent waiting for the reader."""
+    """A snapshot of running totals at the time `now`.
+
+    - `own_bytes` were received by this download.
+    - `node_bytes` were received by all downloads on the node.
+    - `blocked_s` is the time that this download has spent waiting for its reader.
+    """
 
     now: float
     own_bytes: int
@@ -61,16 +79,20 @@ class Progress(NamedTuple):
         return Progress(*(now - then for now, then in zip(self, start, strict=True)))  # type: ignore[arg-type]
 
 
-class _Before(NamedTuple):
+class _Baseline(NamedTuple):
+    """The number of connections and the rates before the current trial."""
+
     connections: int
     rate: float
     node_rate: float
 
 
 class Ramp:
-    """`connections` is the number to use now. `rate` is that of the last sample, in bytes per second.
+    """Chooses the number of connections for one download.
 
-    `speeds` compares the ranges with the stream that they replace. Until the first trial, it finds nothing slow.
+    - `connections` is the number to use now.
+    - `rate` is the download's rate in the last sample, in bytes per second.
+    - `speeds` compares the ranges with the stream that they replace. Until the first trial, it finds nothing slow.
     """
 
     def __init__(self, connections_max: int, start: Progress) -> None:
@@ -79,7 +101,7 @@ class Ramp:
         self.speeds = Speeds(0.0, 0.0, start)
         self._connections_max = connections_max
         self._sample_start = start
-        self._before: _Before | None = None  # set during a trial
+        self._baseline: _Baseline | None = None  # set during a trial
         self._samples_left = 0
         self._paused_until = start.now
         self._pause_s = PAUSE_S
@@ -93,23 +115,23 @@ class Ramp:
     def sample(self, progress: Progress, left_bytes: int) -> None:
         """Measure the rate since the last sample, and start or end a trial."""
         seconds, own_bytes, node_bytes, blocked_s = progress.since(self._sample_start)
-        is_first = not self.rate  # it includes the slow start, or the burst that a rate limiter allows
+        is_first = not self.rate  # the first sample is distorted by slow start or a rate limiter's burst
         self._sample_start, self.rate, node_rate = progress, own_bytes / seconds, node_bytes / seconds
-        if self._before is not None:
-            self._judge(self._before, node_rate, progress.now)
-        if is_first or self._before is not None or progress.now < self._paused_until:
+        if self._baseline is not None:
+            self._judge(self._baseline, node_rate, progress.now)
+        if is_first or self._baseline is not None or progress.now < self._paused_until:
             return
         is_reader_slow = blocked_s > seconds * BLOCKED_SHARE_MAX
         ends_soon = self.connections == 1 and left_bytes < self.rate * LEFT_S_MIN
         if self.connections < self._connections_max and not (is_reader_slow or ends_soon):
             if self.connections == 1:
                 self.speeds = Speeds(self.rate, node_rate, progress)
-            self._before, self._samples_left = _Before(self.connections, self.rate, node_rate), TRIAL_SAMPLES
+            self._baseline, self._samples_left = _Baseline(self.connections, self.rate, node_rate), TRIAL_SAMPLES
             self.connections = min(2 * self.connections, self._connections_max)
 
     def back_off(self, now: float, connections: int = 1) -> None:
-        """Use fewer connections for a while."""
-        self.connections, self._before = connections, None
+        """Reduce the number of connections to `connections`, and pause the trials."""
+        self.connections, self._baseline = connections, None
         self._paused_until = now + self._pause_s
         self._pause_s *= PAUSE_FACTOR
 
@@ -118,11 +140,12 @@ class Ramp:
         self._pause_s = max(self._pause_s, STREAM_PAUSE_S)
         self.back_off(now)
 
-    def _judge(self, before: _Before, node_rate: float, now: float) -> None:
+    def _judge(self, before: _Baseline, node_rate: float, now: float) -> None:
+        """Evaluate one sample of a trial. Keep the new connections on a gain, or give them up after the last sample."""
         ideal_gain = before.rate * (self.connections / before.connections - 1)
         self._samples_left -= 1
         if min(node_rate - before.node_rate, self.rate - before.rate) >= GAIN_MIN * ideal_gain:
-            self._before = None
+            self._baseline = None
         elif not self._samples_left and before.connections == 1:
             self.return_to_stream(now)
         elif not self._samples_left:
@@ -149,10 +172,11 @@ class Speeds:
         return had_time and size * LAG_FACTOR < median(self._range_rates) * seconds
 
     def is_slower_than_stream(self, progress: Progress) -> bool:
-        """Measure the ranges together, and return whether one stream was faster.
+        """Measure the ranges together, and return whether the stream was faster.
 
-        They are not at fault if other downloads have taken the link, or if the reader is slow. A period without any
-        bytes is ignored: open connections outlast a loss of the uplink, and a new stream might not.
+        A period does not count as slow if the node's total rate held up, because other downloads have then taken the
+        link. Nor does it count if the reader was slow. A period without any bytes is ignored: the network may be down,
+        and open connections survive that while opening a new stream might fail.
         """
         seconds, own_bytes, node_bytes, blocked_s = progress.since(self._period_start)
         if seconds >= SLOWER_S:

@@ -1,22 +1,23 @@
 """Downloads a large blob over several connections, because cloud registries limit the rate of each one.
 
-The reader sees one ordered body. A download starts as the *stream* that the client asked for. When
+The reader sees one ordered body. A download starts as a *stream*: the single response that the client asked for. When
 `mirror.upstream.ramp` wants more connections, they fetch *ranges* ahead of the stream into memory.
 
 | event | the download |
 |---|---|
-| the stream reaches the first range | closes the stream, if the range has begun and their overlap is equal |
+| the stream reaches the first range | closes the stream, if the range has begun and their overlapping bytes match |
 | the ramp is back at one connection, or no memory is left | continues in one stream after the last range |
-| a range lags far behind the others | requests its rest again, on another connection |
+| a range lags far behind the others | requests the rest of that range again, on another connection |
 | all ranges together are slower than the stream was | drops them, and continues in one stream |
 | a range fails | drops the later ranges, and continues in one stream from there |
-| a 429, or an ignored, changed or late range | does the same, and that registry gets no ranges for `REFUSED_S` |
+| a 429, or an ignored, changed or late range | continues in one stream; that registry gets no ranges for `REFUSED_S` |
 | a stream fails | raises, and `mirror.core.content.resuming` finds another source |
 
-So a server that cannot serve ranges costs one request, and its first response is never given up.
+So if a server cannot serve ranges, only the range request is wasted, and the original stream continues.
 
-Ranges are cheap for a blob store or a CDN. A registry or cache that serves blobs itself may read the whole blob, or
-check a password, for each range, and a client cannot see that. `Downloads.should_split` therefore decides by rule.
+Ranges are cheap for a blob store or a CDN. But a registry or cache that serves blobs itself may read the whole blob, or
+check a password, for each range. The agent cannot measure that load, so `Downloads.should_split` decides from the
+settings and from where the response came.
 """
 
 from __future__ import annotations
@@ -45,35 +46,52 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.ranges")
 
 BLOB_BYTES_MIN: Final = 64_000_000
-"""A smaller blob is always one stream. A cloud registry sends it in a second, and on a full link failed trials would
-waste about 5 % of it."""
+"""The minimum size of a download that is split into ranges.
+
+A cloud registry sends a smaller blob within a second, and on a full link failed trials would waste about 5 % of it.
+"""
 MEMORY_BYTES: Final = 48 * 1024 * 1024
-"""The memory for all ranges on the node. It limits the rate to this much in the time that one range takes."""
+"""The memory for all ranges on the node.
+
+It also caps their combined rate, at this many bytes in the time that one range takes.
+"""
 RANGE_BYTES_MIN: Final = 1024 * 1024
+"""The minimum size of a range, except at the end of the blob."""
 RANGE_S: Final = 0.5
-"""A range takes about this long, or `RANGE_LATENCIES` times the server's latency, if the memory allows. Longer ranges
-need fewer requests, but reach the reader and its followers in larger bursts."""
+"""The time that one range should take, if the memory allows.
+
+Longer ranges need fewer requests, but reach the reader and its followers in larger bursts.
+"""
 RANGE_LATENCIES: Final = 4
+"""The time that one range should take in multiples of the server's latency, if that is longer than `RANGE_S`."""
 OVERLAP_BYTES: Final = 4096
 """The number of bytes that both the stream and the first range deliver, so that they can be compared. A proxy may put
 the right header on the wrong bytes.
 """
 BACKLOG_BYTES_MAX: Final = 2 * 1024 * 1024
-"""If more bytes wait in the stream's socket, this node is the bottleneck, and closing the stream would lose them."""
-LATE_S: Final = 2.5
-"""How long the stream waits for the first range to begin. A cache that is still filling holds it back for longer."""
-REFUSED_S: Final = 600.0
-CHECK_S: Final = 0.25
-"""How often the speed of the ranges is checked while the reader waits for one."""
-REPEATS_MAX: Final = 2
-"""How often a range that lags is requested again."""
+"""The number of unread bytes in the stream's socket above which no ranges are started.
 
-_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it, and needs it
+Such a backlog shows that this node is the bottleneck, and closing the stream would lose those bytes.
+"""
+LATE_S: Final = 2.5
+"""How long the stream waits for the first range to begin.
+
+A cache that is still downloading the blob itself delays a range for longer.
+"""
+REFUSED_S: Final = 600.0
+"""How long a registry gets no range requests after it has refused or mishandled one."""
+CHECK_S: Final = 0.25
+"""The interval between checks of the ranges' speed while the reader waits for one of them."""
+REPEATS_MAX: Final = 2
+"""The maximum number of times that a lagging range is requested again."""
+
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it, and only glibc needs it
 
 
 def is_worth_splitting(request: Request, positions: range) -> bool:
-    """Whether enough bytes are requested. A client that names the end of its range splits the blob itself, or measures
-    one connection.
+    """Whether the request is large enough for ranges, and extends to the end of the blob.
+
+    A client that names the end of its range is splitting the blob itself, or is measuring one connection.
     """
     return len(positions) >= BLOB_BYTES_MIN and (request.range is None or request.range.last is None)
 
@@ -81,9 +99,9 @@ def is_worth_splitting(request: Request, positions: range) -> bool:
 class Downloads:
     """The memory, byte counts and rules that the downloads of one node share.
 
-    `connections_max` is the operator's limit for each download, or None for `CONNECTIONS_MAX`. `rule` returns whether
-    the operator has turned ranges on or off for a registry. `peer_bytes` returns the running total of the downloads
-    from peers, which use the same link.
+    - `connections_max` is the operator's limit for each download, or None for `CONNECTIONS_MAX`.
+    - `peer_bytes` returns the running total of the downloads from peers, which use the same link.
+    - `rule` returns whether the operator has turned ranges on or off for a registry, or None if neither.
     """
 
     def __init__(
@@ -99,7 +117,7 @@ class Downloads:
         self.received_bytes = 0
         """The running total of all downloads from registries, including those in one stream."""
         self.responses: WeakSet[Response] = WeakSet()
-        """The responses of those downloads."""
+        """The responses of the running downloads from registries."""
         self._reserved: dict[ParallelBody, int] = {}
         self._refused_until: dict[str, float] = {}
 
@@ -115,8 +133,12 @@ class Downloads:
     def should_split(self, request: Request, response: Response) -> bool:
         """Whether the download that `response` has begun may continue in ranges.
 
-        The registry's rule takes precedence. Without one, ranges are used if the operator has set a number of
-        connections, if the response came from another server, or if the client would request ranges there anyway.
+        The server must accept ranges, and must not have refused one recently. The operator's rule for the registry then
+        decides. Without a rule, ranges are used in any of these cases:
+
+        - The operator has set a number of connections.
+        - A redirect led to another server, such as a blob store.
+        - The client would request ranges from this registry anyway.
         """
         registry = request.repository.registry
         is_wanted = self._rule(registry)
@@ -138,8 +160,9 @@ class Downloads:
         self._refused_until[registry] = now + REFUSED_S
 
     def reserve(self, body: ParallelBody, wanted: int, connections: int) -> int:
-        """Reserve memory for a range, within an equal share for each download. Returns its size, or 0 if none
-        is free.
+        """Reserve up to `wanted` bytes for a range. Return the reserved size, or 0 if too little memory is free.
+
+        Each download may hold an equal share of `MEMORY_BYTES`.
         """
         held = self._reserved.setdefault(body, 0)
         share = MEMORY_BYTES // len(self._reserved)
@@ -161,8 +184,11 @@ class Downloads:
 
 
 class ParallelBody:
-    """The `positions` of a blob, which `stream` has begun to send. `discarded` counts bytes that arrived but were not
-    used.
+    """A body that continues a blob's download over several connections.
+
+    - `stream` is the response that has begun to send the bytes at `positions`.
+    - `url` requests further parts of the blob.
+    - `discarded` is called with the number of bytes that arrived but were not used.
     """
 
     def __init__(
@@ -252,7 +278,7 @@ class ParallelBody:
         if first.head == overlap and not has_failed:
             if self._stream.unread <= max(BACKLOG_BYTES_MAX, sum(each.received for each in self._ranges)):
                 return True
-            self._ramp.back_off(_now())  # dropping the ranges loses less
+            self._ramp.back_off(_now())  # the stream's backlog is larger, so dropping the ranges wastes fewer bytes
         elif not has_failed:
             is_late = first.received < OVERLAP_BYTES
             self._downloads.refused(self._registry, "it held a range back" if is_late else "a range had wrong bytes")
@@ -267,7 +293,7 @@ class ParallelBody:
                 chunk, start = first.chunks.popleft(), first.positions.start + first.taken
                 first.taken += len(chunk)
                 self._downloads.release(self, len(chunk))
-                yield chunk[self._position - start :]  # the stream may have sent the first few
+                yield chunk[self._position - start :]  # the stream may already have delivered the range's first bytes
             elif _now() < self._check_at:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(CHECK_S):
@@ -374,16 +400,21 @@ class ParallelBody:
             log.debug("%s: %d connections at %.1f MB/s", self._url.request.digest, ramp.connections, ramp.rate / 1e6)
 
     def _progress(self) -> Progress:
-        """Count bytes when they reach the socket. They are read in batches, which would make the rates jump."""
+        """Return the running totals, including bytes that still wait in the sockets.
+
+        Bytes are read in batches, so counting only those that were read would make the rates jump.
+        """
         own_bytes = self._received + sum(each.unread for each in self._responses)
         return Progress(_now(), own_bytes, self._downloads.node_bytes(), self._blocked_s)
 
     def _measured(self, response: Response) -> Response:
+        """Include a response's unread bytes in the running totals."""
         self._responses.add(response)
         self._downloads.responses.add(response)
         return response
 
     def _own(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        """Register a task, so that `aclose` cancels and awaits it."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -401,9 +432,13 @@ class ParallelBody:
 
 @dataclass(slots=True, eq=False)
 class _Range:
-    """`chunks` are the bytes between `taken` and `received`. `head` is a copy of the first `OVERLAP_BYTES`.
+    """One range of the blob, and the state of its download.
 
-    `task` runs the latest of its `requests`, which began at the time `requested_at` and the offset `requested_from`.
+    - `received` counts the bytes that have arrived, and `taken` those that the reader has consumed.
+    - `chunks` holds the bytes in between.
+    - `head` is a copy of the first `OVERLAP_BYTES`.
+    - `requests` counts the requests for this range, and `task` runs the latest one.
+    - `requested_at` and `requested_from` are the time and the offset in the range at which that request began.
     """
 
     positions: range

@@ -1,8 +1,10 @@
 """Decides which server gets a client's credentials when a registry redirects.
 
-The registry itself gets them, also after a redirect from http to https. Another server never gets a password. It gets a
-token only if that must be its own: it has challenged an anonymous request, and the registry never has. This is the case
-for a custom domain in front of a public registry. A blob store behind a registry gets no credentials.
+The registry itself gets them, also after a redirect from http to https. Another server never gets a password.
+
+Another server gets a token only if the token must be meant for it. That is so if this server has challenged an
+anonymous request and the registry never has, as with a custom domain that redirects to a public registry. A blob store
+behind a registry gets no credentials.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
     Fields = Sequence[tuple[str, str]]
 
 REGISTRIES_MAX: Final = 1024
-"""The maximum number of registries whose challenger is remembered. For any others, no token follows a redirect."""
+"""The maximum number of registries in `Challengers`. For any further registry, no token follows a redirect."""
 
 _CREDENTIALS: Final = frozenset({"authorization", "cookie", "proxy-authorization"})
 
@@ -29,7 +31,7 @@ def is_same_server(registry: Origin, target: Origin) -> bool:
 
 
 class Challengers:
-    """For each registry, the one server that has challenged its clients."""
+    """For each registry, the redirect target that has challenged its clients, if no other server has done so."""
 
     def __init__(self) -> None:
         self._challengers: dict[Origin, Origin | None] = {}  # None: the registry itself, or several servers

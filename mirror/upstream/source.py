@@ -1,15 +1,17 @@
 """The registries as a source. Each request is sent as the client sent it, with the client's own credentials.
 
 A challenge (401 with WWW-Authenticate) goes back to the client unchanged. The client then authenticates to the
-registry's token server, and comes back with the header that is passed on here. Redirects are followed byte for byte,
-because links to storage are signed. The header goes only to the server that asked for it (`mirror.upstream.redirects`).
-Neither a name nor a redirect can lead to an address that is private to this node (`mirror.upstream.address_guard`). A
-registry's other mirrors are asked first (`mirror.upstream.mirrors`), and the agent may have a login for them
-(`mirror.upstream.cache_logins`).
+registry's token server, and repeats its request with an Authorization header, which the agent passes on. That header
+goes only to the server that asked for it (`mirror.upstream.redirects`).
+
+The URL of a redirect is used byte for byte, because links to storage are signed. Neither a name nor a redirect can lead
+to an address that is private to this node (`mirror.upstream.address_guard`). A registry's other mirrors are asked first
+(`mirror.upstream.mirrors`), and the agent may have a login for them (`mirror.upstream.cache_logins`).
 
 A 2xx is content, if it matches the request. A 4xx applies to this client and is relayed only to it. A 429, a 5xx, a
 timeout or an invalid response means that the registry is unavailable, so the cluster or the runtime takes over. While
-only this agent cannot reach a registry (`mirror.pull.outages`), requests to it fail at once.
+the runtime reaches a registry and this agent does not (it is *cut off*, see `mirror.pull.outages`), requests to that
+registry fail at once.
 """
 
 from __future__ import annotations
@@ -80,33 +82,44 @@ if TYPE_CHECKING:
     from mirror.upstream.endpoints import Registries, RuntimeTls
 
 CONNECT_TIMEOUT_S: Final = 5.5
-"""After this a download is left to the runtime. A pull of a known tag connects again (`mirror.pull.outages`)."""
+"""The timeout for connecting to a registry.
+
+When it expires, a download is left to the runtime. A pull of a known tag tries again (`mirror.pull.outages`).
+"""
 READ_TIMEOUT_S: Final = 24.0
-"""The longest silence before the first bytes of a response's body. It is a little less than a client waits
-(`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`), because a client that falls back has to wait again at the registry.
+"""The timeout for a response's headers, and for the first bytes of its body.
+
+It is a little less than a client waits (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`). Giving up much earlier would not
+help, because a client that falls back has to wait again at the registry.
 """
 BODY_S_MAX: Final = 10.0
 """The time limit for a small body that is read whole, such as a token or a list."""
 TOKEN_BYTES_MAX: Final = 64 * 1024
+"""The maximum size of a token server's response."""
 
 GREETING_S_MAX: Final = 4.0
-"""How long a registry may take to report whether it requires authentication."""
+"""The timeout for `/v2/`, the request that shows whether a registry requires authentication."""
 SILENT_GREETING_S_MAX: Final = 0.2
-"""The limit for a registry whose latest request, within `SILENT_S`, got no answer."""
+"""The timeout for `/v2/` if the registry's latest request got no answer, and failed within the last `SILENT_S`."""
 
 PROBE_S_MAX: Final = 6.0
-"""How long each request of a probe may take: a little more than connecting may."""
+"""The timeout for each request of a probe (`Upstream.probe`). It is a little longer than `CONNECT_TIMEOUT_S`."""
 SHOWING_S_MAX: Final = 10.0
-"""How long a registry may take to show that a client can see a repository."""
+"""The timeout for all requests of `Upstream.shows_repository` together."""
 
 HASHED_BYTES_MAX: Final = 64 * 1024
-"""An answer up to this size that does not name its digest authorizes a client only if it hashes to that digest: it
-could be a login prompt. Raising it costs the registry more bytes for each node."""
+"""The size up to which a blob is downloaded and hashed to authorize a client, if the response names no digest.
+
+Such a small response could be a login prompt instead of the blob. A higher value makes each node download more bytes
+from the registry.
+"""
 
 FIRST_BYTE: Final = ByteRange(0, 0)
 _SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+"""The errors which mean that this node has run out of file descriptors or memory."""
 _MANIFESTS: Final = f"{OCI_INDEX}, {DOCKER_LIST}, */*"
-_USUAL: Final = (("User-Agent", "skvaller"), ("Accept", "*/*"), ("Accept-Encoding", "identity"))
+_DEFAULT_HEADERS: Final = (("User-Agent", "skvaller"), ("Accept", "*/*"), ("Accept-Encoding", "identity"))
+"""The headers of every request, unless the caller or the endpoint sets them."""
 
 
 class Attesting(Protocol):
@@ -122,11 +135,13 @@ class Attesting(Protocol):
 
 
 class Upstream:
-    """Every registry as a `Source`; used inside `async with`.
+    """A `Source` for all registries. It must be used inside `async with`.
 
-    `fetched` receives a registry's name and the bytes that came from it. Failures are noted in the request's trace.
-    A large blob may be downloaded in parallel ranges. `mirror.upstream.ranges.Downloads` describes `connections_max`,
-    `peer_bytes` and `ranges_rule`. `find_login` reads `cache_auth_file`.
+    Failures are recorded in the request's trace, and a large blob may be downloaded in parallel ranges.
+
+    - `fetched` is called with a registry's name and a number of bytes that came from it.
+    - `connections_max`, `peer_bytes` and `ranges_rule` are the arguments of `mirror.upstream.ranges.Downloads`.
+    - `find_login` looks up the agent's login for a cache in `cache_auth_file`.
     """
 
     def __init__(
@@ -177,7 +192,7 @@ class Upstream:
             return await describe(itself, request)
 
     async def open(self, request: Request) -> Content:
-        """Open by digest; small objects come back verified."""
+        """Open an object by digest. A small object is verified before it is returned."""
         with request.trace.failures_of("upstream"):
             content = await self._mirrors.first(request, self._open)
         registry = request.repository.registry
@@ -195,16 +210,17 @@ class Upstream:
         return await self.token(registry, challenge, None)
 
     async def token(self, registry: str, challenge: Challenge, authorization: str | None) -> str:
-        """A token for the client with this header, or an anonymous one. Raises `UnavailableError`.
+        """Fetch a token with this Authorization header, or an anonymous one. Raises `UnavailableError`.
 
         If the registry uses TLS, so must its token server. Otherwise others could read the token and use it.
         """
         return await self._token(registry, challenge, {"Authorization": authorization} if authorization else {})
 
     async def try_token(self, registry: str, challenge: Challenge) -> str | None:
-        """Test a token server; an anonymous token, or None if it sends none or the agent may not ask it.
+        """Test a token server by requesting an anonymous token.
 
-        Raises `TokenServerError` if it is down or answers 401, 403 or 429.
+        Return None if the server sends no token or the agent may not contact it. Raises `TokenServerError` if the
+        server is down or answers 401, 403 or 429.
         """
         try:
             return await self.token(registry, challenge, None)
@@ -218,7 +234,7 @@ class Upstream:
             return None
 
     async def _cache_token(self, registry: str, challenge: Challenge, password: str) -> str:
-        """A token for the agent's own login, which follows no redirect to another server."""
+        """Fetch a token with the agent's own login for a cache. A redirect to another server does not get the login."""
         return await self._token(registry, challenge, {}, password)
 
     async def _token(
@@ -247,9 +263,9 @@ class Upstream:
         return token
 
     async def greet(self, registry: str, authorization: str | None) -> None:
-        """Raise `RefusedError` with the registry's challenge if it requires authentication.
+        """Request `/v2/`, and raise `RefusedError` with the registry's challenge if it requires authentication.
 
-        An unavailable registry requires none, so that clients can still pull from the cluster.
+        An unavailable registry is treated as requiring none, so that clients can still pull from the cluster.
         """
         headers = {} if authorization is None else {"Authorization": authorization}
         is_silent = registry in self.condition.silences(SILENT_S)
@@ -273,9 +289,10 @@ class Upstream:
         return url if itself.gives and itself.resolves else None
 
     async def probe(self, repository: Repository, tag: Tag) -> UnavailableError | None:
-        """Ask the registry itself for a tag that does not exist, as a runtime would, even while the agent is cut off.
+        """Test the registry itself by requesting a tag that does not exist, with the same steps as a runtime.
 
-        Returns the failure, or None if the registry refused the request as a working one does.
+        The request is sent even while the agent is cut off. Return the failure, or None if the registry refused the
+        request as a working registry does.
         """
         registry, failure = repository.registry, None
         try:
@@ -322,9 +339,10 @@ class Upstream:
         return len(self._registries.endpoints(registry)) > 1
 
     async def shows_repository(self, request: Request, image: Digest) -> bool:
-        """Whether the registry lets this client see a repository, for one of whose tags it has answered 404.
+        """Whether the registry lets this client see a repository. It is called after a 404 for one of its tags.
 
-        Some registries answer 404 to hide a private repository. `image` is what the tag last pointed to.
+        Some registries answer 404 to hide a private repository, so the 404 alone does not prove that the tag was
+        deleted. `image` is the digest that the tag last pointed to.
         """
         registry = request.repository.registry
         with suppress(SourceError, TimeoutError):
@@ -345,7 +363,9 @@ class Upstream:
         return False
 
     async def list(self, request: ListingRequest) -> Listing:
-        """Ask for one page of a list of tags or referrers. Raises `UnusableError` when a page came, but not whole."""
+        """Request one page of a list of tags or referrers. Raises `UnusableError` if the page is incomplete or too
+        large.
+        """
         registry = request.repository.registry
         with inconclusive_unless_outage():
             response = await self._send("GET", registry, self._itself(registry), request.path, _client_headers(request))
@@ -361,10 +381,12 @@ class Upstream:
         return Listing.read(response.headers, body)
 
     def _streamed(self, registry: str, size: int) -> None:
+        """Count bytes of a download in one stream. `ParallelBody` adds its bytes to `Downloads` itself."""
         self._downloads.received_bytes += size
         self._fetched(registry, size)
 
     def _itself(self, registry: str) -> Endpoint:
+        """Return the endpoint of the registry itself, as opposed to its mirrors."""
         return self._registries.endpoints(registry)[-1]
 
     async def _open(self, endpoint: Endpoint, request: Request) -> Content:
@@ -395,7 +417,8 @@ class Upstream:
 
     async def _describe(self, endpoint: Endpoint, request: Request) -> Descriptor:
         describe = self._describe_blob if request.kind is Kind.BLOB else self._describe_manifest
-        has_password = is_basic(request.authorization)  # it is not tried twice, which could lock the account
+        # a refused password is not sent twice, which could lock the account
+        has_password = is_basic(request.authorization)
         async with asyncio.timeout(self._answer_s_max(endpoint, request)):
             if has_password and request.kind is Kind.BLOB:
                 return await describe(endpoint, request)
@@ -420,7 +443,10 @@ class Upstream:
         return read_head(request, response)[0]
 
     async def _prove_blob(self, endpoint: Endpoint, request: Request) -> Descriptor:
-        """Describe a blob, if the answer is that blob: a login page has status 200 too, and may support ranges."""
+        """Describe a blob, and check that the response really is that blob.
+
+        The status is not enough: a login page has status 200 too, and may even support ranges.
+        """
         request = request.in_part(FIRST_BYTE)
         response = await self._ask("GET", endpoint, request)
         response.close()
@@ -436,7 +462,7 @@ class Upstream:
         return descriptor
 
     async def _describe_manifest(self, endpoint: Endpoint, request: Request) -> Descriptor:
-        """Read the manifest itself. A web page must not become a tag, whatever its status."""
+        """Describe a manifest by downloading it. This keeps a tag from resolving to a web page that has status 200."""
         registry = request.repository.registry
         response = await self._ask("GET", endpoint, request.in_part(None))
         data = await _read(response, MANIFEST_BYTES_MAX, registry)
@@ -450,11 +476,15 @@ class Upstream:
         return Descriptor(media_type, digest, len(data))
 
     def _answer_s_max(self, endpoint: Endpoint, request: Request) -> float | None:
+        """Return the timeout for an endpoint's response. None for the registry itself, or if `Mirrors` sets it."""
         is_itself = endpoint == self._itself(request.repository.registry)
         return None if is_itself or may_be_slow(endpoint, request) else MIRROR_S_MAX
 
     async def _ask(self, method: str, endpoint: Endpoint, request: Request) -> Response:
-        """A response whose status is in `OPENED`. Otherwise raises `RefusedError` or `UnavailableError`."""
+        """Request an object from one endpoint, and return a response whose status is in `OPENED`.
+
+        Raises `RefusedError` or `UnavailableError` for any other outcome.
+        """
         registry = request.repository.registry
         itself = endpoint == self._itself(registry)
         path = _path(endpoint, request.repository, request.kind, request.reference, is_mirror=not itself)
@@ -463,7 +493,8 @@ class Upstream:
             response = await self.caches.send(request.repository, endpoint, lambda login: send(login=login))
         else:
             response = await send()
-        is_counted = itself and method == "GET" and request.kind is Kind.MANIFEST  # by Docker Hub's rate limit
+        # Docker Hub's rate limit counts these
+        is_counted = itself and method == "GET" and request.kind is Kind.MANIFEST
         if response.status in OPENED:
             if is_counted:
                 self.condition.downloaded(registry)
@@ -490,6 +521,7 @@ class Upstream:
         *,
         login: str | None = None,
     ) -> Response:
+        """Call `_request`, unless the endpoint is a registry from which the agent is cut off."""
         if (why := self.condition.cut_off.get(registry)) and endpoint == self._itself(registry):
             raise CutOffError(f"{registry} does not answer the agent: {why}")
         return await self._request(method, registry, endpoint, path, headers, is_real=path != "/v2/", login=login)
@@ -505,6 +537,7 @@ class Upstream:
         is_real: bool,
         login: str | None = None,
     ) -> Response:
+        """Call `_exchange`, and record whether the server answered. `is_real` is false for probes and `/v2/`."""
         if not endpoint.gives:
             raise not_allowed(registry)
         server = Server.REGISTRY if endpoint == self._itself(registry) else Server.MIRRORS
@@ -519,13 +552,14 @@ class Upstream:
     async def _exchange(
         self, method: str, server: str, endpoint: Endpoint, path: str, headers: Mapping[str, str]
     ) -> Response:
+        """Send one request with the endpoint's headers and TLS settings. `server` names it in error messages."""
         assert self._client is not None, "an upstream is used inside `async with`"
         try:
             fields = list(headers.items())
             return await self._client.request(
                 method,
                 endpoint.address(path),
-                [*fields, *without(_USUAL, [*fields, *endpoint.headers])],
+                [*fields, *without(_DEFAULT_HEADERS, [*fields, *endpoint.headers])],
                 private=endpoint.headers,
                 tls=self._registries.contexts(endpoint),
                 tls_first=endpoint.tls_first,
@@ -545,7 +579,11 @@ def _is_server_error(response: Response) -> bool:
 
 
 def _is_outage(error: Exception) -> bool:
-    """Whether a request got no answer. A client on this node could cause a local shortage, so that does not count."""
+    """Whether an error means that the server did not answer.
+
+    A lack of descriptors or memory on this node does not count, because a local client could cause it to fake an
+    outage.
+    """
     cause = getattr(error, "os_error", error)
     return isinstance(cause, OSError) and not isinstance(error, RedirectError) and cause.errno not in _SHORTAGES
 
@@ -559,6 +597,8 @@ def _check_manifest(request: Request, data: bytes) -> None:
 
 
 class _CountedBody(ObservedBody):
+    """A body that reports its bytes to `fetched`, and its start and end to the registry's health."""
+
     def __init__(self, body: Body, fetched: Callable[[str, int], None], condition: Condition, registry: str) -> None:
         super().__init__(body)
         self._fetched = fetched

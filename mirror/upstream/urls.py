@@ -42,7 +42,11 @@ class Origin(NamedTuple):
 
 
 class Url(NamedTuple):
-    """`target` is the path with the query; `login` is the header's value for credentials in the URL, or ""."""
+    """A parsed URL.
+
+    - `target` is the path with the query.
+    - `login` is the Authorization header for the credentials in the URL, or "" if it has none.
+    """
 
     origin: Origin
     target: str
