@@ -11,5 +11,5 @@ from typing import TYPE_CHECKING
 
 from mirror.compat import released
 
-if not TYPE_CHECKING:  # a former module had this name
+if not TYPE_CHECKING:  # earlier releases had a module `mirror.pull`, whose names must still resolve
     __getattr__ = released.names_of(__name__)

@@ -37,9 +37,10 @@ log = logging.getLogger("mirror.admission")
 
 
 class Admission:
-    """`pull` and `lists` (a `Source` and a `Lists`) for the requests that the policy allows.
+    """Wraps a `Source` (`pull`) and a `Lists` (`lists`), and passes on only the requests that the policy allows.
 
-    `named` is called with the manifest that a tag resolved to, unless its registry is protected.
+    After `resolve` has resolved a tag, `named` is called with a request for the resulting manifest. It is not called
+    for a protected registry.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Admission:
             return await self._pull.resolve(request)
 
     async def resolve_for_jobs(self, request: Request, log_in: LogIn) -> Descriptor:
-        """Resolve a tag with a job agent's anonymous token. The caller has to prove that the image is public."""
+        """Resolve a tag for a CI job, with an anonymous token. The caller has to prove that the image is public."""
         with self._admitted(request):
             return await self._tags.resolve(request, log_in)
 
@@ -107,7 +108,9 @@ class Admission:
             raise NotFoundError(f"{repository} is not mirrored")
 
     def _log_loopback(self, registry: str) -> None:
-        """Log once that a loopback registry is not mirrored, because no rule of the operator's explains it."""
+        """Log once that a loopback registry is not mirrored. That is a default, which the operator's rules do
+        not show.
+        """
         is_new = registry not in self._logged and len(self._logged) < REGISTRIES_MAX
         if is_new and is_loopback(registry) and not self._policy().of(registry).mirror:
             self._logged.add(registry)
@@ -115,9 +118,12 @@ class Admission:
 
 
 class Switched:
-    """Serves peers while mirroring is on, and objects of a protected registry only to peers that protect it too.
+    """The source for peers' requests. It serves nothing while the kill switch has turned mirroring off.
 
-    `source` includes objects in flight. `store` has only stored ones, behind `mirror.pull.provenance`.
+    An object of a protected registry is served only to peers that protect that registry too.
+
+    - `source` has the stored objects and those that are still being downloaded.
+    - `store` has only stored objects, and checks where they came from (`mirror.pull.provenance`).
     """
 
     def __init__(self, source: Source, policy: Callable[[], Policy], store: Source | None = None) -> None:
@@ -128,7 +134,11 @@ class Switched:
     at_hand = released.Method("cached_objects.switched_at_hand")
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. For a protected registry only the store answers: the peer takes that as provenance."""
+        """Describe an object for a peer.
+
+        For a protected registry only the store may answer, because the peer takes a positive answer as proof that the
+        object belongs to the requested repository.
+        """
         self._check(request)
         if self._store is not None and Protection.parse(request.protection).covers(request.repository.registry):
             return await self._store.resolve(request)
@@ -155,7 +165,7 @@ class Switched:
 
 @contextmanager
 def _without_password_retries(authorization: str | None) -> Iterator[None]:
-    """Leave the challenge out of the answer to a password that was refused."""
+    """Remove the challenge from a 401 for a password, so that the runtime does not try that password again."""
     try:
         yield
     except RefusedError as refusal:

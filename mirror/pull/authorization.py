@@ -1,17 +1,19 @@
 """Decides whether a client may have an object of a protected registry (`authorize = "upstream"`).
 
-The agent asks the registry with the client's own header, never with a login of its own, and relays a refusal. A request
-needs two things:
+The agent asks the registry with the client's own Authorization header, never with a login of its own, and relays a
+refusal. A request is served if both of these hold:
 
 1. The client is *admitted* to the repository: the registry served it an object of that repository. This is cached for
    `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. A repository that the registry
    serves anonymously is public.
-2. The repository has the object. Either the registry said so (it is *attested*), or a manifest of the repository lists
-   it and some node stores it under that repository (`mirror.pull.provenance`). A manifest alone proves nothing: its
-   author can list any digest, and objects in flight are shared between all repositories of a registry.
+2. The repository has the object. Either the registry said so (the object is then *attested*), or a manifest of the
+   repository lists the object and some node stores it under that repository (`mirror.pull.provenance`).
 
-`unreachable = "open"` admits every client only if the registry does not answer at all
-(`mirror.upstream.error_responses`), and is down for the runtime too (`mirror.pull.outages.detection`).
+A manifest alone does not prove the second point. Its author can list any digest, and objects that are still being
+downloaded are shared between all repositories of a registry.
+
+With `unreachable = "open"`, every client is admitted during an outage. That requires that the registry does not answer
+at all (`mirror.upstream.error_responses`), and is down for the runtime too (`mirror.pull.outages.detection`).
 `mirror.upstream.source.Upstream.authorize` defines what counts as an authorization.
 
 The cost is one or two HEAD requests for each pull, and a one-byte GET for each layer that no node stores yet.
@@ -47,21 +49,29 @@ Element = TypeVar("Element")
 log = logging.getLogger("mirror.authorization")
 
 YES_S: Final = 300.0
-"""How long an authorization is cached. More saves requests, but a client that lost access keeps it for as long."""
+"""How long an authorization is cached.
+
+A higher value saves requests, but a client whose access was revoked can keep pulling for that long.
+"""
 NO_S: Final = 60.0
 """How long a repository counts as private before the agent tries an anonymous token again."""
 CLIENTS_MAX: Final = 4096
+"""The maximum number of cached authorizations, and of repositories known to be private. The oldest is dropped first."""
 OBJECTS_MAX: Final = 65536
-"""The limits for cached authorizations and attested objects. The oldest entry is dropped first."""
+"""The maximum number of attested objects, and of objects listed by manifests. The oldest is dropped first."""
 
 _ANONYMOUS: Final = b""
+"""The cache key that stands for a client without credentials."""
 
 
 class Authorization:
-    """Asks the registries, and caches their answers. `key` hashes headers; `clock` is in seconds of Unix time.
+    """Asks the registries whether a client is authorized, and caches their answers.
 
-    `stored` describes the objects that some node stores under the requested repository. It is needed wherever
-    objects in flight are shared; without it, manifests are trusted. Without `outages`, the runtime is not asked.
+    - `clock` returns Unix time in seconds.
+    - `key` is the secret with which Authorization headers are hashed.
+    - `stored` describes the objects that some node stores under the requested repository. Without it, manifests are
+      trusted, which is unsafe wherever running downloads are shared.
+    - `outages` confirms that a registry is down for the runtime too. Without it, the agent's own failure is enough.
     """
 
     def __init__(
@@ -96,7 +106,10 @@ class Authorization:
     def admits_unasked(
         self, repository: Repository, authorization: str | None, failure: UnavailableError | None = None
     ) -> bool:
-        """Whether a client may be served after the registry's `failure`, by the cache or by `unreachable = "open"`."""
+        """Whether a client may be served although the request to the registry ended in `failure`.
+
+        That is so if `admits` accepts the client, or if the rule `unreachable = "open"` applies.
+        """
         return self._opens(repository.registry, failure) or self.admits(repository, authorization)
 
     async def check(self, request: Request) -> None:

@@ -4,13 +4,14 @@ These clients take a whole image from the host that served its manifest. If that
 though the registry has it. So the agent first resolves each blob. If one is missing, it answers 404 for the manifest,
 and the client pulls the whole image from the registry.
 
-An index binds these clients too. When an index comes from a node, the agent asks the registry whether it would serve
-that index to this client. If it refuses, everything that the index lists must be available. During an outage no source
-has more, so the index is served.
+The same holds for the host that served an image index. So when an index comes from a node, the agent asks the registry
+whether it would serve that index to this client. If the registry refuses, the index is served only if everything that
+it lists is available. During an outage the index is served unchecked, because falling back to the registry could not
+help.
 
 Why a blob is missing does not matter: a 401, a 403 or a timeout also turns the manifest into a 404. Only a refusal of
-the manifest itself is relayed. These clients read challenges at `/v2/` only (`mirror.config.settings.registry_ports`),
-and send the registry's credentials only to the registry.
+the manifest itself is relayed. Relaying a blob's challenge would not help, because these clients read challenges at
+`/v2/` only (`mirror.config.settings.registry_ports`), and send the registry's credentials only to the registry.
 """
 
 from __future__ import annotations
@@ -32,15 +33,17 @@ if TYPE_CHECKING:
     from mirror.upstream.source import Attesting
 
 ASKED_AT_ONCE_MAX: Final = 8
+"""The maximum number of a manifest's objects that are checked concurrently."""
 ATTESTED_S_MAX: Final = 1.0
-"""How long the registry may take to authorize an index. After that it counts as down."""
+"""The timeout for the registry to authorize an index. When it expires, the index is served as in an outage."""
 
 
 class AllOrNothing:
-    """A `Source` in front of another one. It checks the requests that have `Request.all_or_nothing`.
+    """A `Source` in front of another one. It checks the requests that have `Request.all_or_nothing` set.
 
-    `registries` authorize an index; without them every index is served. A registry that `is_down` is not asked: it
-    may still send challenges.
+    - `registries` is asked whether the client may have an index. Without it, every index is served.
+    - `is_down` returns whether a registry has an outage. Such a registry is not asked, because it may still send
+      challenges, which would look like refusals.
     """
 
     def __init__(

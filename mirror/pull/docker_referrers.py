@@ -1,7 +1,7 @@
 """Keeps Docker's lookup of signatures from failing a pull during an outage (`mirror.core.content.signature_lookups`).
 
-Docker pulls an image whether or not it is signed, so it is told that there are no referrers. No other client is: to a
-signature checker, an empty list means "unsigned".
+Docker pulls an image whether or not it is signed, so the agent can safely tell it that there are no referrers. Other
+clients never get that answer, because a signature checker would take an empty list to mean "unsigned".
 """
 
 from __future__ import annotations
@@ -28,32 +28,40 @@ _LOOKUP: Final = re.compile(rf"/(?:(?P<list>referrers)/sha256:[0-9a-f]{{64}}|man
 
 
 class DockerReferrersMiddleware:
-    """Answers Docker's lookups with "none" if the registry cannot answer them."""
+    """Answers Docker's signature lookups with "no referrers" if the registry cannot answer them."""
 
     def __init__(self, app: ASGIApp, upstream: Upstream) -> None:
         self._app = app
         self._upstream = upstream
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on, unless it is such a lookup."""
+        """Pass the request on, unless it is a signature lookup from Docker."""
         lookup = _LOOKUP.search(scope["path"]) if scope.get("method") == "GET" else None
         if lookup is None or not is_docker(Headers(scope=scope).get("user-agent", "")):
             await self._app(scope, receive, send)
             return
         registry = read_registry(scope)
-        none: Response = ErrorResponse(Code.MANIFEST_UNKNOWN, "the registry is down, and no referrers are known")
+        no_referrers: Response = ErrorResponse(
+            Code.MANIFEST_UNKNOWN, "the registry is down, and no referrers are known"
+        )
         if lookup["list"]:
-            none = JSONResponse({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": []}, media_type=OCI_INDEX)
+            no_referrers = JSONResponse(
+                {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": []}, media_type=OCI_INDEX
+            )
         if self._upstream.condition.is_down(registry):
-            await none(scope, receive, send)
+            await no_referrers(scope, receive, send)
         elif lookup["list"] and self._upstream.has_mirrors(registry):
-            # The agent asks only the registry for lists, and a firewall may block that. Docker asks the next mirror.
+            # The agent asks only the registry itself for lists, and a firewall may block that request. After a 404,
+            # Docker asks its next mirror.
             await ErrorResponse(Code.NAME_UNKNOWN, "ask the next mirror")(scope, receive, send)
         elif not await self._try(scope, receive, send):
-            await none(scope, receive, send)
+            await no_referrers(scope, receive, send)
 
     async def _try(self, scope: Scope, receive: Receive, send: Send) -> bool:
-        """Let the app answer. Returns False, and sends nothing, if it failed and Docker would fail too."""
+        """Let the app answer, and return whether its response was sent.
+
+        A 503 is held back, because Docker would fail at the registry too. It is sent if only the agent is cut off.
+        """
         is_sent = True
 
         async def send_unless_failed(message: Message) -> None:

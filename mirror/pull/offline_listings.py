@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.known_lists")
 
 ASKED_S_MAX: Final = 15.0
-"""How long the registry may take for a list."""
+"""The timeout for a list request to the registry."""
 
 WARNING: Final = "the registry does not answer; this list comes from the cluster and may be incomplete"
 
@@ -56,7 +56,7 @@ class Referring(Protocol):
 
 
 class KnownLists:
-    """A `Lists` that asks `registries`, and lists what is known while they are down."""
+    """A `Lists` that asks `registries`. While a registry is down, it builds the list from `known` and `store`."""
 
     def __init__(
         self,

@@ -1,13 +1,15 @@
 """The operator's rules for each registry: what is mirrored, how tags are resolved, and which clients are authorized.
 
-Rules depend on names only, so this module has no I/O and no state. `mirror.pull.admission` applies them first.
+Rules depend on names only, so this module has no I/O. `mirror.pull.admission` applies them first. A registry is
+*protected* if it has to authorize each client (`authorize = "upstream"`).
 
 **Patterns.** `*` matches any text, including slashes, and `?` matches one character. An image pattern is `<repository>`
 or `<repository>:<tag>`: `team/*`, `*:latest`, `library/nginx:1.*`. Registry names can be patterns too.
 
-**Which table applies.** One table applies to each registry, and `mirror.p2p.cluster.protection` picks it. Missing keys
-come from the table `*`, and then from the defaults. A loopback name means another registry on each machine, so it is
-mirrored only if a table other than `*` matches it.
+**Which table applies.** The settings file has tables of rules, `[registries."<name>"]`. One table applies to each
+registry, and `mirror.p2p.cluster.protection` picks it. Missing keys come from the table `*`, and then from the
+defaults. A loopback name means a different registry on each machine, so it is mirrored only if a table other than `*`
+matches it.
 """
 
 from __future__ import annotations
@@ -28,9 +30,12 @@ if TYPE_CHECKING:
     from mirror.core.oci import Reference, Repository, Tag
 
 TAG_TTL_S: Final = 300.0
+"""The default time for which the cluster reuses a registry's answer, with `tags = "cluster"`."""
 TAG_MOMENT_S: Final = 1.0
-"""With `tags = "upstream"`, nodes that ask within this time share one answer. More hides a push for as long. Less makes
-more nodes of a rollout ask the registry."""
+"""The time within which nodes share one answer of the registry, with `tags = "upstream"`.
+
+A push may go unnoticed for this long. With a lower value, more nodes of a rollout ask the registry.
+"""
 
 
 class Tags(Enum):
@@ -99,9 +104,11 @@ class RegistryPolicy:
     parallel_ranges: bool | None = None
 
     def mirrors(self, name: str, reference: Reference | None) -> bool:
-        """Whether an object of a repository is mirrored; None stands for the repository's lists.
+        """Whether an object of the repository `name` is mirrored. A `reference` of None stands for the repository's
+        lists.
 
-        A pattern with a tag includes all digests of its repositories and excludes none.
+        A digest does not show its tag. So in `include`, a pattern with a tag matches all digests of its repositories,
+        and in `exclude` it matches none.
         """
         if self.include == ("*",) and not self.exclude:
             return self.mirror
@@ -117,25 +124,26 @@ class RegistryPolicy:
         return self.tags
 
     def tag_age_max_s(self, name: str, tag: Tag) -> float:
-        """How old the registry's answer to another node may be."""
+        """The maximum age of an answer that another node got from the registry, for this node to use it."""
         return self.tag_ttl_s if self.tag_rule(name, tag) is Tags.CLUSTER else TAG_MOMENT_S
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The rules for all registries, by name or pattern, in the order of the file. Each includes the keys of `*`.
+    """The rules for all registries.
 
-    `mirroring` off is the kill switch: nothing is mirrored.
+    `registries` is keyed by name or pattern, in the order of the file. Each entry already includes the values that it
+    inherits from `*`. `mirroring` is False while the kill switch is set, and nothing is mirrored then.
     """
 
     registries: Mapping[str, RegistryPolicy] = field(default_factory=dict)
     mirroring: bool = True
     others: Protection = Protection()
-    """What other members protect."""
+    """The registries that other members protect."""
     own: Protection = field(init=False)
-    """What the rules here protect."""
+    """The registries that this node's rules protect."""
     protection: Protection = field(init=False)
-    """Both together: the content of these registries is served only to clients that the registry authorizes."""
+    """The union of `own` and `others`. Content of these registries is served only to clients that they authorize."""
 
     _of: Callable[[str], RegistryPolicy] = field(init=False, repr=False, compare=False)
 
@@ -174,7 +182,7 @@ class Policy:
 
 _DEFAULT: Final = RegistryPolicy()
 REGISTRIES_MAX: Final = 64
-"""The rules of this many registries are cached, because every request needs them."""
+"""The number of registries whose rules are cached. Every request needs these rules."""
 _NOT_MIRRORED: Final = RegistryPolicy(mirror=False)
 
 
@@ -195,7 +203,10 @@ def _rules_of(registries: Mapping[str, RegistryPolicy], registry: str) -> Regist
 
 
 def _covers(pattern: str, name: str, tag: Tag | None, *, whole: bool) -> bool:
-    """Whether a pattern matches. Without a tag, a pattern that has one matches unless the `whole` must match."""
+    """Whether an image pattern matches a repository and a tag.
+
+    If `tag` is None and the pattern has a tag, the pattern matches only if `whole` is False.
+    """
     repositories, colon, tags = pattern.partition(":")
     if repositories != "*" and not fnmatchcase(name, repositories):
         return False

@@ -17,8 +17,9 @@ if TYPE_CHECKING:
 class RuleInForce:
     """The rules for one registry, for the registries that match a pattern, or (`*`) for all others.
 
-    `protected_by_others` means that only another node's rules protect it. `credentials` names the configured headers
-    and certificates that authorize this node there, and with it all of its clients.
+    - `protected_by_others` means that only another node's rules protect the registry.
+    - `credentials` names the configured headers and certificates that authorize this node at the registry. All of the
+      node's clients benefit from them.
     """
 
     registry: str

@@ -42,8 +42,9 @@ many nodes must not add to a rollout's requests. A pull with a password is check
 CHECK_S_MAX: Final = 5.0
 """The time limit for one check. `skvaller doctor` waits for it."""
 REPOSITORIES_MAX: Final = 1024
-"""The most repositories that an agent checks between two starts."""
+"""The maximum number of repositories that an agent checks until it restarts."""
 CHECKS_AT_ONCE_MAX: Final = 4
+"""The maximum number of concurrent checks."""
 
 _DENIED: Final = frozenset({401, 403})
 
@@ -64,7 +65,9 @@ class PrivateImages:
         self._found: dict[str, Repository] = {}  # one private repository of each registry
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. containerd may send its credentials only with this request for a manifest."""
+        """Describe an object. This also schedules a check, because containerd may send credentials only with
+        its HEAD.
+        """
         descriptor = await self._source.resolve(request)
         self._schedule_check(request, descriptor.digest)
         return descriptor
@@ -107,7 +110,10 @@ class PrivateImages:
         return not policy.is_protected(registry) and not policy.of(registry).authorize_is_set
 
     def _needs_check(self, registry: str) -> bool:
-        """A registry behind a cache is not checked: the agent must not bypass the cache, and may be unable to."""
+        """Whether a registry is open, has no known private repository yet, and has no other mirrors.
+
+        A registry behind a cache is not checked, because the agent must not bypass the cache and may be unable to.
+        """
         return registry not in self._found and self._is_open(registry) and not self._upstream.has_mirrors(registry)
 
     async def _check(self, request: Request, delay_s: float, hurry: asyncio.Event) -> None:
@@ -144,7 +150,8 @@ class PrivateImages:
                     raise UnavailableError("the token server sent no token") from refusal
                 await self._upstream.authorize(replace(request, authorization=f"Bearer {token}"))
         except RefusedError as refusal:
-            # Some registries hide private repositories behind a 404. With `keep`, it can also mean a deleted image.
+            # Some registries hide private repositories behind a 404. With `deleted = "keep"`, a 404 can also mean that
+            # the image was deleted.
             is_hidden = refusal.status == 404 and self._policy().of(registry).deleted is not Deleted.KEEP
             return is_hidden or refusal.status in _DENIED
         except TokenServerError as error:

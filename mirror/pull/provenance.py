@@ -1,23 +1,24 @@
 """Serves a stored object only under the names that it came from, once any registry is protected.
 
 A client chooses the registry in its request, and could name one that authorizes everything. So the agent compares the
-request with the object's origins (`Store.origins`):
+request with the object's *origins*, the repositories from which it was pulled (`Store.origins`):
 
 - Under a protected registry's name, the object must have come from that same repository.
-- Under any other name, it must have come from some open registry.
+- Under any other name, it must have come from some registry that is not protected.
 
-A registry is protected if this node's policy says so (`mirror.pull.policy`), or that of the member that asks.
+A registry is protected if this node's policy (`mirror.pull.policy`) or the requesting member's policy says so.
 
-A layout store records only the names that it got the bytes from. containerd records a registry for every object that a
-pulled image lists, even if it already had the bytes, so an attacker's image can add an origin to a private layer. An
-object that containerd has from a protected registry is therefore served under no other registry's name. containerd also
-omits ports, so a recorded host means the port that a rule names (`Protection.registry_at`).
+An OCI layout store records only the names that it got the bytes from. containerd records a registry for every object
+that a pulled image lists, even if it already had the bytes, so an attacker's image can add an origin to a private
+layer. An object that containerd has from a protected registry is therefore served under no other registry's name.
+containerd also omits ports, so the agent assumes the port that a rule names for the recorded host
+(`Protection.registry_at`).
 
 A refused object counts as not stored, and comes from another node or the registry. The check applies to the client and
 the peer listener, and costs one call to the runtime for each object.
 
-An object in flight is shared within one registry, and only with clients that the registry authorized for that object
-(`mirror.pull.authorization`).
+An object that is still being downloaded is shared within one registry, and only with clients that the registry
+authorized for that object (`mirror.pull.authorization`).
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ if TYPE_CHECKING:
     from mirror.stores import Store
 
 OBJECTS_MAX: Final = 16384
-"""How many objects' origins are cached. The store is asked again if the cached ones do not allow a request."""
+"""The maximum number of objects whose origins are cached.
+
+The store is asked again if the cached origins do not allow a request.
+"""
 
 
 class Provenance:

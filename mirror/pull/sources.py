@@ -1,14 +1,17 @@
-"""The life of a pull: which source serves an object. Tags are resolved before, so every request is by digest.
+"""Chooses the source of an object. Tags have already been resolved, so every request here is by digest.
 
-An object comes from this node's store if that has it. Otherwise the first row that applies is taken:
+An object comes from this node's store if the store has it. Otherwise the first row that applies is taken:
 
 | when | from | how |
 |---|---|---|
-| it was delivered before, and not committed | a complete holder, or the registry | a transfer, hashed |
+| the blob is in doubt | a complete holder, or the registry | a transfer, hashed |
 | `verify = "always"` | the herd | a transfer, hashed |
 | the store keeps it, or few nodes of the zone have it | the herd | a transfer that other nodes may follow |
 | it is small enough to be verified first | a complete holder, or the herd | a transfer, hashed |
 | most nodes have it | a complete holder | a relay, without a copy on this node |
+
+A blob is *in doubt* if the agent has delivered it before and the runtime did not commit it, so its bytes may have been
+wrong. A *complete holder* has stored the whole object. *Hashed* means that the agent verifies the digest itself.
 
 When a source breaks off, the same response continues from another one (`mirror.core.content.resuming`).
 """
@@ -47,18 +50,23 @@ if TYPE_CHECKING:
     from mirror.stores import Holdings
 
 UNREADABLE_S: Final = 60.0
-"""How long the store is not asked for an object whose file could not be read. A higher value avoids a bad disk for
-longer, and a lower one returns sooner to a disk that was only slow."""
+"""How long the store is not asked for an object whose file could not be read.
+
+A higher value avoids a bad disk for longer, and a lower one returns sooner to a disk that was only slow.
+"""
 UNREADABLE_MAX: Final = 1024
+"""The maximum number of unreadable files that are remembered."""
 
 log = logging.getLogger("mirror.pull")
 
 
 class Pull:
-    """A `Source` made of others: the `store`, then `peers`, the `herd` and `upstream`.
+    """A `Source` that combines the `store`, the `peers`, the `herd` and `upstream`, as the module's table says.
 
-    `verify_all` also hashes the blobs that the runtime verifies. For a blob in doubt, `relayed` asks its relays for its
-    origins, and `audit` starts to verify them. `holds`, `check` and `in_step` are those of `ReadAhead`.
+    - `verify_all` makes the agent also hash the blobs that the runtime verifies anyway.
+    - `relayed` is called for a blob in doubt. It asks the nodes that passed the blob on where they got its bytes.
+    - `audit` is called for a blob in doubt, and starts to verify the copies from which those bytes came.
+    - `holds`, `check` and `in_step` are passed to `ReadAhead`.
     """
 
     def __init__(
@@ -128,11 +136,11 @@ class Pull:
         request = self._ahead.sizes.expected(request)
         self._ahead.asked(request)
         # Clients such as podman keep their images elsewhere, so this node's store never shows their commits.
-        is_seen = not request.all_or_nothing
+        commit_is_visible = not request.all_or_nothing
         from_start = request.range is None or request.range.first == 0
-        doubted = is_seen and self._quarantine.doubted(request.digest, from_start=from_start)
+        doubted = commit_is_visible and self._quarantine.doubted(request.digest, from_start=from_start)
         if doubted or self._quarantine.blames_upstream(request.digest):
-            request = replace(request, past_mirrors=True)  # they may still have the wrong bytes
+            request = replace(request, past_mirrors=True)  # the registry's mirrors may still have the wrong bytes
         if doubted:
             await self._ask_relays(request)
             self._audit(request)
@@ -146,12 +154,12 @@ class Pull:
             relayed = await self._transfers.join(request) or await FirstOf([self._holders, self._shared]).open(request)
             content = resuming(self._alone, request, relayed)
         size = content.descriptor.size
-        if is_seen and content.positions and size is not None and size > VERIFY_FIRST_BYTES_MAX:
+        if commit_is_visible and content.positions and size is not None and size > VERIFY_FIRST_BYTES_MAX:
             content.body = _Delivery(content, self._quarantine, verified=doubted or self._verify_all)
         return await self._ahead.sizes.learn(request, content)
 
     def named(self, request: Request) -> None:
-        """Accept a hint from programs written for earlier releases. A manifest is fetched when it is requested."""
+        """Do nothing. Programs written for earlier releases call this to announce a manifest that will be requested."""
 
     at_hand = released.Method("cached_objects.pull_at_hand")
 
@@ -178,7 +186,9 @@ class Pull:
         return None
 
     async def _ask_relays(self, request: Request) -> None:
-        """Ask the relays of a blob in doubt for its origins. This happens once, and all requests wait for it."""
+        """Ask the nodes that passed on a blob in doubt where they got its bytes. Concurrent requests share the
+        query.
+        """
         digest, registry = request.digest, request.repository.registry
         while True:
             asking = self._asking.get(digest)
@@ -197,7 +207,10 @@ class Pull:
 
 
 class _StoreFallback:
-    """The source that continues when a file of the store cannot be read. It remembers those files."""
+    """The source from which a response continues when a file of the store cannot be read.
+
+    It remembers such files for `UNREADABLE_S`, so that the next requests skip the store.
+    """
 
     def __init__(self, source: Source) -> None:
         self._source = source

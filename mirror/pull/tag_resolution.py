@@ -1,18 +1,20 @@
 """Resolves a tag to a digest. The rest of a pull is by digest.
 
-The policy says who resolves it (`mirror.pull.policy.Tags`). Usually the agent asks the registry with the client's own
-credentials, and all nodes learn the answer. With `cluster` they use that answer until its TTL is over.
+The policy says who resolves a tag (`mirror.pull.policy.Tags`). Usually the agent asks the registry with the client's
+own credentials, and all nodes learn the answer. With `tags = "cluster"` they reuse that answer until its TTL is over.
 
-Only `Tags._serve_last_known` serves a tag's last known image (`mirror.p2p.cluster.tag_precedence`) in place of an
-answer. It needs the evidence of the pull's own requests (`mirror.pull.outages.verdict`) for one of these cases:
+If the registry gives no usable answer, the agent may serve the tag's last known image
+(`mirror.p2p.cluster.tag_precedence`). Only `Tags._serve_last_known` does this, and only if the pull's own requests show
+one of these cases (`mirror.pull.outages.verdict`):
 
 - The registry or its token server is down for the runtime too. For a protected registry, the client must be authorized.
 - The registry refuses the client, and the rule is `refused = "keep"` (`mirror.pull.outages.token_servers`).
 - The registry answers 404, the rule is `deleted = "keep"`, and the registry lets the client see the repository.
 
-Nodes ask a registry together, unless it is protected (`mirror.p2p.coordination.tag_lookups`). On one node, clients with
-the same request and credentials share it for a second, unless the tag was invalidated in between. A loopback name means
-another registry on each machine, so only that registry resolves its tags.
+Nodes that want the same tag share one request to the registry, unless the registry is protected
+(`mirror.p2p.coordination.tag_lookups`). On one node, clients with the same request and credentials share a running
+request during its first second, unless the tag was invalidated in between. A loopback name means a different registry
+on each machine, so only that registry resolves its tags.
 """
 
 from __future__ import annotations
@@ -55,16 +57,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.tags")
 
 RENEWAL_S: Final = 60.0
-"""An unchanged answer is gossiped again after this time. Less costs all nodes more messages."""
+"""The time after which an unchanged answer is gossiped again. A lower value sends more messages to all nodes."""
 
 
 class Together(Protocol):
-    """Asks a registry once for all nodes that have the same question."""
+    """Sends one request to a registry on behalf of all nodes that want the same tag."""
 
     async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> Meaning:
-        """The registry's answer to this node or to another one. Raises `SourceError`.
+        """Return what the tag resolves to, as the registry told this node or another one. Raises `SourceError`.
 
-        The answer is at most `age_max_s` old, and newer than the last invalidation that this node knows of.
+        The answer is at most `age_max_s` old, and newer than `invalidated_at`, the tag's last known invalidation.
         """
         ...
 
@@ -82,7 +84,10 @@ class Knowledge(Protocol):
 
 
 class Deletion(NamedTuple):
-    """What to do about a tag that the registry no longer has: the image to serve, if any, and the reason in words."""
+    """What to do about a tag that the registry no longer has.
+
+    `kept` is the image to serve, or None. `reason` explains the decision in the log.
+    """
 
     kept: Digest | None
     reason: str
@@ -106,10 +111,15 @@ def judge_deletion(known: Known, copies: Callable[[Digest], int], policy: Policy
 class Tags:
     """Resolves tags.
 
-    `objects` describes manifests, and `remember` gets the registry's answers. `copies` counts the nodes that can serve
-    an image, and `kept` is called with the registry whenever a deleted tag is served. `shows` returns whether a client
-    can see the repository of a deleted tag and its last image. Without `outages` there are no probes.
-    `served_in_outage` is called with the registry whenever a last known image is served.
+    - `objects` describes manifests by digest.
+    - `together` shares a request to the registry with other nodes.
+    - `knowledge` has the cluster's recent answers.
+    - `remember` is called with each of the registry's answers.
+    - `copies` counts the nodes that can serve an image.
+    - `kept` is called with the registry whenever a deleted tag is served.
+    - `shows` returns whether a client can see the repository of a deleted tag. It also gets the tag's last image.
+    - `outages` decides whether a registry is down. Without it there are no probes.
+    - `served_in_outage` is called with the registry whenever a last known image is served because of an outage.
     """
 
     def __init__(
@@ -145,9 +155,10 @@ class Tags:
         self._requests: SharedRequests[Descriptor] = SharedRequests()
 
     async def resolve(self, request: Request, log_in: LogIn | None = None) -> Descriptor:
-        """Describe the image of the request's tag. Raises `SourceError`; `NotFoundError` where the policy says so.
+        """Describe the image of the request's tag. Raises `SourceError`, or `NotFoundError` if the tag is not mirrored.
 
-        A job agent passes `log_in`. It requires a proof that the image is public, so its clients need no authorization.
+        An agent for CI jobs passes `log_in`. That agent serves only images that prove to be public, so its clients need
+        no authorization here.
         """
         repository, tag = request.repository, request.reference
         assert isinstance(tag, Tag), "a digest needs no resolving"
@@ -172,17 +183,24 @@ class Tags:
                 raise error.failure from error.failure.__cause__
             return await self._serve_last_known(request, error.evidence, str(error), error.failure)
         except RefusedError as refusal:
-            return await self._despite(request, refusal, is_anonymous=request.authorization is None and not log_in)
+            return await self._handle_refusal(
+                request, refusal, is_anonymous=request.authorization is None and not log_in
+            )
 
     async def _ask(self, request: Request, log_in: LogIn | None) -> Descriptor:
-        """The registry's answer. If the tag has no last known image, the runtime does the retrying."""
+        """Ask the registry, and repeat the request after a failure.
+
+        If the tag has no last known image, the first failure is raised, and retrying is left to the runtime.
+        """
         repository, outages = request.repository, self._outages
 
         def send(*, is_first: bool = False) -> asyncio.Task[Descriptor]:
             known = self._known(request)
             key = repository, request.reference, request.accept, request.authorization, known.invalidated_at, log_in
-            alone = not is_first or outages.condition.wait_s(repository.registry) < WAIT_S  # no time for a leader
-            sent = request if is_first else replace(request, trace=RequestTrace())  # a pull counts as one miss
+            # a short wait leaves no time to go through another node
+            alone = not is_first or outages.condition.wait_s(repository.registry) < WAIT_S
+            # only the first request is traced, so that a pull counts as one miss
+            sent = request if is_first else replace(request, trace=RequestTrace())
             verify = partial(self._verify, known=known, alone=alone)
             return self._requests.send(key, lambda: (log_in or _as_client)(verify, sent))
 
@@ -200,11 +218,11 @@ class Tags:
                 raise error
         try:
             return await ask()
-        except asyncio.CancelledError:  # the client's time limit came first, so finish the wait for the next pull
+        except asyncio.CancelledError:  # the client's time ran out; reach a verdict anyway, for the next pull
             outages.diagnose(("tag", repository.registry), ask)
             raise
 
-    async def _despite(self, request: Request, refusal: RefusedError, *, is_anonymous: bool) -> Descriptor:
+    async def _handle_refusal(self, request: Request, refusal: RefusedError, *, is_anonymous: bool) -> Descriptor:
         """The last known image, if an outage or a rule overrides a refusal. Otherwise the client gets the refusal."""
         if refusal.status == 404 and (deletion := await self._judge_deletion(request)):
             evidence = Evidence((Failure(Outcome.REFUSED),), kept=deletion.kept is not None)
@@ -259,7 +277,9 @@ class Tags:
         return descriptor
 
     async def _verify(self, request: Request, *, known: Known, alone: bool) -> Descriptor:
-        """Ask the registry, `alone` or with other nodes, and publish its answer."""
+        """Ask the registry, and publish its answer. Unless `alone` is set, the request may be shared with other
+        nodes.
+        """
         repository, tag = request.repository, request.reference
         assert isinstance(tag, Tag)
         rules = self._policy().of(repository.registry)

@@ -1,11 +1,13 @@
-"""The HTTP edge: a read-only OCI registry, as a Starlette app, in front of any `Source`.
+"""A read-only OCI registry, as a Starlette app, in front of any `Source`.
 
-The same app serves the client port (its source is the whole policy of a pull), the peer port (its source is this
-node's store) and, in the demo, the upstream registry. The response that a runtime gets after a failure matters as much
-as the bytes: see `mirror.core.errors`, and `mirror.pull.oci_api.response` for what happens after the first byte.
+The same app serves three purposes, each with its own source: the client listener (all the rules and sources of a pull),
+the peer listener (this node's own content) and, in the demo, the upstream registry.
 
-Source: OCI distribution-spec 1.1, "Pulling manifests", "Pulling blobs", "Error Codes"; `?ns=` is containerd's way
-to name the registry that a mirror stands for (containerd docs/hosts.md, "registry host namespace").
+The error response decides whether a runtime falls back to the registry, so it must be the right one. See
+`mirror.core.errors`, and `mirror.pull.oci_api.response` for failures after the first byte.
+
+Source: OCI distribution-spec 1.1, "Pulling manifests", "Pulling blobs", "Error Codes"; `?ns=` is containerd's way to
+name the registry that a mirror stands for (containerd docs/hosts.md, "registry host namespace").
 """
 
 from __future__ import annotations
@@ -54,7 +56,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.registry")
 
 ANSWER_S_MAX: Final = 25.0
-"""The limit for all waits before the status line. containerd 2.3 gives up after 30 s, and earlier ones never do."""
+"""The time within which the agent sends a response's status line, or else a 503.
+
+containerd 2.3 gives up after 30 s, and earlier versions wait forever.
+"""
 
 JSON: Final = "application/json"
 _READER: Final = READER_HEADER.lower()
@@ -73,15 +78,16 @@ def create_registry(
     blob_wait_s: float = 0.0,
     lag_s: Callable[[], float] = float,
 ) -> Starlette:
-    """A read-only registry that serves objects from `source`, and tags and referrers from `lists`.
+    """Create a read-only registry that serves objects from `source`, and tags and referrers from `lists`.
 
-    A mirror serves many registries, and each request names one. If the app serves only one, `itself` is its name.
-    `greet` receives the Authorization header of a request for `/v2/`, and raises `RefusedError` if the client must
-    authenticate first.
-
-    Every request passes through `middleware`. `admits` is ignored. The response for a blob may take `blob_wait_s`
-    longer than `ANSWER_S_MAX`, for clients that cannot fall back. The limit shrinks by `lag_s`, because an overloaded
-    agent reads the request late and sends its response late.
+    - `middleware` sees every request.
+    - `itself` is the registry's name if the app serves only one. Otherwise each request names its registry.
+    - `greet` receives the Authorization header of a request for `/v2/`. It raises `RefusedError` if the client must
+      authenticate first.
+    - `admits` is ignored. Earlier releases pass it.
+    - `blob_wait_s` is added to `ANSWER_S_MAX` for blobs. It is meant for clients that cannot fall back.
+    - `lag_s` returns a delay that is subtracted from the time limit, because an overloaded agent reads the request late
+      and sends its response late.
     """
     registry = Registry(source, observer, itself, greet, blob_wait_s, lag_s=lag_s)
     routes = [Route("/v2/", registry.version)]
@@ -90,12 +96,12 @@ def create_registry(
         routes += [Route("/v2/{name:path}/tags/list", listing), Route("/v2/{name:path}/referrers/{subject}", listing)]
     middleware = [*middleware, Middleware(_Objects, registry)]
     app = Starlette(routes=routes, exception_handlers={HTTPException: registry.http_error}, middleware=middleware)
-    app.router.redirect_slashes = False  # the specification knows no such redirects, and they repeat the Host header
+    app.router.redirect_slashes = False  # the specification has no such redirects, and they would echo the Host header
     return app
 
 
 class Registry:
-    """The endpoints of the registry."""
+    """The request handlers of the registry. See `create_registry` for the arguments."""
 
     def __init__(
         self,
@@ -147,6 +153,7 @@ class Registry:
         unknown: Code,
         respond: Callable[[dict[str, str], ResponseRecord], Coroutine[Any, Any, Response]],
     ) -> Response:
+        """Call `respond` within the time limit, and turn its errors into responses. `unknown` is the code for a 404."""
         headers = read_headers(scope)
         answer = ResponseRecord(time.monotonic(), scope["method"], read_member(headers.get(_READER)))
         limit_s = ANSWER_S_MAX - self._lag_s() + (self._blob_wait_s if unknown is Code.BLOB_UNKNOWN else 0.0)
@@ -225,9 +232,10 @@ class Registry:
 
 
 def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Response:
-    """A registry's response, with its headers byte for byte: they were decoded as UTF-8 with surrogate escapes.
+    """Build a response that repeats a registry's headers byte for byte.
 
-    Only control characters are left out, which some servers send and no server may (RFC 9110 section 5.5).
+    The headers were decoded as UTF-8 with surrogate escapes, which this reverses. Only control characters are left out:
+    some servers send them, although RFC 9110 section 5.5 forbids it.
     """
     response = Response(body, status)
     response.raw_headers += NO_SCRIPTS
@@ -238,7 +246,10 @@ def _relayed(status: int, headers: Iterable[tuple[str, str]], body: bytes) -> Re
 
 
 class _Objects:
-    """Routes manifests and blobs. Starlette's router would answer a name with a line break with 404, not 400."""
+    """Middleware that routes requests for manifests and blobs, in place of Starlette's router.
+
+    That router would answer a name that contains a line break with 404 instead of 400.
+    """
 
     def __init__(self, app: ASGIApp, registry: Registry) -> None:
         self._app = app

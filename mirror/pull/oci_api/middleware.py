@@ -1,7 +1,8 @@
 """Pure-ASGI middleware that decides which clients may use the client port and the peer port.
 
-The client port requires a loopback address, and a Host header that names one: after DNS rebinding, a web page still
-sends its own name. The peer port requires the cluster secret.
+The client port requires that the client has a loopback address, and that the Host header names this machine. The second
+check stops DNS rebinding, in which a web page reaches the port but still sends its own host name. The peer port
+requires a MAC made with the cluster secret.
 """
 
 from __future__ import annotations

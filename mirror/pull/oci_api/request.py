@@ -40,7 +40,7 @@ _KINDS: Final = {kind.value: kind for kind in Kind}
 
 
 class AskedObject(NamedTuple):
-    """An object as the path names it, not yet validated. `name` is the repository's."""
+    """An object as the path names it, not yet validated. `name` is the name of the repository."""
 
     name: str
     kind: Kind
@@ -70,7 +70,8 @@ def read_request(
 ) -> Request:
     """Parse and validate a request for an object. Raises `RequestError`.
 
-    `watch` is called with each step of the request's trace.
+    `itself` is the registry's name if the listener serves only one, and otherwise "". `watch` is called with each step
+    of the request's trace.
     """
     registry = _named_registry(query)
     try:
@@ -134,7 +135,7 @@ def _refusal(error: InvalidReferenceError) -> RequestError:
 
 
 def _read_range(headers: Mapping[str, str], reference: Reference) -> ByteRange | None:
-    """The requested range; None if the client has a part of another object (RFC 9110, "If-Range")."""
+    """Return the requested range. None if there is none, or if `If-Range` names another object (RFC 9110)."""
     condition = headers.get("if-range")
     if condition is not None and condition != entity_tag(reference):
         return None

@@ -1,7 +1,7 @@
-"""The response that carries an object: its headers, and its bytes in the best way that the server offers.
+"""The response that carries an object. Its bytes are sent with sendfile or splice if the HTTP server offers them.
 
-After the status line, the only way to report a failure is to stop short. The server then closes the connection with
-FIN, and the runtime resumes at its offset. A reset, or a complete body with wrong bytes, would fail its pull.
+After the status line, the only way to report a failure is to end the body early. The server then closes the connection
+with FIN, and the runtime resumes at its offset. A reset, or a complete body with wrong bytes, would fail its pull.
 """
 
 from __future__ import annotations
@@ -37,11 +37,18 @@ NO_SCRIPTS: Final = (
     (b"content-security-policy", b"sandbox; default-src 'none'"),
     (b"x-content-type-options", b"nosniff"),
 )
-"""For responses whose media type a registry chose: the client port is also the origin of the live page and its API."""
+"""Headers that keep a browser from running scripts in a response whose media type a registry chose.
+
+The client port is also the origin of the live page and its API, so such a script could use that API.
+"""
 
 
 class ContentResponse(Response):
-    """Streams a content to one client. Pure ASGI: the bytes pass through no other layer."""
+    """Streams a `Content` to one client, as a pure ASGI response.
+
+    `answer` is the record of this response, which is filled in and reported to `observer`. `asked` is the range that
+    the client requested, if any.
+    """
 
     def __init__(self, answer: ResponseRecord, content: Content, asked: ByteRange | None, observer: Observer) -> None:
         self._answer = answer
@@ -65,7 +72,7 @@ class ContentResponse(Response):
         self.raw_headers += [(name.lower().encode(), value.encode()) for name, value in headers.items()]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send the head, then piece by piece at the client's pace. Stop when the client leaves."""
+        """Send the headers, and then the body as fast as the client reads it. Stop if the client disconnects."""
         content, complete = self._content, False
         if content.positions is not None:  # the extensions need a Content-Length
             self._extensions = scope.get("extensions", {})
@@ -85,7 +92,7 @@ class ContentResponse(Response):
         except UnavailableError as error:
             log.warning("sending %s failed after %d bytes: %s", content.descriptor.digest, self._sent, error)
         finally:
-            self._extensions = {}  # from now on they describe the connection's next response
+            self._extensions = {}  # from now on the server's extensions refer to the connection's next response
             if self._disconnect is not None:
                 self._disconnect.cancel()
             await content.body.aclose()
@@ -113,7 +120,7 @@ class ContentResponse(Response):
         return self._sent + moving
 
     async def _next(self, items: AsyncIterator[T]) -> T | None:
-        """The next piece or chunk. The wait for it is charged to the source."""
+        """Return the next chunk, or None at the end. The wait for a chunk is recorded as time spent on the source."""
         began_at = time.monotonic()
         item = await anext(items, None)
         if item is not None:
@@ -140,7 +147,10 @@ class ContentResponse(Response):
                 self._answer.source_s += self._extensions[SPLICE]["source_s"]()
 
     async def _send_copy(self, piece: Piece, receive: Receive, send: Send) -> None:
-        """ASGI's plain `send` does not report that the client left, so from the second chunk on a task listens."""
+        """Send a chunk through ASGI's plain `send`.
+
+        `send` does not report that the client has disconnected, so from the second chunk on a task watches for that.
+        """
         async with aclosing(read_piece(piece)) as chunks:
             while (chunk := await self._next(chunks)) is not None:
                 if self._sent and self._disconnect is None:
@@ -152,7 +162,7 @@ class ContentResponse(Response):
 
 
 class ErrorResponse(Response):
-    """An error in OCI's format. A 503 also has its cause in the status line, which is all that a runtime prints."""
+    """An error in OCI's format. A 503 repeats its message in the status line, because runtimes print only that line."""
 
     media_type = "application/json"
 
@@ -193,9 +203,9 @@ def describe(descriptor: Descriptor, length: int | None) -> list[tuple[bytes, by
 
 
 def _is_part(content: Content, asked: ByteRange | None) -> bool:
-    """Whether the response is the requested range (206), which may be the whole object.
+    """Whether the response gets status 206 for the requested range, which may cover the whole object.
 
-    To `bytes=0-` a whole object with a 200 would be right too, but then containerd asks for no parts in parallel.
+    A 200 would also be a correct answer to `bytes=0-`, but containerd would then not download ranges in parallel.
     """
     size = content.descriptor.size
     if content.partial or asked is None or not size:

@@ -1,8 +1,10 @@
-"""A *check* is one probe of a registry by the agent and one by the runtime.
+"""A *check* is one probe of a registry by the agent and one by the runtime (`mirror.pull.outages.verdict`).
 
 The runtime counts every probe as a failed pull, so pulls share checks. While an outage shows the same symptom, its
-check is reused for as long as the outage has already lasted. An agent that is cut off reuses none, because an outage
-could begin at any time.
+check is reused for as long again as the outage had lasted when the check began, up to `REUSE_S_MAX`.
+
+Checks are not reused in this way while the agent is *cut off*, which means that only the runtime reaches the registry.
+Such an agent would otherwise miss the start of a real outage.
 """
 
 from __future__ import annotations
@@ -24,12 +26,24 @@ if TYPE_CHECKING:
     """How a request failed, and whether it did so at the token server."""
 
 REUSE_S_MAX: Final = 300.0
-"""If an outage ends for the runtime and not for the agent, tags are out of date for up to this long."""
+"""The longest time for which a check is reused.
+
+If an outage ends for the runtime and not for the agent, tags may be out of date for up to this long.
+"""
 
 
 @dataclass(slots=True)
 class Check:
-    """Both probes. The `agent`'s ends in its failure, or in None. The `symptom` has lasted `since` that time."""
+    """The agent's and the runtime's probe of one registry.
+
+    - `agent` is the agent's probe. Its result is the failure, or None if the registry answered.
+    - `runtime` is the runtime's probe.
+    - `since` is the time at which the current symptom was first seen.
+    - `symptom` is set once a pull has found an outage or a failing token server. Pulls with that symptom reuse the
+      check.
+    - `is_followed_up` is whether a task has been started to evaluate both probes when they end.
+    - `pulled_directly` caches `Evidence.pulled_directly`, and is None until that is needed.
+    """
 
     probe: Probe
     begun_at: float
@@ -41,11 +55,12 @@ class Check:
     pulled_directly: bool | None = None
 
     def applies(self, symptom: Symptom, now: float) -> bool:
-        """Whether a pull that has this symptom needs no new check."""
+        """Whether a pull that has this symptom can use this check instead of starting a new one."""
         age_s = now - self.begun_at
         if symptom == self.symptom and age_s < min(max(self.begun_at - self.since, TAG_MOMENT_S), REUSE_S_MAX):
             return True
-        # After an answer the agent may have been cut off. And a probe's error says nothing about a later silence.
+        # A finished probe of the agent is of no use in two cases. If it was answered, the agent may have been cut off
+        # since. If it failed, that says nothing about a later timeout.
         if self.agent.done() and (self.agent.result() is None or symptom[0] is Outcome.TIMEOUT):
             return False
         return age_s < TAG_MOMENT_S or not self.runtime.done()

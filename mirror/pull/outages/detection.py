@@ -35,16 +35,26 @@ T = TypeVar("T")
 Send = Callable[[], asyncio.Task[T]]
 
 PAUSES_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
-"""The pauses between a pull's requests. The last one repeats. containerd pauses for 50 ms at most."""
+"""The pauses between the repetitions of a pull's request. The last value applies to all further ones.
+
+None is shorter than the pauses of containerd, which last 50 ms at most.
+"""
 CHECK_AFTER_S: Final = {Server.REGISTRY: 5.0, Server.TOKENS: 0.7}
-"""When a pull that has no answer yet starts a check; in a short wait, that much sooner. Less probes slow registries
-more often. More delays the first pull of an agent that is cut off."""
+"""How long a pull waits for an answer from each kind of server before it starts a check.
+
+The time shrinks in proportion if the pull's whole wait is shorter than `WAIT_S`. A lower value probes registries that
+are merely slow more often. A higher one delays the first pull of an agent that is cut off.
+"""
 CHECK_S: Final = 5.0
-"""How long a pull waits for a busy runtime to start its probe, and a caller that does not retry for the result."""
+"""The time allowed for a check.
+
+A pull waits this long for a busy runtime to start its probe. A caller that does not repeat its request
+(`Outages.is_outage`) waits at most this long for the result.
+"""
 RECHECK_S: Final = 30.0
-"""How often the agent probes a failing registry by itself, to notice the end while no client pulls a tag."""
+"""The interval at which the agent probes a failing registry, to notice its recovery even if no client pulls a tag."""
 TASKS_MAX: Final = 256
-"""Clients choose the registries, so no new check starts while this many tasks are running."""
+"""The number of background tasks at which no new check starts. Clients could otherwise name endless registries."""
 
 
 class UnansweredError(UnavailableError):
@@ -57,7 +67,11 @@ class UnansweredError(UnavailableError):
 
 @dataclass(slots=True)
 class _Pull:
-    """One pull's progress. `error` is the latest failure. `kept` and `is_overdue` are as in `Evidence`."""
+    """The progress of one pull's wait for a server.
+
+    `error` is the latest failure. `authenticated` is whether the request has credentials. `kept` and `is_overdue` are
+    as in `Evidence`.
+    """
 
     repository: Repository
     server: Server = Server.REGISTRY
@@ -88,10 +102,13 @@ class _Pull:
 
 
 class Outages:
-    """Runs checks until `aclose`. Without `registries` there are no probes.
+    """Repeats requests and runs checks (`mirror.pull.outages.checks`). The owner must call `aclose`.
 
-    `pulled_directly` gets a registry and for how many seconds this agent has failed to reach it, or None if it never
-    did. It returns whether a runtime pulled from the registry while no agent could.
+    Without `registries` there are no probes.
+
+    `pulled_directly` returns whether a runtime has pulled from a registry while no agent could reach it. Its arguments
+    are the registry and the seconds for which this agent has been failing there, or None if the agent has never reached
+    it.
     """
 
     def __init__(
@@ -123,7 +140,11 @@ class Outages:
         authenticated: bool = False,
         kept: bool = False,
     ) -> T:
-        """The answer to the `first` request or to a repetition. Raises `UnansweredError`, or a request's refusal."""
+        """Return the result of the request `first`, or of a repetition that `repeat` starts.
+
+        Raises `UnansweredError` if no request got an answer. Any other error of a request, such as a refusal, is
+        propagated. `authenticated` is whether the request has credentials, and `kept` is as in `Evidence`.
+        """
         pull, registry = _Pull(repository, server, authenticated, kept), repository.registry
         request: asyncio.Task[T] | None = first
         repeat_at_s, judged = 0.0, None
@@ -138,17 +159,19 @@ class Outages:
                 self._start_check(pull)
             if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
                 raise self._time_out(pull, request, repeat)
-            news = len(pull.failures), pull.check is None, len(pull.probes)
-            if not (is_trying or pull.check) or (news != judged and is_settled(self._evidence(pull))):
+            progress = len(pull.failures), pull.check is None, len(pull.probes)
+            if not (is_trying or pull.check) or (progress != judged and is_settled(self._evidence(pull))):
                 raise self._conclude(pull)
-            judged = news
+            judged = progress
             if is_trying and not request and pull.waited_s >= repeat_at_s:
                 request = repeat()
             step_s = PAUSES_S[0] if is_trying and not request else STEP_S
             pull.waited_s += await wait_step([*pull.probes, *filter(None, [request])], wait_s, step_s)
 
     async def is_outage(self, repository: Repository, failure: UnavailableError) -> bool:
-        """Whether a direct pull would fail too, for a list or an authorization. These are not repeated."""
+        """Whether a direct pull would fail too. This is for lists and authorizations, whose requests are not
+        repeated.
+        """
         pull = _Pull(repository, is_overdue=True)
         pull.fail(failure)
         self._start_check(pull)
@@ -163,7 +186,7 @@ class Outages:
             self._start(work(), key).add_done_callback(lambda task: task.cancelled() or task.exception())
 
     def resolved(self, registry: str) -> None:
-        """The registry has resolved a tag, so its outage is over and its next failure needs a new check."""
+        """Record that the registry has resolved a tag. Its outage is over, and its next failure needs a new check."""
         for server in Server:
             self._checks.pop((registry, server), None)
         self.condition.resolved(registry)
@@ -174,13 +197,16 @@ class Outages:
         return task
 
     def _start_check(self, pull: _Pull) -> None:
-        """Give a pull its check, if probes can change its verdict and are possible. It is a new one if that is due."""
+        """Assign a check to the pull, if probes are possible and could change its verdict.
+
+        The registry's latest check is reused if it still applies. Otherwise a new one starts.
+        """
         repository, registry, (outcome, _) = pull.repository, pull.repository.registry, pull.symptom
         if pull.check or not self._registries or outcome in {Outcome.RATE_LIMIT, Outcome.REFUSED}:
             return
         old, now = self._checks.get((registry, pull.server)), _now()
         if old and outcome is Outcome.TIMEOUT and self.condition.quiet_s(registry, pull.server) < now - old.begun_at:
-            old = None  # that silence has ended
+            old = None  # the server has answered since that check began
         if old and old.applies(pull.symptom, now):
             pull.check = old
             return
@@ -203,7 +229,8 @@ class Outages:
             runtime = Result.UNKNOWN
         is_unclear = runtime in {Result.UNKNOWN, Result.LISTENING} or pull.symptom[0] is Outcome.UNTRUSTED
         if check and is_unclear and check.pulled_directly is None:
-            check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))  # searches all tags
+            # slow: searches all tags
+            check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))
         return Evidence(
             pull.failures,
             pull.is_overdue,
@@ -240,6 +267,7 @@ class Outages:
         return self._conclude(pull)
 
     def _conclude(self, pull: _Pull) -> UnansweredError:
+        """Record the verdict in the registry's state, start the check's follow-up, and return the pull's error."""
         evidence = self._evidence(pull)
         registry, check, is_outage = pull.repository.registry, pull.check, decide(evidence) is Verdict.OUTAGE
         error = pull.error or OutageError(f"{registry} answers the runtime, but has not answered the agent")
@@ -270,7 +298,10 @@ class Outages:
             self.diagnose(("recheck", registry), lambda: self._recheck(repository))
 
     async def _recheck(self, repository: Repository) -> None:
-        """Probe until the failure ends. An outage that no pull confirms expires, so a mistyped name ends too."""
+        """Probe the registry until it answers, or is no longer reported as down or cut off.
+
+        An outage that no pull confirms expires, so the probing also ends for a mistyped registry name.
+        """
         assert self._registries is not None
         while True:
             await asyncio.sleep(RECHECK_S)
@@ -282,7 +313,11 @@ class Outages:
                 return
 
     async def _await_answer(self, pull: _Pull, request: asyncio.Task[T], repeat: Send[T]) -> None:
-        """Repeat a request while it times out. The runtime now asks alone, so only this tells slow from hanging."""
+        """Repeat a request in the background for as long as it times out.
+
+        The pull has been left to the runtime by now. So only this request can show whether the registry is slow or
+        hangs.
+        """
         async with asyncio.timeout(LATELY_S):
             await asyncio.wait([request])
             while isinstance(error := request.exception(), UnavailableError) and is_caused_by(error, TimeoutError):

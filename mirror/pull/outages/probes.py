@@ -1,15 +1,15 @@
 """Finds out whether this node's runtime reaches a registry, by having it pull a tag that does not exist.
 
-The pull fails, and its error tells whether the registry answered. The runtime asks its mirror first, so the agent has
-to answer in a way that does not hide the registry's error:
+The pull fails, and its error shows whether the registry answered. The runtime asks its mirror, this agent, first. It
+then reports only one of the errors that it met, so the agent has to answer in a way that does not hide the registry's:
 
 | runtime | reports | the agent answers |
 |---|---|---|
 | containerd 1.6 | the first error that is not a 404 | 404, or 307 if another mirror refuses |
 | Docker's classic image store | the last error | 404 |
-| later containerd, Docker's containerd store | a status, else a 404, else the first error | 307 to the registry |
+| later containerd, Docker's containerd store | another HTTP status, else a 404, else the first error | 307 |
 
-After the redirect fails, the runtime still tries the registry with its own settings.
+The 307 redirects to the registry. If following it fails, the runtime still tries the registry with its own settings.
 
 Source: containerd's core/remotes/docker/resolver.go (`Resolve`).
 """
@@ -37,16 +37,23 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.outages")
 
 PREFIX: Final = "skvaller-reach-"
+"""The start of a probe's tag, by which the agent recognizes the runtime's request."""
 PULL_S_MAX: Final = 20.0
-"""After this the pull is cancelled. Pulls wait less for it, but a late answer still helps the next one."""
+"""The timeout for the runtime's probe.
+
+A waiting pull may give up on the probe sooner, but a late result still helps the next pull.
+"""
 
 _REFUSALS: Final = frozenset({401, 403, 404})
 _ANSWERED: Final = re.compile(
     r": not found|manifest unknown|\b40[013-5] [A-Z]|access denied|unauthorized|(?<!permission )denied:"
     r"|authorization failed|authentication required|no basic auth credentials"
 )
+"""Matches a runtime's error that shows that the registry answered."""
 _WEB_PAGE: Final = re.compile(r"media type|text/html")
+"""Matches an error caused by a web page, such as a proxy's, which is not an answer from the registry."""
 _LISTENING: Final = re.compile(r"x509: (?!certificate has expired)|HTTP response to HTTPS client")
+"""Matches a TLS error that shows that some server accepted the connection."""
 
 
 class PullFailure(NamedTuple):
@@ -57,8 +64,9 @@ class PullFailure(NamedTuple):
 
 
 class Runtime(Protocol):
-    """This node's container runtime (`mirror.config.runtimes.probe_pulls`). Raises `UnavailableError` if it cannot
-    pull.
+    """This node's container runtime (`mirror.config.runtimes.probe_pulls`).
+
+    Its methods raise `UnavailableError` if the runtime cannot be asked to pull.
     """
 
     async def needs_redirect(self) -> bool:
@@ -72,10 +80,12 @@ class Runtime(Protocol):
 
 @dataclass(slots=True)
 class Probe:
-    """One pull. `has_begun` once it has arrived at the agent, which answers with the `redirect` if there is one.
+    """One pull of a nonexistent tag by the runtime.
 
-    `mirror_status` is what another mirror of the registry has just refused the agent with. A runtime that
-    `prefers_status` reports that in place of its failure at the registry.
+    - `redirect` is the URL to which the agent redirects the runtime's request. With None, the agent answers 404.
+    - `has_begun` is whether that request has arrived at the agent.
+    - `mirror_status` is the status with which another mirror of the registry has just refused the agent, or 0.
+    - `prefers_status` is whether the runtime would report such a status instead of its own failure at the registry.
     """
 
     repository: Repository
@@ -94,7 +104,7 @@ class Probes:
         self._running: dict[str, Probe] = {}
 
     async def ask(self, probe: Probe, url: str) -> Result:
-        """Have the runtime pull the probe's tag, whose `url` is at the registry."""
+        """Have the runtime pull the probe's tag, and return the result. `url` is the tag's URL at the registry."""
         if self._runtime is None:
             return Result.UNKNOWN
         self._running[probe.tag.name] = probe
@@ -112,7 +122,8 @@ class Probes:
         result = read_error(error, redirected=probe.redirect is not None and probe.has_begun)
         if error and result is Result.FAILED:
             log.info("the runtime does not reach %s: %s", probe.repository.registry, without_credentials(error.message))
-        # A runtime that does not use the mirror is not the client that waits for the result.
+        # If the probe never reached the agent, this runtime does not use the mirror. The waiting pull then comes from
+        # another client, about which the runtime's failure says nothing.
         return Result.UNKNOWN if result is Result.FAILED and not probe.has_begun else result
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
@@ -136,9 +147,10 @@ class Probes:
 
 
 def read_error(error: PullFailure | None, *, redirected: bool) -> Result:
-    """What a runtime's error says about the registry. An unknown text counts as a failure to reach it.
+    """Interpret a runtime's error. An unknown message counts as a failure to reach the registry.
 
-    The words matter only where the status says nothing: the CRI reports none but 404, and Docker often reports 500.
+    The message has to be matched because the status is often missing: the CRI reports only 404, and Docker often
+    reports 500 whatever the cause.
     """
     if error is None:
         return Result.ANSWERED

@@ -1,8 +1,11 @@
 """Finds the outage behind a 401 or 403: a token server that is down, or a registry that refuses everyone.
 
 A runtime that gets a challenge goes to the token server by itself, and does not come back if that fails. So the agent
-has to know first, and tests the server with a request for an anonymous token. Token servers have rate limits, so it
-tests only after a challenge that no credentials followed, and otherwise a few times a minute.
+must know whether that server works before it relays the challenge. It *tests* the server by requesting an anonymous
+token.
+
+Token servers have rate limits, so tests are rationed. A server is *suspect* if a challenge was relayed and no client
+came back with credentials. A suspect server is tested at the next challenge, and any other only a few times a minute.
 
 A status below 500 shows that the token server works, because many refuse or limit anonymous clients. A refusal is an
 outage only if the operator sets `refused = "keep"`. Nothing here applies to a protected registry.
@@ -39,17 +42,32 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.outages")
 
 FRESH_S: Final = 60.0
+"""A tag counts as fresh if the registry has resolved it for some node within this time."""
 RETRY_S_MAX: Final = 360.0
-"""A little more than the kubelet's longest backoff."""
+"""The longest time after a challenge within which another pull counts as a retry of the challenged one.
+
+It is a little more than the kubelet's longest backoff.
+"""
 TEST_INTERVAL_S: Final = 15.0
+"""The average interval between tests of a token server that is not suspect."""
 TESTS_BURST: Final = 4
-"""A token server that seems to work is tested once per interval, and up to this often after a quiet time. More tests
-cost more of its rate limit. With fewer, the first pull of its outage fails more often, as without the mirror."""
+"""The number of tests that may follow each other at once after a quiet time.
+
+More tests use up more of the server's rate limit. With fewer, the first pull during the server's outage is more likely
+to fail, as it would without the mirror.
+"""
 
 
 @dataclass(slots=True)
 class _Logins:
-    """The times of a registry's oldest open challenge, last login, last failed test, next test and last advice."""
+    """What is known about the logins at one registry. All fields are times of the event loop.
+
+    - `challenged_at`: the oldest challenge that no credentials have followed. It is -inf to force a suspicion.
+    - `worked_at`: the latest successful test, or request with credentials.
+    - `failed_at`: the start of the latest failed test.
+    - `test_at`: when the next routine test is due. Up to `TESTS_BURST` tests may run ahead of it.
+    - `advised_at`: when the log last suggested `refused = "keep"`.
+    """
 
     challenged_at: float = inf
     worked_at: float = -inf
@@ -64,8 +82,11 @@ class _Logins:
     def withholds_basic(self, *, is_fresh: bool) -> bool:
         """Whether a Basic challenge counts as a refusal, although the client might answer it with a password.
 
-        The agent cannot test such a registry. So only the retry of a pull that brought no password counts, once. A node
-        that has never seen a password does not spend a failed pull on finding out, if the tag is fresh.
+        Such a registry has no token server to test. So the challenge counts as a refusal in only two cases:
+
+        - The pull is a retry of one that was challenged and brought no password. This applies once for each challenge.
+        - The tag is fresh, and this node has never seen credentials for the registry. That avoids failing a pull only
+          to learn that the client has no password.
         """
         is_retry = self.is_suspect and _now() - self.challenged_at < RETRY_S_MAX
         if self.is_suspect:
@@ -77,12 +98,12 @@ class _Logins:
 
 
 def rule_text(registry: str) -> str:
-    """The rule that serves refused tags, as the operator writes it."""
+    """Return the setting that makes the agent serve refused tags, for use in messages."""
     return f'refused = "keep" in [registries."{registry}"]'
 
 
 class TokenServers:
-    """The token servers of all registries."""
+    """Tests the token servers of all registries, and applies the rule `refused`."""
 
     def __init__(self, registries: Upstream, outages: Outages, policy: Callable[[], Policy]) -> None:
         self._registries = registries
@@ -93,19 +114,21 @@ class TokenServers:
 
     def authenticated(self, registry: str) -> None:
         """Record that a client came with credentials."""
-        self._of(registry).worked()
+        self._logins_of(registry).worked()
 
     async def examine(
         self, request: Request, refusal: RefusedError, *, is_known: bool, is_fresh: bool, is_anonymous: bool
     ) -> UnansweredError | None:
-        """The evidence of an outage behind a refusal, if there is any. Only a pull of a known tag waits for a test.
+        """Return an error with the evidence for an outage behind a refusal, or None if there is no evidence.
 
-        `is_fresh` means that the registry resolved the tag for some node within `FRESH_S`.
+        - `is_known` means that the tag has a last known image. Only such a pull waits for a test.
+        - `is_fresh` means that the registry resolved the tag for some node within `FRESH_S`.
+        - `is_anonymous` means that the refused request had no credentials.
         """
         repository, registry = request.repository, request.repository.registry
         if refusal.status not in {401, 403} or self._policy().is_protected(registry):
             return None
-        logins, kept = self._of(registry), self._keeps(registry, refusal)
+        logins, kept = self._logins_of(registry), self._keeps(registry, refusal)
         refused = UnansweredError(UnavailableError(str(refusal)), Evidence((Failure(Outcome.REFUSED),), kept=kept))
         found = None
         if not is_anonymous or not refusal.has_challenge:
@@ -127,7 +150,8 @@ class TokenServers:
     async def greet(self, registry: str, authorization: str | None) -> None:
         """Answer `/v2/` for podman and Docker's classic store, which get their token before they name an image.
 
-        While the token server fails, they get no challenge. Their request for the tag then leads to the verdict.
+        While the token server fails, these clients get no challenge. They then go on to request the tag, and `examine`
+        decides whether there is an outage.
         """
         try:
             await self._registries.greet(registry, authorization)
@@ -135,7 +159,7 @@ class TokenServers:
             challenge, kept = Challenge.find(refusal.headers), self._keeps(registry, refusal)
             if challenge is None or authorization is not None or self._policy().is_protected(registry):
                 raise
-            logins = self._of(registry)
+            logins = self._logins_of(registry)
             if self._is_due(registry, challenge, kept=kept):
                 test = self._send(registry, challenge, kept=kept)
                 wait_s = self._outages.condition.wait_s(registry, Server.TOKENS)
@@ -148,8 +172,8 @@ class TokenServers:
             raise
 
     def _is_due(self, registry: str, challenge: Challenge, *, kept: bool) -> bool:
-        """Whether a pull waits for a test. A test without a suspicion uses up its turn."""
-        logins, now = self._of(registry), _now()
+        """Whether the token server should be tested now. A routine test is charged to the budget of tests."""
+        logins, now = self._logins_of(registry), _now()
         if logins.is_suspect or self._tests.find(_key(registry, challenge, kept=kept)):
             return True
         if now - logins.worked_at < TAG_MOMENT_S or logins.test_at - now > (TESTS_BURST - 1) * TEST_INTERVAL_S:
@@ -158,7 +182,7 @@ class TokenServers:
         return True
 
     async def _test(self, repository: Repository, challenge: Challenge, *, kept: bool) -> UnansweredError | None:
-        logins, begun_at = self._of(repository.registry), _now()
+        logins, begun_at = self._logins_of(repository.registry), _now()
         send = partial(self._send, repository.registry, challenge, kept=kept)
         try:
             await self._outages.ask(repository, send(), send, server=Server.TOKENS, kept=kept)
@@ -169,8 +193,13 @@ class TokenServers:
         return None
 
     def _fails_agent(self, registry: str) -> bool:
-        """Whether the token server has not answered since a test failed. No pull waits for it again without need."""
-        return self._outages.condition.quiet_s(registry, Server.TOKENS) >= _now() - self._of(registry).failed_at > 0
+        """Whether the token server has not answered this agent since a test failed.
+
+        Pulls then do not wait for another test, unless the server is suspect.
+        """
+        return (
+            self._outages.condition.quiet_s(registry, Server.TOKENS) >= _now() - self._logins_of(registry).failed_at > 0
+        )
 
     def _send(self, registry: str, challenge: Challenge, *, kept: bool) -> asyncio.Task[None]:
         async def request() -> None:
@@ -180,7 +209,7 @@ class TokenServers:
                 if kept or not is_caused_by(error, OverQuotaError):
                     raise
                 raise UnavailableError(str(error)) from RefusedError(429)
-            self._of(registry).worked()
+            self._logins_of(registry).worked()
 
         return self._tests.send(_key(registry, challenge, kept=kept), request)
 
@@ -188,26 +217,32 @@ class TokenServers:
         return self._policy().of(registry).refused is Refused.KEEP and not isinstance(refusal, LoginMissingError)
 
     def _apply_rule(self, request: Request, refusal: UnansweredError) -> UnansweredError:
-        """Report the outage that the rule makes of a refusal. Without the rule, name it now and then."""
+        """With `refused = "keep"`, report the refusal as an outage. Otherwise suggest that rule in the log now and
+        then.
+        """
         registry = request.repository.registry
         if refusal.evidence.kept:
             reason = f"{refusal}, which counts as an outage because of {rule_text(registry)}"
             self._outages.condition.report(registry, State.DOWN, reason)
             return UnansweredError(UnavailableError(reason), refusal.evidence)
-        if _now() - self._of(registry).advised_at > LATELY_S:  # refusals are routine for private images
-            self._of(registry).advised_at = _now()
+        if _now() - self._logins_of(registry).advised_at > LATELY_S:  # refusals are routine for private images
+            self._logins_of(registry).advised_at = _now()
             advice = "%s:%s: %s. If the registry refuses everyone by mistake, set %s to serve the last known images"
             log.info(advice, request.repository, request.reference, refusal, rule_text(registry))
         return refusal
 
-    def _of(self, registry: str) -> _Logins:
+    def _logins_of(self, registry: str) -> _Logins:
         if registry not in self._logins and len(self._logins) >= REGISTRIES_MAX:
             del self._logins[next(iter(self._logins))]
         return self._logins.setdefault(registry, _Logins())
 
 
 def _key(registry: str, challenge: Challenge, *, kept: bool) -> tuple[str, object]:
-    """Pulls of different repositories share a test, unless a refusal matters: that applies to one repository."""
+    """Return the key under which pulls share a test.
+
+    Pulls of different repositories normally share one. With `kept` they do not, because a refusal then counts, and may
+    apply to only one repository.
+    """
     return registry, challenge if kept else challenge.realm
 
 

@@ -1,10 +1,12 @@
-"""Decides whether a pull may get a tag's last known image. That is so only if a direct pull would fail too.
+"""Decides whether a pull may get a tag's last known image. That is allowed only if a direct pull would fail too.
 
-The evidence is the pull's own failed requests, which it repeats at least as often as a runtime would. Then the agent
-and the runtime each send a *probe*: an anonymous request for a tag that does not exist. Probes can only rule an outage
-out. They show that the registry is merely slow, or that the runtime has a proxy, a CA or a route that the agent lacks.
+The first evidence is the pull's own failed requests, which the agent repeats at least as often as a runtime would. Then
+the agent and the runtime each send a *probe*: an anonymous request for a tag that does not exist.
 
-This module is pure. `mirror.pull.outages.detection` collects the evidence.
+Probes can only rule an outage out. They may show that the registry is merely slow. Or they show that the agent is *cut
+off*: the runtime reaches the registry, with a proxy, a CA or a route that the agent lacks.
+
+This module has no I/O and no state. `mirror.pull.outages.detection` collects the evidence.
 
 Source: containerd's core/remotes/docker/resolver.go (`retryRequest`).
 """
@@ -16,32 +18,37 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 TRIES_MAX: Final = 6
-"""containerd sends a request this often after a 429, and from 2.3 on nearly as often after a closed connection."""
+"""The number of failures after which a request is no longer repeated, unless it timed out.
+
+containerd sends a request this often after a 429, and from 2.3 on nearly as often after a closed connection.
+"""
 
 
 class Outcome(Enum):
     """How a request of the agent ended."""
 
     ANSWERED = auto()
-    """The registry served it, refused it or lacks the tag, as a working registry does. Only for a probe."""
+    """The registry responded as a working one does: with content, a refusal or a 404. Only probes have this outcome."""
     REFUSED = auto()
     """The registry or its token server answered a client with 401, 403 or 404."""
     NOT_SENT = auto()
-    """The agent is known to be cut off."""
+    """The request was not sent, because the agent is known to be cut off."""
     UNREACHABLE = auto()
     """No connection was established."""
     UNTRUSTED = auto()
     """The agent rejected the certificate or cannot read its CA file, or the server speaks plain HTTP."""
     BROKEN = auto()
-    """The server accepted the connection, and then closed it, sent something invalid or redirected in vain."""
+    """The server accepted the connection, and then closed it, sent something invalid or sent a redirect that failed."""
     SERVER_ERROR = auto()
     TIMEOUT = auto()
-    """It timed out, or is still running at the end of the pull's wait."""
+    """The request timed out, or is still running at the end of the pull's wait."""
     RATE_LIMIT = auto()
 
 
 class Failure(NamedTuple):
-    """A failed request, and whether it failed at the `token` server. The `text` includes the status, if any."""
+    """A failed request. `token` is whether it failed at the token server. `text` is the error, with its status
+    if any.
+    """
 
     outcome: Outcome
     token: bool = False
@@ -53,8 +60,11 @@ class Result(Enum):
 
     ANSWERED = auto()
     LISTENING = auto()
-    """TLS failed on the agent's redirect, for which the runtime does not use the registry's TLS settings. That error
-    hides how the runtime's own attempt ended: with a failure, or with the refusal of a private repository."""
+    """The runtime reached a server through the agent's redirect, but TLS failed.
+
+    For a redirect, the runtime does not use the registry's TLS settings. The TLS error hides how the runtime's own
+    attempt ended: with a failure, or with the refusal of a private repository.
+    """
     FAILED = auto()
     """The runtime got no answer, or a server error."""
     UNKNOWN = auto()
@@ -65,18 +75,22 @@ class Verdict(Enum):
     """What the agent does with a pull."""
 
     OUTAGE = auto()
-    """It serves the last known image."""
+    """Serve the last known image."""
     RETRY = auto()
-    """It keeps trying."""
+    """Keep repeating the request."""
     FALL_BACK = auto()
-    """It leaves this request to the runtime."""
+    """Leave this request to the runtime."""
     CUT_OFF = auto()
-    """It leaves all requests for this registry to the runtime, until the registry answers its probe."""
+    """Leave all requests for this registry to the runtime, until the registry answers the agent's probe."""
 
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """One pull's `failures`, oldest first, and the outcomes of both probes. A probe that is still running is None."""
+    """What is known about one pull.
+
+    `failures` are its failed requests, oldest first. `agent` and `runtime` are the outcomes of the two probes. Each is
+    None if that probe is still running or was not started.
+    """
 
     failures: tuple[Failure, ...]
     is_overdue: bool = False
@@ -90,13 +104,15 @@ class Evidence:
     hangs: bool = False
     """The registry has answered no real request for a minute, although it may have answered probes."""
     slow_mirror: bool = False
-    """One of the runtime's other mirrors is up, and is still working on a tag."""
+    """One of the runtime's other mirrors is up, but has not finished resolving a tag."""
     untrusted_mirror: bool = False
-    """The agent lacks the CA of another mirror. Probes show only the registry behind that mirror."""
+    """The agent lacks the CA of another mirror. The probes test only the registry, and say nothing about that
+    mirror.
+    """
     custom_tls: bool = True
     """The runtime may have TLS settings for this registry."""
     same_tls: bool = False
-    """The agent is known to use the same ones."""
+    """The agent is known to use the same TLS settings as the runtime."""
     pulled_directly: bool = False
     """A runtime has pulled from the registry while agents got no answer."""
     had_token_server: bool = False
@@ -128,14 +144,16 @@ def decide(seen: Evidence) -> Verdict:
         (last is Outcome.REFUSED, Verdict.OUTAGE if seen.kept else Verdict.FALL_BACK),
         (is_trying, Verdict.FALL_BACK if has_failed and runtime is Result.ANSWERED else Verdict.RETRY),
         (seen.slow_mirror, Verdict.FALL_BACK),
-        # Probes would use up more of the limit, and which side gets the next free request is chance.
+        # After a rate limit, probes are not used. They would use up more of the limit, and it is chance whether the
+        # agent or the runtime gets the next free request.
         (last is Outcome.RATE_LIMIT, Verdict.OUTAGE),
         (seen.untrusted_mirror, Verdict.FALL_BACK if answered else Verdict.CUT_OFF),
         # The agent reaches the registry. Does it fail real requests, or is it only slow?
         (answered and not seen.token and last in {Outcome.SERVER_ERROR, Outcome.BROKEN}, Verdict.OUTAGE),
         (answered and not seen.token and last is Outcome.TIMEOUT and seen.hangs, Verdict.OUTAGE),
         (answered, Verdict.FALL_BACK),
-        # The runtime's result is clear. It gets its own tokens, so the agent needs no token server.
+        # The runtime's result is clear. If only the token server fails the agent, the agent is not cut off, because the
+        # runtime fetches its own tokens.
         (runtime is Result.ANSWERED, Verdict.FALL_BACK if seen.token else Verdict.CUT_OFF),
         # A client can have flags that the runtime's probe lacks: --plain-http, --skip-verify or a CA.
         (last is Outcome.UNTRUSTED and seen.pulled_directly, Verdict.FALL_BACK),
@@ -152,7 +170,7 @@ def decide(seen: Evidence) -> Verdict:
 
 
 def is_settled(seen: Evidence) -> bool:
-    """Whether the pull is done trying, and gets the same answer however the running probes end."""
+    """Whether the pull has stopped repeating, and no result of a running probe could change whether it is an outage."""
     if decide(seen) is Verdict.RETRY:
         return False
     verdicts = {

@@ -13,13 +13,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STEP_S: Final = 0.1
+"""The default duration of one step of a wait."""
 STEPS_MIN: Final = 10
+"""A late step counts as at most this fraction (one in `STEPS_MIN`) of the whole wait, or as two normal steps."""
 
 
 async def wait_step(tasks: Collection[asyncio.Task[Any]], wait_s: float, step_s: float = STEP_S) -> float:
-    """One step of a wait of `wait_s`, which ends early if one of the tasks ends. Returns the time that it counts as.
+    """Wait for `step_s`, or until one of the tasks ends. Return how much of the whole wait, `wait_s`, this used up.
 
-    An agent that is short of CPU cannot receive an answer, so a step that ends late counts only up to a limit.
+    That is normally the elapsed time. But an agent that is short of CPU cannot receive an answer, and must not mistake
+    its own delay for an outage. So a step that ends late counts only up to a limit.
     """
     before = asyncio.get_running_loop().time()
     await (asyncio.wait(tasks, timeout=step_s, return_when=asyncio.FIRST_COMPLETED) if tasks else asyncio.sleep(step_s))
@@ -27,7 +30,10 @@ async def wait_step(tasks: Collection[asyncio.Task[Any]], wait_s: float, step_s:
 
 
 class SharedRequests(Generic[T]):
-    """Running requests by key. A pull joins only one that began within `TAG_MOMENT_S`, so never one that hangs."""
+    """Running requests by key, which pulls can share.
+
+    A pull joins only a request that began within `TAG_MOMENT_S`, so it does not join one that has been hanging.
+    """
 
     def __init__(self) -> None:
         self._running: dict[Hashable, tuple[float, asyncio.Task[T]]] = {}
@@ -38,7 +44,7 @@ class SharedRequests(Generic[T]):
         return task if task and not task.done() and task.get_loop().time() - begun_at < TAG_MOMENT_S else None
 
     def send(self, key: Hashable, request: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
-        """Join a request, or start one. It continues when its pulls stop waiting."""
+        """Join a running request, or start one. The request continues even if all its pulls stop waiting."""
         if task := self.find(key):
             return task
         started = asyncio.create_task(request())
