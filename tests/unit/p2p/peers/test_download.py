@@ -15,7 +15,7 @@ from mirror.core.content.chunks import read_piece
 from mirror.core.content.resuming import resuming
 from mirror.core.content.socket_to_file import GATHER_S
 from mirror.core.content.source import read_all
-from mirror.core.content.trace import RequestTrace, What
+from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import TooSlowError
 from mirror.core.oci import ByteRange
 from mirror.p2p.cluster.members import Holder, Target
@@ -126,7 +126,7 @@ async def test_the_uploader_receives_the_rate_and_the_position_and_is_not_hopele
 
 @pytest.mark.parametrize(
     ("chunk_bytes", "source_s", "reader_s", "expected"),
-    [(1000, 0.005, 0.0, True), (2**20, 0.0, 0.002, False)],
+    [(1000, 0.005, 0.0, True), (2**20, 0.0, 0.03, False)],
     ids=["slow peer", "slow reader"],
 )
 async def test_a_steady_rate_is_reported_with_the_side_that_limits_it(chunk_bytes, source_s, reader_s, expected):
@@ -160,7 +160,7 @@ async def test_the_resume_loop_leaves_a_slow_peer_and_names_it_to_the_next_sourc
     async with download(1000, 0.02, saying(answer)[0], size=len(DATA)) as (content, _):
         assert await read_all(resuming(registry, request, content).body, len(DATA)) == DATA
     assert (registry.opened[0].left_out, registry.opened[0].slow) == ({"bob"}, slow)
-    assert (What.STALLED, "peer", "bob") in request.trace.steps
+    assert (StepKind.STALLED, "peer", "bob") in request.trace.steps
 
 
 def test_a_slow_registry_is_not_left():
