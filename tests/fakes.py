@@ -8,12 +8,12 @@ from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from gossip import UnansweredError
-from mirror.core.content.chunks import Piece
+from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Content, MemoryBody, Request, read_all
 from mirror.core.errors import FullError, NotFoundError, NotYetError, SourceError, TooSlowError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination import Claims, Coordinator, Herd, Pace
 from mirror.p2p.coordination.messages import Claim, Look, Question, Release, Renewal, read_question
 from mirror.p2p.peers.ranking import Search
@@ -133,7 +133,7 @@ class FakeConnection:
     may_leave: bool = False
     is_closed: bool = False
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         source, clock = self.source, asyncio.get_running_loop().time
         stop = min(self.positions.stop, self.positions.start + (source.breaks_after or len(self.data)))
         while (position := self.positions.start + self.came) < self.positions.stop:
@@ -201,7 +201,7 @@ class FakeCluster:
         self.said: list[Renewal | Release] = []
         self.heard: list[tuple[str, str, Question | Look]] = []  # sender, coordinator, question
         self.claimed: list[tuple[float, str]] = []  # when, and which node
-        self.places = [Place(name, name.rpartition("-")[0]) for name in names]
+        self.places = [LiveMember(name, name.rpartition("-")[0]) for name in names]
         self.paces = {name: Pace(lambda _object, _position: self.ahead, clock) for name in names}
         self.coordinators = {
             name: Coordinator(lambda member: member not in self.gone, self.paces[name], clock) for name in names

@@ -10,13 +10,13 @@ from typing import Protocol
 from mirror.core.content.listings import Lists
 from mirror.core.content.source import Request, Source
 from mirror.core.oci import Descriptor, Digest, Repository, Tag
-from mirror.p2p.cluster.keys import Known
-from mirror.p2p.coordination.tag_lookups import Meaning
+from mirror.p2p.cluster.keys import TagStatus
+from mirror.p2p.coordination.tag_lookups import ResolvedTag
 from mirror.pull.admission import Admission
 from mirror.pull.authorization import Authorization
 from mirror.pull.policy import Policy
 from mirror.pull.tag_resolution import Tags
-from mirror.upstream.source import Attesting
+from mirror.upstream.source import Authorizer
 
 
 class Explaining(Protocol):
@@ -27,7 +27,7 @@ class Explaining(Protocol):
         ...
 
 
-class Registry(Attesting, Explaining, Lists, Protocol):
+class Registry(Authorizer, Explaining, Lists, Protocol):
     """The parts of a registry that admission uses."""
 
 
@@ -35,14 +35,14 @@ class Registry(Attesting, Explaining, Lists, Protocol):
 class Heard:
     """The tags that a cluster of one node knows, and the digests that its store has recorded."""
 
-    tags: dict[Tag, Known] = field(default_factory=dict)
+    tags: dict[Tag, TagStatus] = field(default_factory=dict)
     remembered: list[Digest] = field(default_factory=list)
 
-    def known(self, repository: Repository, tag: Tag, now: float) -> Known:
-        return self.tags.get(tag, Known())
+    def known(self, repository: Repository, tag: Tag, now: float) -> TagStatus:
+        return self.tags.get(tag, TagStatus())
 
     def verified(self, repository: Repository, tag: Tag, digest: Digest, at: float, old_s: float) -> None:
-        self.tags[tag] = Known(digest, int(at))
+        self.tags[tag] = TagStatus(digest, int(at))
 
     async def remember(self, request: Request, digest: Digest) -> None:
         self.remembered.append(digest)
@@ -56,9 +56,9 @@ class Alone:
     age_s: float = 0.0
     asked: list[tuple[float, int]] = field(default_factory=list)
 
-    async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> Meaning:
+    async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> ResolvedTag:
         self.asked.append((age_max_s, invalidated_at))
-        return Meaning(await self.registry.resolve(request), self.age_s)
+        return ResolvedTag(await self.registry.resolve(request), self.age_s)
 
 
 def gated(

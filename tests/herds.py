@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from mirror.core.content.source import Content, FirstOf, Request, Source
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster.members import Holder, Target
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination import Claims, Herd, Pace
 from mirror.p2p.coordination.messages import Lead, write
-from mirror.p2p.coordination.source import Givers, Index
+from mirror.p2p.coordination.source import Index, PeerSource
 from mirror.p2p.peers.ranking import Search
 from mirror.p2p.peers.source import Peers
 
@@ -59,6 +59,6 @@ async def nobody_says(registry: str, digest: Digest, relays: set[str]) -> tuple[
 
 def lone_herd(peers: Source, upstream: Source, index: Index) -> Herd:
     """Build the `Herd` of a single node, which leads the download of every object that `peers` does not serve."""
-    claims = Claims(_Itself(), lambda: Roster(Place(ME.name, ""), ()))
-    givers: Givers = peers if isinstance(peers, Peers) else _Peers(peers)
+    claims = Claims(_Itself(), lambda: Roster(LiveMember(ME.name, ""), ()))
+    givers: PeerSource = peers if isinstance(peers, Peers) else _Peers(peers)
     return Herd(givers, upstream, index, claims, Pace(lambda _object, _position: 0.0, time.monotonic))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from mirror.config.reload import RELOADED
 from mirror.config.settings.groups import grouped_settings
-from mirror.config.settings.registry_table import PLACE_KEYS, POLICY_KEYS
+from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
 from tests.manual import DOCS
 
 PAGE = DOCS / "reference" / "settings.md"
@@ -30,7 +30,7 @@ def _row(setting) -> str:
 
 def registries_table() -> str:
     """A row for each key that a registry's table can have."""
-    keys = {**POLICY_KEYS, **PLACE_KEYS}
+    keys = {**POLICY_KEYS, **LOCATION_KEYS}
     return REGISTRIES_HEAD + "".join(f"| `{name}` | {cell(key.help)} |\n" for name, key in keys.items())
 
 

@@ -26,7 +26,7 @@ from mirror.config.reload import LiveSettings
 from mirror.config.settings.own_address import watch_address
 from mirror.config.settings.settings import AUTO
 from mirror.config.settings.store_choice import LAYOUT
-from mirror.core.http_server.library_threads import start_look_ups, threads_left
+from mirror.core.http_server.library_threads import start_resolver_threads, threads_left
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.watchdog import EXIT_CODE, Watchdog
 from mirror.core.observability.member_log import log_members
@@ -57,7 +57,7 @@ The wait is limited so that the agent also starts while the runtime is down.
 THREADS_MAX: Final = 32
 """The maximum number of threads for blocking calls, mostly file I/O. A machine with few processors gets fewer."""
 
-PATIENCE_WITH_LITTLE_CPU: Final = 4.0
+LITTLE_CPU_LIMIT_FACTOR: Final = 4.0
 """The factor by which the watchdog's time limits are extended for an agent that gets little CPU time.
 
 With a twentieth of a core, the usual limit of 3 s allows only 0.15 s of CPU time. Listing the store can take that much.
@@ -107,7 +107,7 @@ async def run_agent(
         sockets: list[socket.socket] = []
         # A job agent gets the longer limits too. It competes with builds for the CPU, and some of its clients cannot
         # fall back to the registry if the watchdog ends the process.
-        limit_factor = PATIENCE_WITH_LITTLE_CPU if little_cpu or agent.settings.job_registries else 1.0
+        limit_factor = LITTLE_CPU_LIMIT_FACTOR if little_cpu or agent.settings.job_registries else 1.0
         watchdog = Watchdog(loop, sockets, on_stall, metrics.loop_lag.observe, limit_factor)
         watchdog.start()
         stack.callback(watchdog.stop)
@@ -203,7 +203,7 @@ async def prepare_loop(loop: asyncio.AbstractEventLoop, stop: Callable[[], None]
     """Start the worker threads and handle the stop signals. Raises `OSError` if too few threads can be started."""
     thread_count = threads_left(min(THREADS_MAX, (os.cpu_count() or 1) + 4), grpc=grpc)
     loop.set_default_executor(started_threads(thread_count))
-    await start_look_ups()
+    await start_resolver_threads()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop)
 

@@ -20,7 +20,7 @@ from mirror.admin.api.routes import (
     answer_part,
     create_local_api,
 )
-from mirror.admin.api.savings import answer_given
+from mirror.admin.api.savings import answer_served
 from mirror.admin.page import PAGE_PREFIX
 from mirror.admin.page.token import TokenMiddleware
 from mirror.app.status import probe_routes
@@ -29,9 +29,9 @@ from mirror.core.http_server.file_descriptors import WithinLimits
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.observability.journal import PIECE
 from mirror.p2p.peers.sample import sample_route
-from mirror.p2p.peers.upload_rate import Paced, UploadRate
-from mirror.p2p.peers.upload_slots import Surroundings, UploadSlots
-from mirror.p2p.pieces.uploader import PieceUploader, Supply
+from mirror.p2p.peers.upload_rate import RateLimitedSource, UploadRate
+from mirror.p2p.peers.upload_slots import SlotDependencies, UploadSlots
+from mirror.p2p.pieces.uploader import Availability, PieceUploader
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.prefetch.pods import Lookups
 from mirror.pull.admission import Switched
@@ -105,9 +105,9 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
     holdings = sources.holdings
     switched: Source = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy, holdings)
     switched, past_slots = sources.push.for_peers(switched)
-    served: Source = Paced(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
+    served: Source = RateLimitedSource(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
     agent.metrics.upload_slots.set(settings.upload_slots)
-    dependencies = Surroundings(
+    dependencies = SlotDependencies(
         alternatives=sources.peers.alternatives,
         lineage=sources.transfers.lineage,
         near=agent.cluster.near,
@@ -122,7 +122,7 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
             "herd": answer_part(sources.parts.of),
             "image-sizes": answer_image_sizes(agent.store),
             "reach": sources.reach.answer_peer,
-            "savings": answer_given(agent.metrics),
+            "savings": answer_served(agent.metrics),
         }
     )
     app.routes.extend([sample_route(), Mount("/-", peer_api)])
@@ -147,7 +147,7 @@ def create_piece_uploader(agent: Agent, sources: Sources, given: Source, slots: 
     return PieceUploader(
         slots,
         blobs=create_registry(WithinLimits(given, agent.descriptors), counters),
-        supply=Supply(sources.transfers.pieces, sources.transfers.opens, agent.holds),
+        supply=Availability(sources.transfers.pieces, sources.transfers.opens, agent.holds),
         pace=sources.piece_pace,
         contacts=sources.contacts,
         near=agent.cluster.near,

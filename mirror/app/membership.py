@@ -12,10 +12,10 @@ from mirror.core.content.platforms import HERE
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.index import BATCHES, JOBS, PEER_PORT, PEER_TLS, PIECES, PROTECTS
 from mirror.p2p.cluster.keys import group_of
-from mirror.p2p.cluster.rejection_log import Refusals
+from mirror.p2p.cluster.rejection_log import RejectionLog
 from mirror.p2p.discovery.bootstrap import Bootstrap
-from mirror.p2p.discovery.join_diagnosis import Joining
-from mirror.p2p.discovery.known_members import Met
+from mirror.p2p.discovery.join_diagnosis import JoinMonitor
+from mirror.p2p.discovery.known_members import KnownMembers
 
 if TYPE_CHECKING:
     from mirror.config.settings.settings import Settings
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.app")
 
 
-def create_node(settings: Settings) -> tuple[Node, ClusterSecret | None, Bootstrap, Joining, Refusals]:
+def create_node(settings: Settings) -> tuple[Node, ClusterSecret | None, Bootstrap, JoinMonitor, RejectionLog]:
     """Create the gossip node and its helpers.
 
     Returns, in this order: the node, the cluster secret if there is one, the seed discovery, the monitor that explains
     failed joins, and the log of rejected nodes.
     """
     secret = read_secret(settings)
-    met = Met.beside(settings.epoch_file)
-    bootstrap, refusals = Bootstrap(settings.seeds, settings.own_seed, os.environ, met=met), Refusals()
+    met = KnownMembers.beside(settings.epoch_file)
+    bootstrap, refusals = Bootstrap(settings.seeds, settings.own_seed, os.environ, met=met), RejectionLog()
 
     def more_seeds() -> list[str]:
         return [*bootstrap.seeds(), *([] if node.members() else met.seeds())]
@@ -45,7 +45,7 @@ def create_node(settings: Settings) -> tuple[Node, ClusterSecret | None, Bootstr
         ),
         refused=refusals.note,
     )
-    return node, secret, bootstrap, Joining(node, lambda: [*bootstrap.fixed, *bootstrap.seeds()], secret), refusals
+    return node, secret, bootstrap, JoinMonitor(node, lambda: [*bootstrap.fixed, *bootstrap.seeds()], secret), refusals
 
 
 def read_secret(settings: Settings) -> ClusterSecret | None:

@@ -18,20 +18,20 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from mirror.ci.fair_semaphore import Turns
+from mirror.ci.fair_semaphore import FairSemaphore
 from mirror.ci.rules import stays_with_mirror
-from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.ci.single_flight import ExpiringCache, SingleFlight
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import ObservedBody
 from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
 from mirror.core.errors import NotFoundError, OverQuotaError, UnavailableError
 from mirror.core.oci import Kind
-from mirror.p2p.transfers.single_flight import Shared
+from mirror.p2p.transfers.single_flight import SharedSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mirror.ci.tokens import Authenticated
+    from mirror.ci.tokens import AuthenticatedRegistries
     from mirror.core.content.source import Body, Content, Request, Source
     from mirror.core.oci import Descriptor, Digest
     from mirror.p2p.transfers.single_flight import Transfers
@@ -70,19 +70,19 @@ class Downloads:
         is_remote: Callable[[Digest], bool],
         *,
         peers: Source,
-        registries: Authenticated,
+        registries: AuthenticatedRegistries,
     ) -> None:
         self._pull = pull
         self._store = store
         self._transfers = transfers
         self._is_remote = is_remote
         self._registries = registries
-        self._direct = Shared(transfers, registries, registries)  # unlike `pull`, it ignores earlier errors
-        self._member_turns = Turns(DOWNLOADS_MAX, DOWNLOADS_MAX)
-        self._registry_turns = Turns(REGISTRY_DOWNLOADS_MAX, REGISTRY_DOWNLOADS_PER_CLIENT_MAX)
+        self._direct = SharedSource(transfers, registries, registries)  # unlike `pull`, it ignores earlier errors
+        self._member_turns = FairSemaphore(DOWNLOADS_MAX, DOWNLOADS_MAX)
+        self._registry_turns = FairSemaphore(REGISTRY_DOWNLOADS_MAX, REGISTRY_DOWNLOADS_PER_CLIENT_MAX)
         self._uncached = _PassThrough(registries, peers, self._member_turns)
         self._starting: SingleFlight[tuple[Request, Content]] = SingleFlight()
-        self._no_space: Recent[bool] = Recent(NO_SPACE_S)
+        self._no_space: ExpiringCache[bool] = ExpiringCache(NO_SPACE_S)
         self._finishing: set[asyncio.Task[None]] = set()
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -173,7 +173,7 @@ class Downloads:
 class _PassThrough:
     """Streams an uncached blob to one client: from the registry, or from a peer if the registry is unavailable."""
 
-    def __init__(self, registries: Source, peers: Source, turns: Turns) -> None:
+    def __init__(self, registries: Source, peers: Source, turns: FairSemaphore) -> None:
         self._registries = registries
         self._peers = peers
         self._turns = turns

@@ -19,7 +19,7 @@ CLIENT: Final[ContextVar[str]] = ContextVar("client", default="")
 """The address of the client that this task works for."""
 
 
-class Turns:
+class FairSemaphore:
     """Grants at most `total_max` turns at a time, and at most `per_client_max` of them to one client."""
 
     def __init__(self, total_max: int, per_client_max: int) -> None:

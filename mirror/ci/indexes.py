@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from mirror.ci.rules import stays_with_mirror
-from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.ci.single_flight import ExpiringCache, SingleFlight
 from mirror.core.content.manifest import descriptors, listed
 from mirror.core.content.platforms import best_first
 from mirror.core.content.source import MemoryBody, read_all
@@ -56,7 +56,7 @@ class WholeIndexes:
     def __init__(self, source: Source, platforms: Callable[[], Iterable[str]]) -> None:
         self._source = source
         self._platforms = platforms
-        self._missed: Recent[bool] = Recent(MISSED_S)
+        self._missed: ExpiringCache[bool] = ExpiringCache(MISSED_S)
         self._fetching: SingleFlight[None] = SingleFlight()
 
     async def resolve(self, request: Request) -> Descriptor:

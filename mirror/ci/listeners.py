@@ -10,7 +10,7 @@ from starlette.datastructures import Headers
 from starlette.middleware import Middleware
 from starlette.responses import JSONResponse
 
-from mirror.ci.fair_semaphore import CLIENT, Turns
+from mirror.ci.fair_semaphore import CLIENT, FairSemaphore
 from mirror.ci.indexes import WholeIndexes
 from mirror.core.errors import NotFoundError
 from mirror.core.http_server.request_limits import LARGE_BODY
@@ -100,8 +100,8 @@ class LimitMiddleware:
         self._requests: Counter[str] = Counter()
         # Other requests have their own queue, because a transfer can take minutes and clients do not wait that long for
         # a manifest.
-        self._transfers = Turns(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
-        self._others = Turns(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
+        self._transfers = FairSemaphore(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
+        self._others = FairSemaphore(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on once it may run, or respond with 503."""

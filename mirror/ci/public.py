@@ -23,7 +23,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.ci.single_flight import ExpiringCache, SingleFlight
 from mirror.ci.tokens import Tokens
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest, Kind
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Content, Request, Source
     from mirror.core.oci import Descriptor, Reference, Repository
     from mirror.pull.tag_resolution import LogIn
-    from mirror.upstream.source import Attesting
+    from mirror.upstream.source import Authorizer
 
 RENEWAL_S_MAX: Final = 1.0
 """How long a client waits for the registry to renew an older proof. After that the object is served, and the renewal
@@ -63,7 +63,7 @@ class PublicSource:
         self,
         objects: Source,
         resolve_tag: Callable[[Request, LogIn], Awaitable[Descriptor]],
-        registries: Attesting,
+        registries: Authorizer,
         proofs: Proofs,
         *,
         anonymous: Tokens | None = None,
@@ -81,7 +81,7 @@ class PublicSource:
         )
         self._proving: SingleFlight[None] = SingleFlight()
         self._describing: SingleFlight[Descriptor] = SingleFlight()
-        self._blobs: Recent[Descriptor] = Recent(AVAILABLE_S)
+        self._blobs: ExpiringCache[Descriptor] = ExpiringCache(AVAILABLE_S)
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe a public object. Raises `NotFoundError` or `UnavailableError`."""

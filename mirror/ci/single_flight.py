@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ENTRIES_MAX: Final = 4096
-"""The maximum number of entries in one `Recent` cache. The oldest entry is evicted first."""
+"""The maximum number of entries in one `ExpiringCache` cache. The oldest entry is evicted first."""
 
 
 class SingleFlight(Generic[T]):
@@ -39,7 +39,7 @@ class SingleFlight(Generic[T]):
             task.exception()  # asyncio would log an error that no caller is left to retrieve
 
 
-class Recent(Generic[T]):
+class ExpiringCache(Generic[T]):
     """A cache whose entries expire after `keep_s`."""
 
     def __init__(self, keep_s: float) -> None:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from mirror.ci.single_flight import Recent, SingleFlight
+from mirror.ci.single_flight import ExpiringCache, SingleFlight
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import REDIRECTED_HEADER, OutageError
@@ -43,7 +43,7 @@ class Tokens:
 
     def __init__(self, fetch: Callable[[Repository, Challenge, bool], Awaitable[str]]) -> None:
         self._fetch = fetch
-        self._headers: Recent[str] = Recent(TOKEN_S_MAX)
+        self._headers: ExpiringCache[str] = ExpiringCache(TOKEN_S_MAX)
         self._fetching: SingleFlight[None] = SingleFlight()
 
     async def ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
@@ -67,7 +67,7 @@ class Tokens:
         self._headers.put(repository, f"Bearer {await self._fetch(repository, challenge, from_registry)}")
 
 
-class Authenticated:
+class AuthenticatedRegistries:
     """Wraps the registries, and adds the agent's own token to requests for objects that are confirmed as public.
 
     The token is added in the last step before the registry, so that a download that has waited or resumes still gets a
@@ -88,7 +88,7 @@ class Authenticated:
         self._upstream = upstream
         self._get_token = get_token
         self._find_login = find_login
-        self._failed: Recent[bool] = Recent(LOGIN_PAUSE_S)
+        self._failed: ExpiringCache[bool] = ExpiringCache(LOGIN_PAUSE_S)
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object in the registry, with the agent's token if the object is confirmed as public."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import without_credentials
 
 Commands = argparse._SubParsersAction  # noqa: SLF001 (argparse has no public name for what add_subparsers returns)
@@ -19,5 +19,5 @@ Commands = argparse._SubParsersAction  # noqa: SLF001 (argparse has no public na
 
 def complain(error: BaseException | str) -> None:
     """Print an error message to standard error, after removing any credentials from it."""
-    text = in_words(error) if isinstance(error, BaseException) else error
+    text = describe_error(error) if isinstance(error, BaseException) else error
     print(f"skvaller: {without_credentials(text)}", file=sys.stderr)

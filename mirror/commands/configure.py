@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mirror.commands import Commands
+from mirror.compat import released
 from mirror.config.runtimes.atomic_files import Action, is_rehearsed
 from mirror.config.runtimes.podman import REGISTRIES_CONF
 from mirror.config.settings.installed import client_url
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from mirror.config.runtimes.containerd import Mode
     from mirror.config.runtimes.containerd_config import Version
     from mirror.config.settings.registry_ports import RegistryPort
+else:
+    __getattr__ = released.names_of(__name__)
 
 CERTS_DIR = Path("/etc/containerd/certs.d")
 CONFIG = Path("/etc/containerd/config.toml")
@@ -210,7 +213,7 @@ def configure_docker(
         return [Change(docker.CERTS_DIR, Action.FAILED, str(error))]
 
 
-def lead_containerd(
+def enable_containerd_mirror(
     mirror: str, socket: Path, registries: Mapping[str, str] | None = None
 ) -> tuple[list[Change], bool]:
     """Configure containerd to use the mirror, like `skvaller configure --enable`.
@@ -233,7 +236,7 @@ def lead_containerd(
     return changes, drop_in.exists() and socket.exists() and drop_in.stat().st_mtime > socket.stat().st_mtime
 
 
-def lead_away() -> list[Change]:
+def unconfigure_runtimes() -> list[Change]:
     """Remove the mirror from the configuration of all runtimes, like `skvaller cleanup`. Returns the file changes."""
     return _undo(
         argparse.Namespace(certs_dir=None, containerd_config=CONFIG, registries_conf=REGISTRIES_CONF, only_hosts=False)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
 
-    from mirror.admin.doctor import Finding, Places
+    from mirror.admin.doctor import DoctorPaths, Finding
 
 LABELS = {0: "ok", 1: "warning", 2: "PROBLEM", -1: "unknown", -2: "hint"}
 """The label that is printed for each level of a finding."""
@@ -52,26 +52,28 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from mirror.admin.doctor import Places
+    from mirror.admin.doctor import DoctorPaths
 
     files = (options.certs_dir, options.containerd_config, options.containerd_socket, options.registries_conf)
     # With a custom path for containerd, the user is checking that containerd, so Docker is not checked.
     docker = files[:3] == (None, CONFIG, None)
-    return _examine(Places(options.agent, *files, options.config or _settings_file(), docker), as_json=options.json)
+    return _examine(
+        DoctorPaths(options.agent, *files, options.config or _settings_file(), docker), as_json=options.json
+    )
 
 
 def examine(agent_url: str) -> int:
     """Run the checks like `skvaller doctor` without flags, and return its exit code."""
-    from mirror.admin.doctor import Places
+    from mirror.admin.doctor import DoctorPaths
 
-    return _examine(Places(agent_url, None, CONFIG, settings=_settings_file(), docker=True), as_json=False)
+    return _examine(DoctorPaths(agent_url, None, CONFIG, settings=_settings_file(), docker=True), as_json=False)
 
 
 def _settings_file() -> Path:
     return Path(read_variable(os.environ, CONFIG_VARIABLE) or SETTINGS_FILE)
 
 
-def _examine(places: Places, *, as_json: bool) -> int:
+def _examine(places: DoctorPaths, *, as_json: bool) -> int:
     from mirror.admin.doctor import diagnose, gather
 
     findings = diagnose(asyncio.run(gather(places)))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mirror.commands import Commands
-from mirror.commands.asking import add_asking
-from mirror.commands.image_names import meant_text
+from mirror.commands.asking import add_view_command
+from mirror.commands.image_names import suggestion_text
 from mirror.commands.tables import count_text, printable, table_lines
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
-    find = add_asking(
+    find = add_view_command(
         commands,
         "find",
         "list the nodes that have an image or a digest",
@@ -37,7 +37,7 @@ def find_lines(found: dict[str, Any]) -> Iterator[str]:
         rows = [[printable(each["name"]), each["digest"], str(each["holders"])] for each in found["images"]]
         yield from table_lines(["image", "manifest", "nodes "], rows)
     elif not found["holders"]:
-        yield f"no node is known to have {printable(found['what'])}{meant_text(found.get('meant', ()))}"
+        yield f"no node is known to have {printable(found['what'])}{suggestion_text(found.get('meant', ()))}"
     if found["holders"]:
         yield ""
         yield f"{found['digest']} is on {count_text(len(found['holders']), 'node')}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mirror.commands import Commands
-from mirror.commands.asking import add_asking
+from mirror.commands.asking import add_view_command
 from mirror.commands.tables import count_text, printable, size_text
 from mirror.commands.transfers import progress_text
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
-    herd = add_asking(
+    herd = add_view_command(
         commands,
         "herd",
         "show which nodes are pulling an object, and from where",

@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING
 from mirror.admin.api.client import AgentError, NoAgentError, ask_agent
 from mirror.commands import complain
 from mirror.commands.tables import printable
+from mirror.compat import released
 from mirror.core.oci import Digest, InvalidReferenceError, parse_image_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+else:
+    __getattr__ = released.names_of(__name__)
 
 
 def check_name(agent: str, image: str, then: str = "") -> None:
@@ -30,9 +33,9 @@ def check_name(agent: str, image: str, then: str = "") -> None:
     name = f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}"
     is_known = found["holders"] if isinstance(reference, Digest) else name in {each["name"] for each in found["images"]}
     if not is_known:
-        complain(f"no node is known to have {name}{meant_text(found.get('meant', ()))}{then}")
+        complain(f"no node is known to have {name}{suggestion_text(found.get('meant', ()))}{then}")
 
 
-def meant_text(names: Sequence[str]) -> str:
+def suggestion_text(names: Sequence[str]) -> str:
     """Returns " (did you mean A or B?)", or "" if there are no names."""
     return f" (did you mean {' or '.join(map(printable, names))}?)" if names else ""

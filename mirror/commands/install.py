@@ -18,7 +18,7 @@ from mirror.commands.flags import add_setting
 from mirror.config.settings.installed import SECRET_FILE, SETTINGS_FILE, STATE_DIRECTORY, client_url, url_of
 from mirror.config.settings.settings import AUTO, Settings, load
 from mirror.config.settings.sizes import size_warnings
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import without_credentials
 from mirror.core.options import SettingsError
 
@@ -259,7 +259,7 @@ def _check_service(program: Path, settings: Settings, units: Mapping[str, str]) 
     from mirror.config.installation.record import Record
     from mirror.config.runtimes.atomic_files import rehearsal
 
-    if trouble := place.trouble_with(program):
+    if trouble := place.why_unusable(program):
         raise InstallError(f"{trouble}. {place.OTHERS}")
     for directory in _other_directories(settings):
         if hidden := place.hidden_by(directory):
@@ -360,15 +360,16 @@ def _read_secret(file: str) -> bytes:
         raise InstallError("--secret-file -: standard input is empty. Did the command before the pipe fail?")
     except OSError as error:
         raise InstallError(
-            f"--secret-file: {in_words(error)}. Copy {SECRET_FILE} from a machine of the cluster, and pass the copy"
+            f"--secret-file: {describe_error(error)}. "
+            f"Copy {SECRET_FILE} from a machine of the cluster, and pass the copy"
         ) from error
 
 
 def _configure_containerd(settings: Settings, steps: Steps, *, restart: bool, systemd: bool) -> None:
-    from mirror.commands.configure import lead_containerd
+    from mirror.commands.configure import enable_containerd_mirror
 
     mirror = url_of(settings.client_address, settings.client_port)
-    changes, must_restart = lead_containerd(mirror, settings.containerd_socket, _own_registries(settings))
+    changes, must_restart = enable_containerd_mirror(mirror, settings.containerd_socket, _own_registries(settings))
     steps.show(*changes)
     if must_restart and not systemd:
         print("systemd does not run on this machine, so restart containerd yourself. Its containers keep running.")
@@ -503,7 +504,7 @@ def _uninstall(options: argparse.Namespace) -> int:
 
 
 def _uninstall_all(steps: Steps, *, reload: bool) -> None:
-    from mirror.commands.configure import lead_away
+    from mirror.commands.configure import unconfigure_runtimes
     from mirror.config.installation.daemon_json import added_mirror
     from mirror.config.installation.host import has_systemd, program
     from mirror.config.installation.record import Record
@@ -517,7 +518,7 @@ def _uninstall_all(steps: Steps, *, reload: bool) -> None:
     units = [name for name in (HOSTS, SERVICE) if record.is_ours(UNITS / name)]
     if units and has_systemd():
         steps.systemctl("disable", "--now", *units)
-    steps.show(*dict.fromkeys(lead_away()))  # a dry run removes nothing, so it can find a file twice
+    steps.show(*dict.fromkeys(unconfigure_runtimes()))  # a dry run removes nothing, so it can find a file twice
     _restore_daemon_json(steps, record, reload=reload and has_systemd())
     if added_mirror(record):
         raise InstallError("daemon.json still names the agent. Repair that file and run this command again")

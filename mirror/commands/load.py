@@ -329,14 +329,14 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
 def _prefetch(options: argparse.Namespace, names: Sequence[str]) -> int:
     from mirror.commands import prefetch
     from mirror.commands.parser import Parser
-    from mirror.prefetch.jobs import WISHES_MAX
+    from mirror.prefetch.jobs import JOBS_MAX
 
     parser: argparse.ArgumentParser = Parser()
     prefetch.add(parser.add_subparsers())
     secret = ["--secret-file", str(options.secret_file)] if options.secret_file else []
     code = 0
-    for start in range(0, len(names), WISHES_MAX):
-        batch = names[start : start + WISHES_MAX]
+    for start in range(0, len(names), JOBS_MAX):
+        batch = names[start : start + JOBS_MAX]
         chosen = parser.parse_args(["prefetch", "--wait", "--agent", options.agent, *secret, *batch])
         with redirect_stdout(sys.stderr):
             code |= chosen.run(chosen)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mirror.commands.asking import add_asking
+from mirror.commands.asking import add_view_command
 from mirror.commands.tables import printable, table_lines
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
-    add_asking(
+    add_view_command(
         commands,
         "members",
         "list the nodes of the cluster",

@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from mirror.commands.overview import EXAMPLES, command_list
-from mirror.config.settings.spelling import question
+from mirror.config.settings.spelling import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -38,12 +38,12 @@ class Parser(argparse.ArgumentParser):
         """Parse the arguments, and exit if a command, flag or argument is unknown."""
         argv = sys.argv[1:] if args is None else list(args)
         if self.commands and argv and not argv[0].startswith("-") and argv[0] not in self.commands:
-            self.error(f"unknown command {argv[0]!r}{question(argv[0], self.commands)}")
+            self.error(f"unknown command {argv[0]!r}{did_you_mean(argv[0], self.commands)}")
         options, unknown = super().parse_known_args(argv, namespace)
         if unknown:
             flag = unknown[0].partition("=")[0]
             self.error(
-                f"unknown flag {flag}{question(flag, self._option_string_actions)}"
+                f"unknown flag {flag}{did_you_mean(flag, self._option_string_actions)}"
                 if flag.startswith("-")
                 else f"unexpected argument {flag!r}"
             )

@@ -10,13 +10,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from mirror.commands import Commands, complain
+from mirror.compat import released
 
 if TYPE_CHECKING:
     import argparse
 
     from mirror.p2p.discovery.kubernetes import KubernetesApi
+else:
+    __getattr__ = released.names_of(__name__)
 
-TURN_S: Final = 2.0
+RETRY_S: Final = 2.0
 """The time between attempts to reach the Kubernetes API."""
 
 
@@ -59,8 +62,8 @@ async def _until_done(api: KubernetesApi, name: str, key: str) -> bytes:
         except ApiError as error:
             if str(error) != last_error:
                 last_error = str(error)
-                complain(f"{error}; retrying every {TURN_S:.0f} s")
-        await asyncio.sleep(TURN_S)
+                complain(f"{error}; retrying every {RETRY_S:.0f} s")
+        await asyncio.sleep(RETRY_S)
 
 
 async def read_or_make(api: KubernetesApi, name: str, key: str) -> bytes:

@@ -18,9 +18,16 @@ from mirror.commands.flags import add_setting
 from mirror.commands.loading import defer_libraries, quick_loading
 from mirror.config.settings.groups import grouped_settings
 from mirror.config.settings.registry_table import without_files
-from mirror.config.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, Settings, load, read_variable, unread
+from mirror.config.settings.settings import (
+    CONFIG_VARIABLE,
+    ENVIRONMENT_PREFIX,
+    Settings,
+    environment_warnings,
+    load,
+    read_variable,
+)
 from mirror.config.settings.sizes import size_warnings
-from mirror.config.settings.spelling import other_names
+from mirror.config.settings.spelling import docker_hub_warnings
 from mirror.core.options import read_size
 
 if TYPE_CHECKING:
@@ -100,7 +107,7 @@ def run(options: argparse.Namespace) -> int:
 
     little_cpu = time.monotonic() - began > LOADING_S_MAX
     configure_logs(settings.log_level, settings.log_format)
-    for warning in (*unread(os.environ), *size_warnings(settings)):
+    for warning in (*environment_warnings(os.environ), *size_warnings(settings)):
         log.warning("%s", warning)
     for secret in exposed_files(settings):
         log.warning("every user of this machine can use the secret in %s: run `chmod 600 %s`", secret, secret)
@@ -117,7 +124,11 @@ def run(options: argparse.Namespace) -> int:
 def _check(read: Callable[[], Settings]) -> int:
     with without_files():
         settings = read()
-    for warning in (*unread(os.environ), *size_warnings(settings), *other_names(settings.registries)):
+    for warning in (
+        *environment_warnings(os.environ),
+        *size_warnings(settings),
+        *docker_hub_warnings(settings.registries),
+    ):
         print(f"warning: {warning}", file=sys.stderr)
     print("The settings are valid.")
     return 0

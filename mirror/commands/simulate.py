@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, TextIO
 
 from mirror.commands import Commands, complain
 from mirror.commands.flags import duration
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.options import read_duration
 
 if TYPE_CHECKING:
@@ -155,7 +155,7 @@ def _run(options: argparse.Namespace) -> int:
         try:
             plot.write_text(to_svg(report))
         except OSError as error:
-            complain(f"--plot: {in_words(error)}")
+            complain(f"--plot: {describe_error(error)}")
             return 1
     return code
 

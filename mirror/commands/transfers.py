@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mirror.commands import Commands
-from mirror.commands.asking import add_asking
+from mirror.commands.asking import add_view_command
 from mirror.commands.tables import printable, size_text, table_lines
 from mirror.core.observability.text import source_text
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
-    add_asking(
+    add_view_command(
         commands,
         "transfers",
         "list the agent's current transfers",

@@ -11,14 +11,17 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.commands import Commands, complain
+from mirror.compat import released
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Awaitable, Callable
 
     from mirror.p2p.discovery.kubernetes import KubernetesApi
+else:
+    __getattr__ = released.names_of(__name__)
 
-TURN_S: Final = 2.0
+RETRY_S: Final = 2.0
 """The time between attempts to reach the agent and the Kubernetes API, and the timeout for the agent's response."""
 
 
@@ -73,8 +76,8 @@ async def _until_done(api: KubernetesApi, node: str, taint: str, is_ready: Calla
         except ApiError as error:
             if str(error) != last_error:
                 last_error = str(error)
-                complain(f"{error}; retrying every {TURN_S:.0f} s")
-        await asyncio.sleep(TURN_S)
+                complain(f"{error}; retrying every {RETRY_S:.0f} s")
+        await asyncio.sleep(RETRY_S)
 
 
 async def _is_up(mirror: str) -> bool:
@@ -100,7 +103,7 @@ async def _get(url: str) -> tuple[int, bytes]:
     from mirror.core.content.aiohttp_response import CLIENT_ERRORS
 
     try:
-        timeout = aiohttp.ClientTimeout(total=TURN_S)
+        timeout = aiohttp.ClientTimeout(total=RETRY_S)
         async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url) as response:
             return response.status, await response.read()
     except CLIENT_ERRORS:

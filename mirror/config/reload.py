@@ -17,9 +17,9 @@ from contextlib import suppress
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.config.runtimes.existing_hosts import host_files, take_over
+from mirror.config.runtimes.existing_hosts import host_files, read_existing_hosts
 from mirror.config.settings.settings import Settings
-from mirror.config.settings.spelling import other_names
+from mirror.config.settings.spelling import docker_hub_warnings
 from mirror.core.options import SettingsError
 from mirror.core.threads import in_thread_or_here
 from mirror.core.ticks import to_tick
@@ -177,7 +177,7 @@ class LiveSettings:
 
     def _apply(self, settings: Settings, existing: Mapping[str, ExistingHosts]) -> None:
         self._settings, self._existing_hosts = settings, existing
-        for warning in other_names(settings.registries):
+        for warning in docker_hub_warnings(settings.registries):
             log.warning("%s", warning)
         rules = {name: each.policy for name, each in settings.registries.items()}
         self._policy = Policy(rules, others=self._policy.others)
@@ -203,4 +203,4 @@ class LiveSettings:
 
 
 def _existing_hosts(settings: Settings) -> Mapping[str, ExistingHosts]:
-    return take_over(settings.registries_dir, settings.client_port)
+    return read_existing_hosts(settings.registries_dir, settings.client_port)

@@ -1,4 +1,4 @@
-"""Turns exceptions from the operating system and from libraries into short, readable messages (`in_words`).
+"""Turns exceptions from the operating system and from libraries into short, readable messages (`describe_error`).
 
 aiohttp is slow to import, so its exceptions are recognized by their names and attributes.
 """
@@ -25,7 +25,7 @@ _OF_GRPC: Final = re.compile(r"failed to connect to all addresses; last error: .
 _DISCONNECTED: Final = "ServerDisconnectedError"
 
 
-def in_words(error: BaseException, *, with_file: bool = True) -> str:
+def describe_error(error: BaseException, *, with_file: bool = True) -> str:
     """Return a one-line message for an exception. For an unknown kind, that is the exception's own text or its class
     name.
 

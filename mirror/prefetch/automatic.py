@@ -13,16 +13,17 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from mirror.compat import released
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import parse_image_name
 from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.images_in_use import PLATFORM
-from mirror.p2p.cluster.keys import UseWord
+from mirror.p2p.cluster.keys import UseFlag
 from mirror.prefetch.copies import Copies
-from mirror.prefetch.following import Following
-from mirror.prefetch.jobs import Source, State, Wish
-from mirror.prefetch.new_node import NEW_S, Hearing, alike, most_used, usual_digests
-from mirror.prefetch.update_checks import Vetting
+from mirror.prefetch.following import RolloutFollower
+from mirror.prefetch.jobs import JobRequest, Source, State
+from mirror.prefetch.new_node import NEW_S, StartupWait, most_used, similar_members, usual_digests
+from mirror.prefetch.update_checks import UpdateChecker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -33,13 +34,15 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.images_in_use import ClusterUses
     from mirror.p2p.cluster.keys import Use
-    from mirror.prefetch.jobs import Wishes
+    from mirror.prefetch.jobs import JobQueue
     from mirror.prefetch.layers import Layers
     from mirror.prefetch.public import PublicImages
+else:
+    __getattr__ = released.names_of(__name__)
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 2.0
+POLL_INTERVAL_S: Final = 2.0
 """How often this node's advertised keys are updated, and how often a new node checks the conditions that it waits for.
 """
 COPIES_S: Final = 60.0
@@ -61,7 +64,7 @@ class Automatic:
         self,
         node: Node,
         uses: ClusterUses,
-        wishes: Wishes,
+        wishes: JobQueue,
         *,
         public: PublicImages,
         layers: Layers,
@@ -84,7 +87,7 @@ class Automatic:
         self._copies = Copies(node, uses)
         self._keeps_layers = True
         self._needed: set[str] = set()
-        self.following = Following(
+        self.following = RolloutFollower(
             node,
             uses,
             wishes,
@@ -92,7 +95,7 @@ class Automatic:
             check_rules=public.check_rules,
             count=guessed,
             clock=clock,
-            vetting=Vetting(node, public),
+            vetting=UpdateChecker(node, public),
         )
 
     @property
@@ -123,7 +126,7 @@ class Automatic:
     async def _keep_advertising(self) -> NoReturn:
         while True:
             self._advertise()
-            await asyncio.sleep(to_tick(LOOK_S))
+            await asyncio.sleep(to_tick(POLL_INTERVAL_S))
 
     def _advertise(self) -> None:
         """Advertise this node's prefetching flags. Also advertise its images in use, if any member needs them.
@@ -135,11 +138,11 @@ class Automatic:
         flags = []
         prefetches = settings.prefetch_join_percent or settings.prefetch_copies or settings.prefetch_rollouts
         if prefetches or self._needs_images_in_use:
-            flags.append(UseWord.WANTED)
+            flags.append(UseFlag.WANTED)
         if settings.prefetch_copies and self._keeps_layers:
-            flags.append(UseWord.COPIES)
+            flags.append(UseFlag.COPIES)
         if (flags or self._uses.wanted) and (self._joined_at is None or self._clock() < self._joined_at + NEW_S):
-            flags.append(UseWord.NEW)
+            flags.append(UseFlag.NEW)
         self._uses.say(*flags)
         in_use = self._in_use if self._uses.wanted else None
         if in_use is not self._advertised:
@@ -159,22 +162,22 @@ class Automatic:
         self._joined_at = self._clock()
 
     async def _fetch_most_used(self, percent: int) -> None:
-        startup_wait = Hearing(self._clock())
+        startup_wait = StartupWait(self._clock())
         await _until(
             lambda: startup_wait.is_over(
                 self._clock(),
                 self._node.members(),
-                self._uses.who(UseWord.TOLD),
+                self._uses.who(UseFlag.TOLD),
                 behind=bool(self._node.gauges().owners_behind),
             )
         )
-        among = alike(self._node.me, self._uses.who(UseWord.TOLD), self._uses.who(UseWord.NEW))
+        among = similar_members(self._node.me, self._uses.who(UseFlag.TOLD), self._uses.who(UseFlag.NEW))
         used = self._uses.used()
         images = list(filter(self._is_allowed, most_used(used, among, percent)))[:JOIN_IMAGES_MAX]
         digests = usual_digests(used, among)
         log.info("most nodes use %d images: those that are missing here are fetched", len(images))
         for image in images:
-            await _until(partial(self._wishes.add, Wish(image, Source.JOIN, digests[image])))
+            await _until(partial(self._wishes.add, JobRequest(image, Source.JOIN, digests[image])))
         await _until(lambda: self._wishes.is_settled(Source.JOIN))
 
     async def _make_copies(self) -> None:
@@ -203,9 +206,9 @@ class Automatic:
             if status.image in names and has_arrived:
                 self._copies.leave(names.pop(status.image), now)
             elif status.image not in names and not has_arrived:
-                self._wishes.withdraw(Wish(status.image, Source.COPIES))
+                self._wishes.withdraw(JobRequest(status.image, Source.COPIES))
         for name in names:
-            self._wishes.add(Wish(name, Source.COPIES))
+            self._wishes.add(JobRequest(name, Source.COPIES))
 
     def _is_allowed(self, image: str) -> bool:
         try:
@@ -221,4 +224,4 @@ class Automatic:
 
 async def _until(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110 - neither gossip nor the job queue has an event to wait for
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -5,25 +5,28 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from mirror.compat import released
 from mirror.core.ticks import to_tick
-from mirror.prefetch.jobs import Source, Wish
+from mirror.prefetch.jobs import JobRequest, Source
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from mirror.prefetch.jobs import Wishes
+    from mirror.prefetch.jobs import JobQueue
+else:
+    __getattr__ = released.names_of(__name__)
 
 START_S: Final = 10.0
 """The delay between the agent's start and the first jobs. Outside Kubernetes, the runtime is configured to use the
 mirror just after the agent starts. Before that, the runtime would download all images from the registry.
 """
-LOOK_S: Final = 2.0
+POLL_INTERVAL_S: Final = 2.0
 """How often the settings are checked for changes."""
 AGAIN_S: Final = 600.0
 """How often the jobs are added again, because a kubelet may have deleted an image."""
 
 
-async def follow_configuration(wishes: Wishes, images: Callable[[], Sequence[str]]) -> NoReturn:
+async def follow_configuration(wishes: JobQueue, images: Callable[[], Sequence[str]]) -> NoReturn:
     """Add and withdraw jobs so that they match `images()`, until cancelled."""
     await asyncio.sleep(START_S)
     known: tuple[str, ...] = ()
@@ -33,11 +36,11 @@ async def follow_configuration(wishes: Wishes, images: Callable[[], Sequence[str
         current = tuple(images())
         for image in known:
             if image not in current:
-                wishes.withdraw(Wish(image, Source.CONFIGURED))
+                wishes.withdraw(JobRequest(image, Source.CONFIGURED))
         if current != known or (current and clock() >= added_at + AGAIN_S):
             for image in current:
                 if image not in known or clock() >= added_at + AGAIN_S:
-                    wishes.add(Wish(image, Source.CONFIGURED))
+                    wishes.add(JobRequest(image, Source.CONFIGURED))
             added_at = clock()
         known = current
-        await asyncio.sleep(to_tick(LOOK_S))
+        await asyncio.sleep(to_tick(POLL_INTERVAL_S))

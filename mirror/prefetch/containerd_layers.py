@@ -42,16 +42,16 @@ HASH: Final = "sha256"
 containerd's own pull.
 """
 
-WHOLE: Final = frozenset(
+EAGER_SNAPSHOTTERS: Final = frozenset(
     {"aufs", "blockfile", "btrfs", "devmapper", "erofs", "fuse-overlayfs", "native", "overlayfs", "zfs"}
 )
 """Snapshotters that unpack whole layers. The others (stargz, nydus, SOCI) fetch a layer lazily, as it is read."""
 
-WRITER_LOOK_S_MIN: Final = 0.0125
+WRITER_POLL_S_MIN: Final = 0.0125
 """The first pause between two checks whether another writer of an object has finished. It is short because the other
 writer is often the job's own lock on the image's configuration, which is about to be released while a pod waits.
 """
-WRITER_LOOK_S: Final = 0.2
+WRITER_POLL_S: Final = 0.2
 """The longest pause between two such checks. The pause doubles until it reaches this value."""
 
 _LAYER_TYPES: Final = (
@@ -106,7 +106,7 @@ async def put_layers(
     # Skip layers that are already unpacked: containerd may have deleted their blobs, and would not fetch them again.
     skipped = max if snapshotters is None else min
     snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
-    if not snapshotters or not WHOLE.issuperset(snapshotters):
+    if not snapshotters or not EAGER_SNAPSHOTTERS.issuperset(snapshotters):
         return None
     writer = _Writer(containerd, namespace, lease, agent, control or JobControl(), awaits_others=bool(unpacking))
     manifests = await agent.manifests(name)
@@ -193,10 +193,10 @@ class _Writer:
         if not size or digest.algorithm != HASH:
             raise ValueError(f"only containerd's own pull can fetch {digest}")
         await self.put(role, digest, size, read)
-        pause_s = WRITER_LOOK_S_MIN
+        pause_s = WRITER_POLL_S_MIN
         while not await self._containerd.content_info(self._namespace, digest):
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, WRITER_LOOK_S)
+            pause_s = min(2 * pause_s, WRITER_POLL_S)
             await self.put(role, digest, size, read)
 
 

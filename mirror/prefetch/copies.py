@@ -16,10 +16,11 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from mirror.compat import released
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX, PLATFORM
 from mirror.p2p.cluster.index import JOBS
-from mirror.p2p.cluster.keys import UseWord, content_key
-from mirror.p2p.cluster.rendezvous import Place, by_weight
+from mirror.p2p.cluster.keys import UseFlag, content_key
+from mirror.p2p.cluster.rendezvous import LiveMember, by_weight
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Iterable, Mapping
@@ -27,12 +28,14 @@ if TYPE_CHECKING:
     from gossip import Member, Node
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.images_in_use import ClusterUses
+else:
+    __getattr__ = released.names_of(__name__)
 
-MANY: Final = 64
+MANY_HOLDERS: Final = 64
 """The number of holders at which the count of copies is approximated. If every object of an image has this many
 holders, their holder lists are not intersected to find the complete copies.
 """
-PATIENCE_S: Final = 120.0
+SHORTAGE_DELAY_S: Final = 120.0
 """How long a shortage of copies must last before a node acts on it. A holder that only restarts is back by then."""
 TURN_S: Final = 900.0
 """The length of a round: how long the chosen nodes have before further nodes fetch the image. A smaller value risks
@@ -69,19 +72,19 @@ class Copies:
         """
         self._record_deletions(images, now)
         self._shortages.keep({content_key(image) for image in images})
-        members = (self._node.me, *self._uses.who(UseWord.COPIES))
-        candidates = [Place(each.name, each.zone) for each in members if self._has_same_platform(each)]
+        members = (self._node.me, *self._uses.who(UseFlag.COPIES))
+        candidates = [LiveMember(each.name, each.zone) for each in members if self._has_same_platform(each)]
         self.needed = set()
         for image, objects in images.items():
-            if image in self._here and self._is_short(self._holders(objects, max(MANY, 2 * copies)), copies):
+            if image in self._here and self._is_short(self._holders(objects, max(MANY_HOLDERS, 2 * copies)), copies):
                 self.needed.add(image)
             here = not objects or image in self._here or now < self._not_before.get(image, now)
             yield image if not here and self._is_turn(image, objects, copies, candidates, now) else None
 
     def _is_turn(
-        self, image: Digest, objects: Collection[Digest], copies: int, candidates: Collection[Place], now: float
+        self, image: Digest, objects: Collection[Digest], copies: int, candidates: Collection[LiveMember], now: float
     ) -> bool:
-        holders = self._holders(objects, max(MANY, 2 * copies))
+        holders = self._holders(objects, max(MANY_HOLDERS, 2 * copies))
         others = [each for each in candidates if each.name not in holders] if self._is_short(holders, copies) else []
         spread = Spread(content_key(image), copies, list(holders.values()), others)
         return self._shortages.is_turn(self._node.me.name, spread, now)
@@ -109,18 +112,18 @@ class Copies:
     def _has(self, objects: Iterable[Digest]) -> bool:
         return all(self._node.holds(content_key(each)) for each in objects)
 
-    def _is_short(self, holders: Mapping[str, Place], copies: int) -> bool:
+    def _is_short(self, holders: Mapping[str, LiveMember], copies: int) -> bool:
         """Whether there are too few copies, or several are wanted and all are in one zone."""
         return len(holders) < copies or (copies > 1 and len({each.zone for each in holders.values()}) == 1)
 
-    def _holders(self, objects: Collection[Digest], many: int) -> dict[str, Place]:
+    def _holders(self, objects: Collection[Digest], many: int) -> dict[str, LiveMember]:
         """Return the other members that hold all `objects`.
 
         If every object has at least `many` holders, this returns the holders of one object as an approximation.
         """
         some = {each: self._node.holders(content_key(each), many) for each in objects}
         rarest = min(objects, key=lambda each: len(some[each]))
-        found = {each.name: Place(each.name, each.zone) for each in self._all_holders(rarest)}
+        found = {each.name: LiveMember(each.name, each.zone) for each in self._all_holders(rarest)}
         if len(some[rarest]) < many:
             for each in some.keys() - {rarest}:
                 found = {name: found[name] for name in found.keys() & {one.name for one in self._all_holders(each)}}
@@ -146,8 +149,8 @@ class Spread:
 
     image: bytes
     wanted: int
-    holders: Collection[Place]
-    others: Collection[Place]
+    holders: Collection[LiveMember]
+    others: Collection[LiveMember]
 
     def lacking(self) -> int:
         """Return the number of missing copies.
@@ -182,7 +185,7 @@ class Shortages:
         if not lacking:
             self._known.pop(spread.image, None)
             return False
-        shortage = self._known.setdefault(spread.image, _Shortage(now + PATIENCE_S, copies, now))
+        shortage = self._known.setdefault(spread.image, _Shortage(now + SHORTAGE_DELAY_S, copies, now))
         if shortage.copies != copies:
             shortage.copies, shortage.changed = copies, now
         if now < shortage.acts_at:

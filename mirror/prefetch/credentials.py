@@ -20,7 +20,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.oci import DOCKER_HUB
 from mirror.core.threads import in_thread_or_here
 
@@ -79,7 +79,7 @@ def _read(file: Path, setting: str) -> dict[str, Any] | None:
         with file.open("rb") as opened:
             document = json.loads(opened.read(FILE_BYTES_MAX))  # detects a byte order mark, and UTF-16
     except OSError as error:
-        log.warning("%s: %s", setting, in_words(error))
+        log.warning("%s: %s", setting, describe_error(error))
         return None
     except (ValueError, RecursionError):  # not logged: the parser's message may quote the file
         document = None

@@ -13,15 +13,16 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
 from gossip import NotRunningError
+from mirror.compat import released
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest, Kind, parse_image_name
 from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.image_updates import ClusterUpdates
 from mirror.p2p.cluster.keys import Use, content_key
 from mirror.prefetch.detection import Detector
-from mirror.prefetch.jobs import Source, State, Wish
+from mirror.prefetch.jobs import JobRequest, Source, State
 from mirror.prefetch.leaders import Download
-from mirror.prefetch.predictions import Guesses, Outcome
+from mirror.prefetch.predictions import Outcome, Predictions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -32,12 +33,14 @@ if TYPE_CHECKING:
     from mirror.core.oci import Reference, Repository
     from mirror.p2p.cluster.image_updates import Update
     from mirror.p2p.cluster.images_in_use import ClusterUses
-    from mirror.prefetch.jobs import Wishes
+    from mirror.prefetch.jobs import JobQueue
     from mirror.prefetch.leaders import Leaders
-    from mirror.prefetch.predictions import Guess
-    from mirror.prefetch.update_checks import Vetting
+    from mirror.prefetch.predictions import Prediction
+    from mirror.prefetch.update_checks import UpdateChecker
+else:
+    __getattr__ = released.names_of(__name__)
 
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 """How often the updates that other nodes announce are read."""
 SWITCHED_OFF_S: Final = 2.0
 """The polling interval while `prefetch_rollouts` is empty."""
@@ -45,7 +48,7 @@ HOLDER_S_MAX: Final = 60.0
 """The maximum time that a request waits for an object that no node can serve yet. The time starts again whenever a
 leader is found to be downloading a blob that is too large to share.
 """
-HOLDER_LOOK_S: Final = 0.05
+HOLDER_POLL_S: Final = 0.05
 """How often `await_holder` checks its other conditions while it waits for a holder."""
 ASK_S_MIN: Final = 0.1
 """The first pause between two queries for a blob's leader."""
@@ -57,7 +60,7 @@ follow the rollout query the same coordinator.
 log = logging.getLogger("mirror.prefetch")
 
 
-class Following:
+class RolloutFollower:
     """Announces the updates that this node detects, and adds a prefetch job for each update that it follows.
 
     - `repositories` returns the patterns of `prefetch_rollouts`.
@@ -70,13 +73,13 @@ class Following:
         self,
         node: Node,
         uses: ClusterUses,
-        wishes: Wishes,
+        wishes: JobQueue,
         *,
         repositories: Callable[[], Sequence[str]],
         check_rules: Callable[[Repository, Reference], None],
         count: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
-        vetting: Vetting | None = None,
+        vetting: UpdateChecker | None = None,
     ) -> None:
         self._node = node
         self._uses = uses
@@ -88,7 +91,7 @@ class Following:
         self._checker = vetting
         self._updates = ClusterUpdates(node)
         self._detector = Detector()
-        self._predictions = Guesses()
+        self._predictions = Predictions()
         self._states: dict[str, State] = {}  # of open predictions; the queue forgets jobs that ended long ago
 
     async def run(self) -> NoReturn:
@@ -98,7 +101,7 @@ class Following:
                 tasks.create_task(self._checker.run(self._announce))
             while True:
                 self.look()
-                await asyncio.sleep(to_tick(LOOK_S if self._repositories() else SWITCHED_OFF_S))
+                await asyncio.sleep(to_tick(POLL_INTERVAL_S if self._repositories() else SWITCHED_OFF_S))
 
     def look(self) -> None:
         """Expire old announcements and predictions, and act on the updates that other nodes announce now."""
@@ -165,7 +168,7 @@ class Following:
                     until = self._clock() + HOLDER_S_MAX
                 ask_at, pause_s = self._clock() + pause_s, min(2 * pause_s, ASK_S_MAX)
             try:
-                await self._node.wait_for_holder(key, HOLDER_LOOK_S)
+                await self._node.wait_for_holder(key, HOLDER_POLL_S)
             except TimeoutError:
                 continue
             except NotRunningError:
@@ -191,9 +194,9 @@ class Following:
         log.debug("announcing that %s replaces %s", update.new.image, update.old)
         self._updates.announce(update, self._clock())
 
-    def _apply(self, predictions: Iterable[Guess]) -> None:
+    def _apply(self, predictions: Iterable[Prediction]) -> None:
         for prediction in predictions:
-            job = Wish(prediction.image, Source.ROLLOUT)
+            job = JobRequest(prediction.image, Source.ROLLOUT)
             if prediction.outcome is Outcome.OPEN:
                 log.info("a rollout of %s has begun: fetching %s", prediction.repository, prediction.digest)
                 self._states[prediction.image] = State.WAITING if self._wishes.add(job) else State.FAILED

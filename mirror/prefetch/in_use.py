@@ -15,6 +15,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
+from mirror.compat import released
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, InvalidReferenceError, image_name
 from mirror.core.threads import in_thread_or_here
@@ -30,12 +31,14 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.client import Containerd
     from mirror.stores.containerd.cri import Container, Cri
     from mirror.stores.containerd.unpacking import Unpacker
+else:
+    __getattr__ = released.names_of(__name__)
 
 NAMESPACE: Final = "k8s.io"
 """The containerd namespace that the CRI plugin uses."""
-LOOK_S_MIN: Final = 10.0
+LIST_INTERVAL_S_MIN: Final = 10.0
 """The minimum time between two listings of the containers, however often they change."""
-LOOK_S_MAX: Final = 300.0
+LIST_INTERVAL_S_MAX: Final = 300.0
 """The maximum time to wait for an event before the containers are listed anyway, in case an event was missed."""
 SETTLE_S: Final = 0.5
 """The delay between an event and the listing. A new container appears in the list only a moment after its event."""
@@ -93,9 +96,9 @@ class ImagesInUse:
         try:
             while not events.done():
                 await refresh()
-                await asyncio.sleep(LOOK_S_MIN)
+                await asyncio.sleep(LIST_INTERVAL_S_MIN)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(changed.wait(), LOOK_S_MAX)
+                    await asyncio.wait_for(changed.wait(), LIST_INTERVAL_S_MAX)
                     changed.clear()  # before the pause, because an event during it needs another listing
                     await asyncio.sleep(SETTLE_S)
         finally:
@@ -107,7 +110,7 @@ class ImagesInUse:
         self._pause_s = RETRY_S_MIN
         new = [each for each in containers if self._seen is not None and each.id not in self._seen]
         images = await containerd.images(NAMESPACE) if containers else []
-        for was_here in found_here(new, await runtime.pods() if new else {}, images):
+        for was_here in images_were_present(new, await runtime.pods() if new else {}, images):
             self._started(was_here)
         self._seen = {each.id for each in containers}
         self._used(uses(containers, images))
@@ -154,7 +157,9 @@ def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[
     return frozenset(found)
 
 
-def found_here(containers: Iterable[Container], pods: Mapping[str, int], images: Iterable[Image]) -> list[bool]:
+def images_were_present(
+    containers: Iterable[Container], pods: Mapping[str, int], images: Iterable[Image]
+) -> list[bool]:
     """For each container that is not a restart, return whether its image was on the node before its pod.
 
     `pods` maps each pod's ID to its creation time in nanoseconds. Containers with an unknown image or pod are left out.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from mirror.core.oci import Digest
 
-WISHES_MAX: Final = 64
+JOBS_MAX: Final = 64
 """The maximum number of unfinished jobs, not counting configured images."""
 CONFIGURED_MAX: Final = IMAGES_MAX
 """The maximum number of jobs for the images that the settings list."""
@@ -57,7 +57,7 @@ class State(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class JobRequest:
     """A request to prefetch an image. `image` is normalized by `mirror.core.oci.image_name`.
 
     `digest` is the digest that other nodes run under this tag, if known. If the tag cannot be pulled without
@@ -104,7 +104,7 @@ class Status:
         return not self.sources.isdisjoint(WITH_CREDENTIALS)
 
 
-class Wishes:
+class JobQueue:
     """The prefetch jobs of this node. `clock` returns monotonic seconds. `woken` is called when a job is added."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -112,7 +112,7 @@ class Wishes:
         self._all: dict[str, Status] = {}
         self.woken: Callable[[], None] = lambda: None
 
-    def add(self, wish: Wish) -> bool:
+    def add(self, wish: JobRequest) -> bool:
         """Add a request. Returns False if the queue is full.
 
         A request for an image that is waiting or being pulled joins that job. A job that has succeeded starts again. A
@@ -137,7 +137,7 @@ class Wishes:
         self.woken()
         return True
 
-    def withdraw(self, wish: Wish) -> None:
+    def withdraw(self, wish: JobRequest) -> None:
         """Withdraw one source's request. A running pull continues until it is interrupted."""
         old = self._all.get(wish.image)
         if old is None or wish.source not in old.sources:
@@ -238,7 +238,7 @@ class Wishes:
         if source is Source.CONFIGURED:
             return sum(source in each.sources for each in self._all.values()) < CONFIGURED_MAX
         others = [each for each in self._all.values() if each.sources != {Source.CONFIGURED}]
-        return sum(not each.ended for each in others) < WISHES_MAX
+        return sum(not each.ended for each in others) < JOBS_MAX
 
     def _forget(self) -> None:
         """Forget the oldest finished jobs beyond `ENDED_MAX`. Jobs for configured images are kept."""

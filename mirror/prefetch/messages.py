@@ -18,21 +18,21 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from mirror.core.oci import InvalidReferenceError, image_name
-from mirror.prefetch.jobs import WISHES_MAX, Source, State, Wish
+from mirror.prefetch.jobs import JOBS_MAX, JobRequest, Source, State
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from mirror.prefetch.jobs import Status, Wishes
+    from mirror.prefetch.jobs import JobQueue, Status
 
     PushedDigest = Callable[[str], str | None]
     """Returns the digest of a pushed tag on this node, "" if it is unknown, or None if the image is not a
     pushed tag.
     """
 
-WORD: Final = b"prefetch "
+REQUEST_PREFIX: Final = b"prefetch "
 """The prefix that identifies a prefetch request."""
-REPORTS_MAX: Final = WISHES_MAX
+REPORTS_MAX: Final = JOBS_MAX
 """The maximum number of images in a response. Together with the length limits on names and reasons, it ensures that a
 response fits into a gossip message.
 """
@@ -74,10 +74,12 @@ def nothing_pushed(_image: str) -> None:
 
 
 def write_question(images: Sequence[str], *, wish: bool, pushed: PushedDigest = nothing_pushed) -> bytes:
-    """Encode a request about at most `WISHES_MAX` images. If `wish` is true, the receiver adds jobs for them."""
-    assert len(images) <= WISHES_MAX
+    """Encode a request about at most `JOBS_MAX` images. If `wish` is true, the receiver adds jobs for them."""
+    assert len(images) <= JOBS_MAX
     digests = [pushed(image) for image in images] if wish else []
-    return WORD + orjson.dumps({"images": list(images), "wish": wish} | ({"digests": digests} if any(digests) else {}))
+    return REQUEST_PREFIX + orjson.dumps(
+        {"images": list(images), "wish": wish} | ({"digests": digests} if any(digests) else {})
+    )
 
 
 def read_reports(data: bytes) -> list[Report]:
@@ -107,7 +109,7 @@ def _read_report(fields: Any) -> Report:
 
 
 def answer_members(
-    wishes: Wishes, others: Callable[[str, bytes], bytes], pushed: PushedDigest = nothing_pushed
+    wishes: JobQueue, others: Callable[[str, bytes], bytes], pushed: PushedDigest = nothing_pushed
 ) -> Callable[[str, bytes], bytes]:
     """Return a handler for members' prefetch requests, which passes all other requests to `others`.
 
@@ -124,13 +126,13 @@ def answer_members(
         return not digest or (pushed(image) in (digest, None) and not (status and status.state is State.PULLING))
 
     def answer(member: str, request: bytes) -> bytes:
-        if not request.startswith(WORD):
+        if not request.startswith(REQUEST_PREFIX):
             return others(member, request)
-        document = orjson.loads(request.removeprefix(WORD))
+        document = orjson.loads(request.removeprefix(REQUEST_PREFIX))
         if not isinstance(document, dict) or not isinstance(document.get("images"), list):
             raise ValueError("a question is about a list of images")
         try:
-            images = [image_name(str(each)) for each in document["images"][:WISHES_MAX]]
+            images = [image_name(str(each)) for each in document["images"][:JOBS_MAX]]
         except InvalidReferenceError as error:
             raise ValueError(str(error)) from error
         if not images:
@@ -147,10 +149,10 @@ def answer_members(
     return answer
 
 
-def _add_job(wishes: Wishes, image: str, member: str) -> Report:
+def _add_job(wishes: JobQueue, image: str, member: str) -> Report:
     log.info("%s requests a prefetch of %s", member, image)
-    if not wishes.add(Wish(image, Source.COMMAND)):
-        return Report(image, State.FAILED, f"{WISHES_MAX} images are waiting on this node already")
+    if not wishes.add(JobRequest(image, Source.COMMAND)):
+        return Report(image, State.FAILED, f"{JOBS_MAX} images are waiting on this node already")
     status = wishes.get(image)
     assert status is not None
     return Report.of(status)

@@ -26,7 +26,7 @@ ALONE_S: Final = 15.0
 """How long a node waits for a first member. If it finds none, it assumes that it is the cluster's first node and
 fetches nothing.
 """
-TELLING_S: Final = 20.0
+ADVERTISING_S_MAX: Final = 20.0
 """The maximum time to wait for members to advertise their images. Members start to advertise within ten seconds after a
 node has announced that it needs their images.
 """
@@ -34,7 +34,7 @@ NEW_S: Final = 300.0
 """How long a node is considered new after it became ready. It is expected to get its pods during that time."""
 
 
-class Hearing:
+class StartupWait:
     """Decides when a node that started at `started` has received enough from the cluster to choose its images."""
 
     def __init__(self, started: float) -> None:
@@ -53,10 +53,10 @@ class Hearing:
             self._first_member_at = now
         names = {each.name for each in told}
         awaited = [each for each in members if PLATFORM in each.attributes and each.name not in names]
-        return now - self._first_member_at >= TELLING_S or not (behind or awaited)
+        return now - self._first_member_at >= ADVERTISING_S_MAX or not (behind or awaited)
 
 
-def alike(me: Member, told: Iterable[Member], new: Iterable[Member]) -> list[Member]:
+def similar_members(me: Member, told: Iterable[Member], new: Iterable[Member]) -> list[Member]:
     """Return the members whose images best predict what `me` will need.
 
     `told` lists the members that advertise their images, and `new` those that joined recently.

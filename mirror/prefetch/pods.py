@@ -23,6 +23,7 @@ import asyncio
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from mirror.compat import released
 from mirror.core.observability.repeats import OWN_CLIENT as OWN_CLIENT  # noqa: PLC0414 (a released name)
 from mirror.core.oci import Kind
 from mirror.p2p.transfers.early import RUNTIMES
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Content, Request, Source
     from mirror.core.content.trace import Observer, ResponseRecord, Step
     from mirror.core.oci import Descriptor, Digest, Reference, Repository
+else:
+    __getattr__ = released.names_of(__name__)
 
 QUIET_S: Final = 10.0
 """How long after the last sign of a pod's pull prefetching resumes. With a shorter time, prefetching would more often
@@ -78,12 +81,12 @@ class PodPulls:
         self.named: Callable[[Repository, Reference, Digest, str | None], None] = lambda *_: None
         """Called when the runtime has resolved a name for a pod, with the digest and the request's Authorization."""
 
-    def face(self, then: Observer) -> FacePulls:
+    def face(self, then: Observer) -> ListenerPulls:
         """Return an observer for one listener's requests.
 
         It reports to this object, and forwards all events to `then`.
         """
-        return FacePulls(self, then)
+        return ListenerPulls(self, then)
 
     def begin(self, repository: Repository, reference: Reference, control: JobControl | None = None) -> None:
         """Record that the worker fetches this image, until `end` is called."""
@@ -216,7 +219,7 @@ class Lookups:
             return await self._source.open(request)
 
 
-class FacePulls:
+class ListenerPulls:
     """Forwards the events of one listener to `PodPulls`, and then to the next observer."""
 
     def __init__(self, pulls: PodPulls, then: Observer) -> None:

@@ -49,7 +49,7 @@ class Outcome(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Guess:
+class Prediction:
     """A prediction that this node will need the image `digest` in place of the image `old`.
 
     `heard_at` is when the update was last announced.
@@ -68,18 +68,18 @@ class Guess:
         return f"{self.repository}@{self.digest}"
 
 
-class Guesses:
+class Predictions:
     """The predictions of one node.
 
     `heard`, `pulls`, `used` and `tick` return the predictions that they created or ended.
     """
 
     def __init__(self) -> None:
-        self._all: list[Guess] = []
+        self._all: list[Prediction] = []
         self._in_use: set[tuple[Repository, Digest]] = set()
         self._pulled_at: dict[Digest, float] = {}
 
-    def heard(self, update: Update, now: float) -> list[Guess]:
+    def heard(self, update: Update, now: float) -> list[Prediction]:
         """Handle an update that another node announces."""
         repository, digest = parse_image_name(update.new.image)[0], update.new.digest
         earlier = [each for each in self._all if each.repository == repository]
@@ -97,27 +97,27 @@ class Guesses:
         if too_many or (doubtful and not update.confirmed) or digest in self._pulled_at:
             return []
         replaced = self._end([each for each in earlier if each.old == update.old], Outcome.MISS)
-        self._all.append(Guess(repository, digest, update.old, now, now))
+        self._all.append(Prediction(repository, digest, update.old, now, now))
         return [*replaced, self._all[-1]]
 
-    def pulls(self, digest: Digest, now: float) -> list[Guess]:
+    def pulls(self, digest: Digest, now: float) -> list[Prediction]:
         """Record that this node's runtime is pulling an image, which makes its prediction a hit."""
         self._pulled_at[digest] = now
         return self._end([each for each in self._all if each.digest == digest], Outcome.HIT)
 
-    def used(self, uses: frozenset[Use]) -> list[Guess]:
+    def used(self, uses: frozenset[Use]) -> list[Prediction]:
         """Record the images that are in use here now, which makes their predictions hits."""
         self._in_use = {(parse_image_name(each.image)[0], each.digest) for each in uses}
         return self._end([each for each in self._all if (each.repository, each.digest) in self._in_use], Outcome.HIT)
 
-    def tick(self, now: float) -> list[Guess]:
+    def tick(self, now: float) -> list[Prediction]:
         """End overdue predictions as misses, and forget old ones."""
         missed = self._end([each for each in self._all if each.heard_at <= now - EXPECTED_S], Outcome.MISS)
         self._all = [each for each in self._all if each.heard_at > now - REMEMBERED_S]
         self._pulled_at = {digest: at for digest, at in self._pulled_at.items() if at > now - PULLING_S}
         return missed
 
-    def latest(self, image: str) -> Guess | None:
+    def latest(self, image: str) -> Prediction | None:
         """Return the latest prediction for an image that is named by digest."""
         return next((each for each in reversed(self._all) if each.image == image), None)
 
@@ -130,7 +130,7 @@ class Guesses:
         return any(each.made_at > now - PULLING_S for each in predictions)
 
     @staticmethod
-    def _end(predictions: list[Guess], outcome: Outcome) -> list[Guess]:
+    def _end(predictions: list[Prediction], outcome: Outcome) -> list[Prediction]:
         ended = [each for each in predictions if each.outcome is Outcome.OPEN]
         for each in ended:
             each.outcome = outcome

@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from mirror.core.oci import Reference, Repository
     from mirror.pull.policy import Policy
     from mirror.upstream.endpoints import Endpoint
-    from mirror.upstream.source import Attesting
+    from mirror.upstream.source import Authorizer
 
 
 class PublicImages:
     """Queries the `registries`. `policy` returns the current rules, and `endpoint` a registry's connection settings."""
 
     def __init__(
-        self, registries: Attesting, policy: Callable[[], Policy], endpoint: Callable[[str], Endpoint]
+        self, registries: Authorizer, policy: Callable[[], Policy], endpoint: Callable[[str], Endpoint]
     ) -> None:
         self._registries = registries
         self._policy = policy

@@ -30,7 +30,7 @@ import orjson
 from mirror.core.errors import SourceError, UnavailableError, without_credentials
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest, parse_image_name
 from mirror.core.threads import in_thread
-from mirror.prefetch.containerd_layers import WHOLE, put_layers
+from mirror.prefetch.containerd_layers import EAGER_SNAPSHOTTERS, put_layers
 from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl
 from mirror.prefetch.layer_unpacking import LayerUnpacking
@@ -181,7 +181,7 @@ class RuntimePuller:
         default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)
         containers = [each for each in await unpacker.containers() if each.snapshotter]
         used = {each.snapshotter for each in containers if _REFERENCE.sub("", each.image) == str(repository)}
-        wanted = WHOLE & (used | {default} if runtime_unpacks or not used else used)
+        wanted = EAGER_SNAPSHOTTERS & (used | {default} if runtime_unpacks or not used else used)
         own = wanted - {default} if runtime_unpacks else wanted
         steps = LayerUnpacking(unpacker, own, lease, self.control) if own else None
         put = partial(put_layers, snapshotters=wanted, control=self.control, unpacking=steps)

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.keys import Use
     from mirror.prefetch.public import PublicImages
 
-VETTING_S_MAX: Final = 60.0
+CHECK_S_MAX: Final = 60.0
 """The time limit for both checks together. containerd allows each image verifier 10 s."""
-LOOK_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 """How often a check polls for the manifest in this node's store."""
 PENDING_MAX: Final = 32
 """The maximum number of updates that are checked at once. Further ones are dropped."""
@@ -43,7 +43,7 @@ steps of a rollout or in a rollback.
 log = logging.getLogger("mirror.prefetch")
 
 
-class Vetting:
+class UpdateChecker:
     """Checks submitted updates in the background, while `run` is running."""
 
     def __init__(self, node: Node, registries: PublicImages) -> None:
@@ -77,11 +77,11 @@ class Vetting:
         new = update.new
         repository, reference = parse_image_name(new.image)
         try:
-            async with asyncio.timeout(VETTING_S_MAX):
+            async with asyncio.timeout(CHECK_S_MAX):
                 # A confirmed update does not wait for the manifest. A container already runs the image, and with Docker
                 # the manifest may never be in the store.
                 while not (update.confirmed or self._node.holds(content_key(new.digest))):  # noqa: ASYNC110 (no event)
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
                 if isinstance(reference, Digest) and (repository, new.digest) not in self._accepted:
                     await self._registries.check_exists(repository, reference, authorization)
         except TimeoutError:

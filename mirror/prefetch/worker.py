@@ -26,6 +26,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 
+from mirror.compat import released
 from mirror.core.disk import Disk, DiskGuard, NoSpaceError
 from mirror.core.errors import SourceError, UnavailableError
 from mirror.core.oci import Digest, parse_image_name
@@ -43,15 +44,17 @@ if TYPE_CHECKING:
 
     from mirror.core.oci import Reference, Repository
     from mirror.prefetch.arrivals import Arrivals, Arrived
-    from mirror.prefetch.jobs import Status, Wishes
+    from mirror.prefetch.jobs import JobQueue, Status
     from mirror.prefetch.pods import PodPulls
     from mirror.prefetch.pullers import Puller, Stager
+else:
+    __getattr__ = released.names_of(__name__)
 
 START_S: Final = 20.0
 """How long an agent without jobs waits before it deletes the partial downloads of an earlier agent. By then the jobs
 for the configured images exist (`mirror.prefetch.configured.START_S`), so their partial downloads are kept and reused.
 """
-LOOK_S: Final = 0.5
+PROGRESS_POLL_S: Final = 0.5
 """How often the progress of a pull is measured."""
 DISK_S: Final = 0.1
 """How often the disk is checked during a pull. The checks are needed because the unpacked size of a layer is not known
@@ -69,7 +72,7 @@ jobs go first.
 """
 PUBLIC_S_MAX: Final = 3.0
 """The time limit for checking with the registry whether an image is public, if the image could also be staged."""
-REGISTRY_AWAY_S: Final = 60.0
+REGISTRY_BACKOFF_S: Final = 60.0
 """How long a registry is not queried after such a check failed or timed out. Its images are staged meanwhile."""
 EXPIRE_S: Final = 10.0
 """How often staged images are checked, while there are any."""
@@ -78,13 +81,13 @@ STAGED_MARGIN_PERCENT: Final = 5
 released. The agent has to release them, because a kubelet cannot delete them.
 """
 
-LEAVING_S: Final = 1.0
+STOP_DOWNLOADS_S: Final = 1.0
 """How long the worker keeps stopping the downloads of a cancelled pull. The runtime must close its connections within
 this time, and usually takes milliseconds.
 """
-LEAVING_STEPS: Final = 100
-"""How many times during `LEAVING_S` the worker tries to stop those downloads."""
-PAUSED_LOOK_S: Final = 0.05
+STOP_DOWNLOADS_ATTEMPTS: Final = 100
+"""How many times during `STOP_DOWNLOADS_S` the worker tries to stop those downloads."""
+PAUSED_POLL_S: Final = 0.05
 """How often a paused job checks whether the pods' pulls are over."""
 DELETED_S: Final = 12 * 3600.0
 """The minimum time between two fetches of an image that was deleted after the first."""
@@ -123,7 +126,7 @@ class Limits(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class WorkerDependencies:
     """The worker's dependencies.
 
     - `pods` detects the pulls of pods, and `arrivals` measures a job's progress.
@@ -174,7 +177,7 @@ class Worker:
     """
 
     def __init__(
-        self, wishes: Wishes, open_puller: Callable[[], Awaitable[Puller]], surroundings: Surroundings
+        self, wishes: JobQueue, open_puller: Callable[[], Awaitable[Puller]], surroundings: WorkerDependencies
     ) -> None:
         self._jobs = wishes
         self._open_puller = open_puller
@@ -279,9 +282,9 @@ class Worker:
         The agent would otherwise continue them for some seconds, because a client that disconnects often comes back.
         """
         registry = parse_image_name(image)[0].registry
-        for _ in range(LEAVING_STEPS):
+        for _ in range(STOP_DOWNLOADS_ATTEMPTS):
             self._dependencies.end_unread(registry, self._dependencies.arrivals.objects)
-            await asyncio.sleep(LEAVING_S / LEAVING_STEPS)
+            await asyncio.sleep(STOP_DOWNLOADS_S / STOP_DOWNLOADS_ATTEMPTS)
 
     def _fail(self, image: str, reason: str, result: str, again_s: float | None = None) -> None:
         status = self._jobs.get(image)
@@ -359,7 +362,7 @@ class Worker:
         try:
             await asyncio.wait_for(self._dependencies.check_public(repository, reference), PUBLIC_S_MAX)
         except (UnavailableError, TimeoutError):
-            self._skipped_until[repository.registry] = now + REGISTRY_AWAY_S
+            self._skipped_until[repository.registry] = now + REGISTRY_BACKOFF_S
             return False
         except SourceError:
             return False
@@ -422,7 +425,7 @@ class Worker:
         """Track a pull until it ends, and return the image's size in bytes. Raises if the job must stop early."""
         time_slice, size = _TimeSlice(TURN_S * 2**status.turns), 0
         while not pull.done():
-            await asyncio.wait([pull, *guards], timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([pull, *guards], timeout=PROGRESS_POLL_S, return_when=asyncio.FIRST_COMPLETED)
             for guard in guards:
                 if guard.done() and not pull.done():
                     await guard
@@ -450,7 +453,7 @@ class Worker:
                 if not control.awaited.is_set():
                     self._dependencies.end_unread(registry, self._dependencies.arrivals.objects)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(control.idle.wait(), PAUSED_LOOK_S)
+                    await asyncio.wait_for(control.idle.wait(), PAUSED_POLL_S)
             if control.idle.is_set():
                 control.pause()
                 raise _PreemptedError

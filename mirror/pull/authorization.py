@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor, Repository
     from mirror.pull.outages.detection import Outages
     from mirror.pull.policy import Policy
-    from mirror.upstream.source import Attesting
+    from mirror.upstream.source import Authorizer
 
 Element = TypeVar("Element")
 
@@ -76,7 +76,7 @@ class Authorization:
 
     def __init__(
         self,
-        upstream: Attesting,
+        upstream: Authorizer,
         policy: Callable[[], Policy],
         *,
         clock: Callable[[], float],

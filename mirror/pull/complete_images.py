@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from mirror.core.content.source import Request, Source
     from mirror.core.oci import Descriptor
-    from mirror.upstream.source import Attesting
+    from mirror.upstream.source import Authorizer
 
 ASKED_AT_ONCE_MAX: Final = 8
 """The maximum number of a manifest's objects that are checked concurrently."""
@@ -47,7 +47,7 @@ class AllOrNothing:
     """
 
     def __init__(
-        self, source: Source, registries: Attesting | None = None, is_down: Callable[[str], bool] = lambda _: False
+        self, source: Source, registries: Authorizer | None = None, is_down: Callable[[str], bool] = lambda _: False
     ) -> None:
         self._is_down = is_down
         self._source = source

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class RuleInForce:
+class EffectiveRule:
     """The rules for one registry, for the registries that match a pattern, or (`*`) for all others.
 
     - `protected_by_others` means that only another node's rules protect the registry.
@@ -30,7 +30,7 @@ class RuleInForce:
     credentials: Sequence[str]
 
 
-def rules_in_force(policy: Policy, credentials: Mapping[str, Sequence[str]]) -> list[dict[str, Any]]:
+def effective_rules(policy: Policy, credentials: Mapping[str, Sequence[str]]) -> list[dict[str, Any]]:
     """The rules, sorted by registry. `credentials` names what each registry gets besides a client's own header."""
     others = {name for rules in policy.others.lists for name, _ in rules}
     rules = []
@@ -38,7 +38,7 @@ def rules_in_force(policy: Policy, credentials: Mapping[str, Sequence[str]]) -> 
         own = policy.of(name)
         protected = policy.is_protected(name)
         rules.append(
-            RuleInForce(
+            EffectiveRule(
                 name,
                 own.mirror,
                 own.tags.value,

@@ -29,13 +29,13 @@ from mirror.compat import released
 from mirror.core.content.empty_config import find_empty_config
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import FirstOf, ObservedBody
-from mirror.core.content.trace import What
-from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX, hashed_on_its_way
+from mirror.core.content.trace import StepKind
+from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX, is_hashed_in_transit
 from mirror.core.errors import NotFoundError, SourceError, UnavailableError
 from mirror.core.oci import Kind
 from mirror.p2p.coordination import Holders, Unshared
 from mirror.p2p.coordination.read_ahead import ReadAhead
-from mirror.p2p.transfers.single_flight import Shared
+from mirror.p2p.transfers.single_flight import SharedSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -44,10 +44,10 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Content, Request, Source
     from mirror.core.oci import Descriptor, Digest
     from mirror.p2p.coordination import Herd
-    from mirror.p2p.coordination.layer_order import InStep
+    from mirror.p2p.coordination.layer_order import LayerOrder
     from mirror.p2p.peers.quarantine import Quarantine
     from mirror.p2p.transfers.single_flight import Transfers
-    from mirror.stores import Holdings
+    from mirror.stores import LocalContent
 
 UNREADABLE_S: Final = 60.0
 """How long the store is not asked for an object whose file could not be read.
@@ -71,7 +71,7 @@ class Pull:
 
     def __init__(
         self,
-        store: Holdings,
+        store: LocalContent,
         peers: Source,
         upstream: Source,
         herd: Herd,
@@ -84,7 +84,7 @@ class Pull:
         expect: object = None,  # ignored; earlier releases pass it
         holds: Callable[[Digest], bool] = lambda _digest: True,
         check: Callable[[Request], Coroutine[Any, Any, None]] | None = None,
-        in_step: InStep | None = None,
+        in_step: LayerOrder | None = None,
         audit: Callable[[Request], None] = lambda _request: None,
     ) -> None:
         quarantine = quarantine or suspicion
@@ -95,7 +95,7 @@ class Pull:
         self._herd = herd
         self._holders = Holders(herd, peers)
         self._alone = Unshared(herd)
-        self._shared = Shared(transfers, herd, self._alone)
+        self._shared = SharedSource(transfers, herd, self._alone)
         self._store_fallback = _StoreFallback(self._alone)
         self._transfers = transfers
         self._quarantine = quarantine
@@ -148,7 +148,7 @@ class Pull:
             content = await self._transfers.open(request, complete, complete, verify=True)
         elif self._verify_all:
             content = await self._transfers.open(request, self._herd, self._alone, verify=True)
-        elif self._is_shared(request) or hashed_on_its_way(request, request.size):
+        elif self._is_shared(request) or is_hashed_in_transit(request, request.size):
             content = resuming(self._alone, request, await self._transfer(request))
         else:
             relayed = await self._transfers.join(request) or await FirstOf([self._holders, self._shared]).open(request)
@@ -164,7 +164,7 @@ class Pull:
     at_hand = released.Method("cached_objects.pull_at_hand")
 
     def _is_shared(self, request: Request) -> bool:
-        return self._store.keeps or self._herd.is_crowded(request)
+        return self._store.keeps or self._herd.has_few_holders(request)
 
     async def _transfer(self, request: Request) -> Content:
         if self._is_shared(request):
@@ -174,14 +174,14 @@ class Pull:
 
     async def _stored(self, request: Request) -> Content | None:
         if self._store_fallback.lacks(request.digest):
-            request.trace.note(What.UNAVAILABLE, "store")
+            request.trace.note(StepKind.UNAVAILABLE, "store")
             return None
         try:
             return resuming(self._store_fallback, request, await self._store.open(request))
         except NotFoundError:
-            request.trace.note(What.ABSENT, "store")
+            request.trace.note(StepKind.ABSENT, "store")
         except SourceError as error:
-            request.trace.note(What.UNAVAILABLE, "store")
+            request.trace.note(StepKind.UNAVAILABLE, "store")
             log.warning("the store cannot serve %s: %s", request.digest, error)
         return None
 

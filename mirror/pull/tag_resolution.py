@@ -31,7 +31,7 @@ from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Tag
 from mirror.core.registry_state import State
-from mirror.p2p.coordination.tag_lookups import Meaning
+from mirror.p2p.coordination.tag_lookups import ResolvedTag
 from mirror.pull.outages.detection import Outages, UnansweredError
 from mirror.pull.outages.token_servers import FRESH_S, TokenServers
 from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Verdict, decide
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     from mirror.core.content.source import Request, Source
     from mirror.core.oci import Repository
-    from mirror.p2p.cluster.keys import Known
+    from mirror.p2p.cluster.keys import TagStatus
     from mirror.pull.authorization import Authorization
     from mirror.pull.policy import Policy
 
@@ -60,10 +60,10 @@ RENEWAL_S: Final = 60.0
 """The time after which an unchanged answer is gossiped again. A lower value sends more messages to all nodes."""
 
 
-class Together(Protocol):
+class SharedLookup(Protocol):
     """Sends one request to a registry on behalf of all nodes that want the same tag."""
 
-    async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> Meaning:
+    async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> ResolvedTag:
         """Return what the tag resolves to, as the registry told this node or another one. Raises `SourceError`.
 
         The answer is at most `age_max_s` old, and newer than `invalidated_at`, the tag's last known invalidation.
@@ -71,10 +71,10 @@ class Together(Protocol):
         ...
 
 
-class Knowledge(Protocol):
+class TagCache(Protocol):
     """What the cluster knows of tags; `now` and `at` are in seconds of Unix time."""
 
-    def known(self, repository: Repository, tag: Tag, now: float) -> Known:
+    def known(self, repository: Repository, tag: Tag, now: float) -> TagStatus:
         """What is known of a tag."""
         ...
 
@@ -93,7 +93,7 @@ class Deletion(NamedTuple):
     reason: str
 
 
-def judge_deletion(known: Known, copies: Callable[[Digest], int], policy: Policy, registry: str) -> Deletion | None:
+def judge_deletion(known: TagStatus, copies: Callable[[Digest], int], policy: Policy, registry: str) -> Deletion | None:
     """Apply the `deleted` rule after a 404; None if no node can serve the tag's image."""
     count = copies(known.last) if known.last else 0
     if not count:
@@ -125,9 +125,9 @@ class Tags:
     def __init__(
         self,
         objects: Source,
-        together: Together,
+        together: SharedLookup,
         authorization: Authorization,
-        knowledge: Knowledge,
+        knowledge: TagCache,
         policy: Callable[[], Policy],
         *,
         remember: Callable[[Request, Digest], Awaitable[None]],
@@ -267,7 +267,7 @@ class Tags:
             log.warning("%s:%s: %s", request.repository, request.reference, deletion.reason)
         return deletion
 
-    def _known(self, request: Request) -> Known:
+    def _known(self, request: Request) -> TagStatus:
         assert isinstance(request.reference, Tag)
         return self._knowledge.known(request.repository, request.reference, self._clock())
 
@@ -276,7 +276,7 @@ class Tags:
         self._authorization.attested(request.repository, request.kind, digest)
         return descriptor
 
-    async def _verify(self, request: Request, *, known: Known, alone: bool) -> Descriptor:
+    async def _verify(self, request: Request, *, known: TagStatus, alone: bool) -> Descriptor:
         """Ask the registry, and publish its answer. Unless `alone` is set, the request may be shared with other
         nodes.
         """
@@ -285,7 +285,7 @@ class Tags:
         rules = self._policy().of(repository.registry)
         asked_at = self._clock()  # an answer to a request from before an invalidation must not outrank it
         if self._policy().is_protected(repository.registry):
-            meaning = Meaning(await self._authorization.resolve(request))
+            meaning = ResolvedTag(await self._authorization.resolve(request))
         else:
             age_max_s = 0.0 if alone else rules.tag_age_max_s(repository.name, tag)
             meaning = await self._together.meaning(request, age_max_s, known.invalidated_at)

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import orjson
 
 from mirror.core import disk
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import SourceError
 from mirror.core.oci import Digest
 from mirror.core.threads import begin_in_thread
@@ -110,7 +110,7 @@ class Files:
             try:
                 contents, self._is_read = await self.run(self._scan), True
             except OSError as error:
-                problem = problem or f"push_dir cannot be read: {in_words(error, with_file=False)}"
+                problem = problem or f"push_dir cannot be read: {describe_error(error, with_file=False)}"
         self.problem = problem
         return contents
 
@@ -230,7 +230,7 @@ def cannot_write(error: OSError) -> str:
     """Describe a disk error in a text that can be gossiped as the reason for declining a copy."""
     if isinstance(error, disk.NoSpaceError):
         return f"push_dir has {error}"
-    return f"push_dir cannot be written: {in_words(error, with_file=False)}"
+    return f"push_dir cannot be written: {describe_error(error, with_file=False)}"
 
 
 def _seal(document: dict[str, Any], covered: Callable[[Any], object], temporary: Path, file: Path) -> None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.source import Content, FileBody
 from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
 from mirror.stores.blob_files import open_in_thread
@@ -137,7 +137,7 @@ class Reader:
         except FileNotFoundError as error:
             raise self._damaged(digest) from error
         except OSError as error:
-            raise UnavailableError(f"the pushed blob {digest} cannot be read: {in_words(error)}") from error
+            raise UnavailableError(f"the pushed blob {digest} cannot be read: {describe_error(error)}") from error
 
     def _damaged(self, digest: Digest) -> NotFoundError:
         """Delete a damaged blob and report it to `lost`, so that its images are repaired. Return the error to raise."""

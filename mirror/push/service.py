@@ -16,7 +16,7 @@ from mirror.core.errors import SourceError
 from mirror.core.oci import Repository, Tag, parse_image_name
 from mirror.core.options import SettingsError
 from mirror.p2p.cluster.images_in_use import PLATFORM
-from mirror.p2p.discovery.known_members import Met
+from mirror.p2p.discovery.known_members import KnownMembers
 from mirror.push.api import PushApi
 from mirror.push.catalog import IMAGES_MAX, REPLACED_S, Name, Record, State, object_key
 from mirror.push.directory import Directory
@@ -113,7 +113,7 @@ class PushService:
     async def run(self) -> None:
         """Run replication, hash the copies regularly and delete abandoned uploads, until cancelled."""
         with closing(self._directory):
-            has_met = bool((await asyncio.to_thread(Met.beside, self._settings.epoch_file)).seeds())
+            has_met = bool((await asyncio.to_thread(KnownMembers.beside, self._settings.epoch_file)).seeds())
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.replica.run(has_seeds=bool(self._settings.seeds), has_met=has_met))
                 tasks.create_task(self._scrub())

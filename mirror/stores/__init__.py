@@ -14,8 +14,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from mirror.compat import released
 from mirror.core.content.source import Source
-from mirror.stores.notes import Notebook
+from mirror.stores.notes import NoteStore
 
 if TYPE_CHECKING:
     import socket
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
     from mirror.core.content.source import Request
     from mirror.core.oci import Digest, Repository, Tag
+else:
+    __getattr__ = released.names_of(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +92,7 @@ class Ingest(Protocol):
         close the connection during the call. Raises:
 
         - `BlockingIOError` if no bytes are available yet.
-        - `mirror.core.content.socket_to_file.NoRoomError` if the file accepts no more bytes, as on a full disk.
+        - `mirror.core.content.socket_to_file.WriteError` if the file accepts no more bytes, as on a full disk.
         - `OSError` if the connection failed.
         """
         ...
@@ -126,7 +129,7 @@ class Ingest(Protocol):
         ...
 
 
-class Holdings(Source, Protocol):
+class LocalContent(Source, Protocol):
     """The read-only part of a store, which is all that a pull needs."""
 
     @property
@@ -135,7 +138,7 @@ class Holdings(Source, Protocol):
         ...
 
 
-class Store(Holdings, Notebook, Protocol):
+class Store(LocalContent, NoteStore, Protocol):
     """This node's own content."""
 
     def watch(self) -> AsyncGenerator[list[StoreEvent], None]:

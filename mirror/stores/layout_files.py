@@ -32,8 +32,8 @@ import orjson
 
 from mirror.compat import released
 from mirror.core.content.incoming_file import IncomingFile
-from mirror.core.content.socket_to_file import NoRoomError
-from mirror.core.error_text import in_words
+from mirror.core.content.socket_to_file import WriteError
+from mirror.core.error_text import describe_error
 from mirror.core.errors import CorruptError
 from mirror.core.oci import (
     MANIFEST_BYTES_MAX,
@@ -45,8 +45,8 @@ from mirror.core.oci import (
 )
 from mirror.stores.blob_files import closed_on_failure, digest_of
 from mirror.stores.layout_index import BrokenIndexError, LayoutIndex
-from mirror.stores.origins import note_origins, read_origins
-from mirror.stores.whole_files import has_noted_size, is_whole, note_size
+from mirror.stores.origins import read_origins, record_origins
+from mirror.stores.whole_files import has_recorded_size, is_intact, record_size
 
 if TYPE_CHECKING:
     import socket
@@ -66,7 +66,7 @@ UNSAFE_AGE_S: Final = 120
 This is four times the kernel's default `vm.dirty_expire_centisecs`.
 """
 
-USE_NOTED_S: Final = 60.0
+USE_RESOLUTION_S: Final = 60.0
 """The minimum time between two updates of a blob's last-use time, because an update may have to wait for the disk."""
 
 OTHERS: Final = 0o077
@@ -134,7 +134,7 @@ class LayoutFiles:
                 if file.exists():
                     _make_private(file)
         except (OSError, orjson.JSONDecodeError, AttributeError) as error:
-            reason = in_words(error, with_file=False)
+            reason = describe_error(error, with_file=False)
             raise LayoutError(f"{self.path} cannot be used as an image layout: {reason}") from error
         if version != LAYOUT_VERSION:
             raise LayoutError(f"{marker}: version {version!r} is not {LAYOUT_VERSION}")
@@ -179,7 +179,7 @@ class LayoutFiles:
             blob
             for blob in found
             if (
-                has_noted_size(self._file_name(blob.digest), blob.size)
+                has_recorded_size(self._file_name(blob.digest), blob.size)
                 and not last - UNSAFE_AGE_S <= blob.written <= last
             )
             or self.verify(blob.digest)
@@ -200,7 +200,7 @@ class LayoutFiles:
         """
         file = self.file(digest)
         try:
-            intact = is_whole(file, digest)
+            intact = is_intact(file, digest)
         except OSError:
             return False
         if not intact:
@@ -332,7 +332,7 @@ class PartialBlob:
         """Append bytes. Returns False if that failed or the blob was already discarded."""
         try:
             self._file.write(chunks)
-        except NoRoomError as error:
+        except WriteError as error:
             self._discard(str(error))
             return False
         return True
@@ -341,7 +341,7 @@ class PartialBlob:
         """Append the bytes that are available on a connection. See `mirror.stores.Ingest`."""
         try:
             return self._file.write_from(connection, wanted)
-        except NoRoomError as error:
+        except WriteError as error:
             self._discard(str(error))
             raise
 
@@ -349,7 +349,7 @@ class PartialBlob:
         """Write bytes at a position beyond `written`. See `mirror.stores.Ingest`."""
         try:
             self._file.put(chunk, position)
-        except NoRoomError as error:
+        except WriteError as error:
             self._discard(str(error))
             raise
 
@@ -357,7 +357,7 @@ class PartialBlob:
         """Write the bytes that are available on a connection at `position`. See `mirror.stores.Ingest`."""
         try:
             return self._file.put_from(connection, wanted, position)
-        except NoRoomError as error:
+        except WriteError as error:
             self._discard(str(error))
             raise
 
@@ -389,8 +389,8 @@ class PartialBlob:
             self._discard("its bytes do not have this digest")
             raise CorruptError(f"the bytes are not {self.digest}")
         try:
-            note_origins(self._temporary, read_origins(self._target) | {self._origin})
-            note_size(self._temporary, self._file.written)
+            record_origins(self._temporary, read_origins(self._target) | {self._origin})
+            record_size(self._temporary, self._file.written)
             self._temporary.replace(self._target)
         except OSError as error:
             self._discard(str(error))
@@ -404,7 +404,7 @@ class PartialBlob:
 
     def _limit(self, _file: int, _start: int, stop: int) -> None:
         if stop > self._bytes_max:
-            raise NoRoomError(f"it is larger than the store's limit of {self._bytes_max} bytes")
+            raise WriteError(f"it is larger than the store's limit of {self._bytes_max} bytes")
 
     def _discard(self, reason: str) -> None:
         if not self._is_discarded:
@@ -425,7 +425,7 @@ def _make_private(path: Path | str) -> None:
 
 def _record_use(descriptor: int, status: os.stat_result) -> None:
     """Update a file's access time, unless it is recent. With the usual mount options, a read rarely updates it."""
-    if time.time() - status.st_atime < USE_NOTED_S:
+    if time.time() - status.st_atime < USE_RESOLUTION_S:
         return
     try:
         os.utime(descriptor, ns=(time.time_ns(), status.st_mtime_ns))

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from mirror.compat import released
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from pathlib import Path
 
     from mirror.core.oci import Digest
     from mirror.stores import TagSet
+else:
+    __getattr__ = released.names_of(__name__)
 
 
 class Arrival(NamedTuple):
@@ -27,7 +31,7 @@ class Arrival(NamedTuple):
     pulled: bool
 
 
-class Notebook(Protocol):
+class NoteStore(Protocol):
     """The part of a store that keeps notes. The coroutines can raise `UnavailableError`."""
 
     async def read_notes(self) -> dict[Digest, list[str]]:

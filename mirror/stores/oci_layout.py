@@ -30,7 +30,7 @@ from asyncinotify import Inotify, Mask
 from mirror.compat import released
 from mirror.core.content.source import Content, FileBody
 from mirror.core.disk import Disk, DiskGuard
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind
 from mirror.core.threads import NoThreadError, in_thread, in_thread_or_here
@@ -42,7 +42,7 @@ from mirror.stores.layout_ingest import LayoutIngest
 from mirror.stores.notes import Arrival
 from mirror.stores.referring import find_referring
 from mirror.stores.tags import TagName, TagRecord, changes
-from mirror.stores.whole_files import is_fault_of_file, is_whole
+from mirror.stores.whole_files import is_fault_of_file, is_intact
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Collection, Coroutine, Iterator, Mapping, Sequence
@@ -171,7 +171,7 @@ class OciLayout:
         except OSError as error:
             if not self.layers_not_kept:
                 _log.warning("%s is not kept in %s: %s", digest, self._files.path, error)
-            self.layers_not_kept = in_words(error)
+            self.layers_not_kept = describe_error(error)
             return None
         self.layers_not_kept = ""
         self._ingesting[digest] = reservation
@@ -445,7 +445,7 @@ class OciLayout:
 
     async def _inspect(self, digest: Digest) -> None:
         try:
-            if not await in_thread(is_whole, self._files.file(digest), digest):
+            if not await in_thread(is_intact, self._files.file(digest), digest):
                 await self._withdraw(digest, "it cannot be read to its end")
         except FileNotFoundError:
             await self._missed(digest)

@@ -11,11 +11,14 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from mirror.compat import released
 from mirror.core.oci import InvalidReferenceError, Repository
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
+else:
+    __getattr__ = released.names_of(__name__)
 
 ATTRIBUTE: Final = "user.skvaller.origins"
 """The name of the extended attribute. Its value has one repository per line."""
@@ -35,7 +38,7 @@ def read_origins(file: Path) -> frozenset[Repository]:
     return frozenset(read_names(recorded.decode(errors="replace").split("\n")))
 
 
-def note_origins(file: Path, origins: Iterable[Repository]) -> None:
+def record_origins(file: Path, origins: Iterable[Repository]) -> None:
     """Replace the recorded origins of a file."""
     text = b""
     for name in sorted(map(str, origins)):

@@ -8,10 +8,14 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from mirror.compat import released
+
 if TYPE_CHECKING:
     from pathlib import Path
 
     from mirror.core.oci import Digest
+else:
+    __getattr__ = released.names_of(__name__)
 
 SIZE_ATTRIBUTE: Final = "user.skvaller.size"
 """The extended attribute that records a file's size at the time when its digest was verified."""
@@ -27,21 +31,21 @@ def is_fault_of_file(error: OSError) -> bool:
     return error.errno not in SHORTAGES | {errno.ENOENT}
 
 
-def note_size(file: Path, size: int) -> None:
+def record_size(file: Path, size: int) -> None:
     """Record the size of a file that was just verified, if the file system supports extended attributes."""
     with suppress(OSError, AttributeError):  # Python 3.11 on musl has no extended attributes
         os.setxattr(file, SIZE_ATTRIBUTE, b"%d" % size)
 
 
-def has_noted_size(file: Path | str, size: int) -> bool:
-    """Whether `size` equals the size that `note_size` recorded. Also true if none was recorded."""
+def has_recorded_size(file: Path | str, size: int) -> bool:
+    """Whether `size` equals the size that `record_size` recorded. Also true if none was recorded."""
     try:
         return os.getxattr(file, SIZE_ATTRIBUTE) == b"%d" % size
     except (OSError, AttributeError):
         return True
 
 
-def is_whole(file: Path, digest: Digest) -> bool:
+def is_intact(file: Path, digest: Digest) -> bool:
     """Whether a file can be read and matches its digest. Reads the whole file.
 
     Raises `FileNotFoundError` if the file does not exist, and another `OSError` for one of the `SHORTAGES`.

@@ -22,7 +22,7 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from mirror.upstream.dns import Names
+from mirror.upstream.dns import DnsCache
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -76,7 +76,7 @@ class AddressGuard:
     def __init__(self, configured: Callable[[], Iterable[str]]) -> None:
         self._configured = configured
         self._resolved: dict[tuple[str, int], frozenset[str]] = {}
-        self._names = Names()
+        self._names = DnsCache()
 
     @property
     def resolver(self) -> AddressGuard:

@@ -14,11 +14,18 @@ import ssl
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.http_client.messages import write_request
 from mirror.core.http_client.pool import Pool
 from mirror.core.http_client.response import exchange
-from mirror.upstream.connecting import HEAD_BYTES_MAX, LOGIN_WANTED, ConnectError, Dialer, ProxyRefusedError, Route
+from mirror.upstream.connecting import (
+    HEAD_BYTES_MAX,
+    PROXY_AUTH_REQUIRED,
+    ConnectError,
+    Dialer,
+    ProxyRefusedError,
+    Route,
+)
 from mirror.upstream.redirects import Challengers, is_same_server
 from mirror.upstream.urls import Url
 
@@ -129,7 +136,7 @@ class Client:
                 response = await send(method, current_url, fields, choices)
             except OSError as error:
                 if redirects:
-                    raise RedirectError(f"it redirects to {current_url.origin}: {in_words(error)}") from error
+                    raise RedirectError(f"it redirects to {current_url.origin}: {describe_error(error)}") from error
                 raise
             location = response.headers.get("Location") if response.status in _REDIRECTS else None
             if location is None:
@@ -196,7 +203,7 @@ class Client:
         response = await self._pool.request(
             route, lambda: self._dialer.connect(route), lambda connection: self._exchange(connection, request)
         )
-        if response.status == LOGIN_WANTED and route.is_forwarded and route.proxy:
+        if response.status == PROXY_AUTH_REQUIRED and route.is_forwarded and route.proxy:
             response.close()
             raise ProxyRefusedError(route.proxy, response.status)
         return response

@@ -36,7 +36,7 @@ Signed storage URLs and the security policies that some servers send to browsers
 """
 NEXT_ADDRESS_S: Final = 0.25
 """The delay before a name's next address is tried in parallel."""
-LOGIN_WANTED: Final = 407
+PROXY_AUTH_REQUIRED: Final = 407
 """The status "Proxy Authentication Required", which only a proxy sends (RFC 9110 section 15.5.8)."""
 
 
@@ -69,7 +69,7 @@ class ProxyRefusedError(OSError):
 
     def __init__(self, proxy: Url, status: int) -> None:
         advice = ""
-        if status == LOGIN_WANTED:
+        if status == PROXY_AUTH_REQUIRED:
             advice = ": check the login in its URL" if proxy.login else ": add name:password@ to its URL"
         super().__init__(f"the proxy {proxy.origin.address} answered {status}{advice}")
 

@@ -25,7 +25,7 @@ NAMES_MAX: Final = 1024
 """The maximum number of cached names. The least recently used one is dropped first."""
 
 
-class Names:
+class DnsCache:
     """The cached addresses for each host, port and address family."""
 
     def __init__(self) -> None:

@@ -151,7 +151,7 @@ class _Registry:
     first_backoff_s: float = 0.0
 
 
-class Condition:
+class RegistryHealth:
     """The health of each registry that this agent has contacted. `clock` returns seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:

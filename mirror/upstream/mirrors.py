@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Request
     from mirror.upstream.cache_logins import CacheLogins
     from mirror.upstream.endpoints import Endpoint, Registries
-    from mirror.upstream.health import Condition
+    from mirror.upstream.health import RegistryHealth
 
 T = TypeVar("T")
 Ask = Callable[["Endpoint", "Request"], Awaitable[T]]
@@ -62,7 +62,7 @@ class Mirrors:
     def __init__(
         self,
         registries: Registries,
-        health: Condition,
+        health: RegistryHealth,
         caches: CacheLogins,
         ping: Callable[[str, Endpoint], Awaitable[None]],
     ) -> None:

@@ -15,8 +15,12 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, urlsplit
 
+from mirror.compat import released
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
+else:
+    __getattr__ = released.names_of(__name__)
 
 _SCHEMES: Final = ("http://", "https://", "socks5://", "socks5h://")
 _PORTS: Final = {"http": "80", "https": "443"}
@@ -28,7 +32,7 @@ class Proxies:
 
     http: str = field(default="", repr=False)
     https: str = field(default="", repr=False)
-    exceptions: tuple[Exempt, ...] = ()
+    exceptions: tuple[NoProxyEntry, ...] = ()
 
     @classmethod
     def read(cls, environment: Mapping[str, str]) -> Proxies:
@@ -41,7 +45,7 @@ class Proxies:
         return cls(
             _read_url(value("HTTP_PROXY").strip()),
             _read_url(value("HTTPS_PROXY").strip()),
-            tuple(exception for entry in entries if entry and (exception := Exempt.read(entry))),
+            tuple(exception for entry in entries if entry and (exception := NoProxyEntry.read(entry))),
         )
 
     @property
@@ -63,7 +67,7 @@ class Proxies:
 
 
 @dataclass(frozen=True, slots=True)
-class Exempt:
+class NoProxyEntry:
     """An entry of `NO_PROXY`, which names either a network or a domain.
 
     - `suffix` is the domain with a leading dot (`.corp`), or "" for all hosts.
@@ -77,7 +81,7 @@ class Exempt:
     port: str = ""
 
     @classmethod
-    def read(cls, entry: str) -> Exempt | None:
+    def read(cls, entry: str) -> NoProxyEntry | None:
         """Parse an entry in lower case. Returns None if it has no host."""
         with suppress(ValueError):
             return cls(ip_network(entry, strict=False))

@@ -26,6 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
+from mirror.compat import released
 from mirror.core.content.http_response import (
     OPENED,
     REGISTRY_SILENCE_S,
@@ -67,7 +68,7 @@ from mirror.upstream.error_responses import (
     not_allowed,
     read_failure,
 )
-from mirror.upstream.health import SILENT_S, Condition, Server
+from mirror.upstream.health import SILENT_S, RegistryHealth, Server
 from mirror.upstream.mirrors import MIRROR_S_MAX, Mirrors, may_be_slow
 from mirror.upstream.proxies import Proxies
 from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
@@ -80,6 +81,8 @@ if TYPE_CHECKING:
     from mirror.core.oci import Reference, Repository, Tag
     from mirror.upstream.cache_logins import FindLogin
     from mirror.upstream.endpoints import Registries, RuntimeTls
+else:
+    __getattr__ = released.names_of(__name__)
 
 CONNECT_TIMEOUT_S: Final = 5.5
 """The timeout for connecting to a registry.
@@ -122,7 +125,7 @@ _DEFAULT_HEADERS: Final = (("User-Agent", "skvaller"), ("Accept", "*/*"), ("Acce
 """The headers of every request, unless the caller or the endpoint sets them."""
 
 
-class Attesting(Protocol):
+class Authorizer(Protocol):
     """The part of `Upstream` that authorizes clients."""
 
     async def authorize(self, request: Request) -> Descriptor:
@@ -156,7 +159,7 @@ class Upstream:
     ) -> None:
         self._registries = registries
         self._fetched = fetched
-        self.condition = Condition(time.monotonic)
+        self.condition = RegistryHealth(time.monotonic)
         self._proxies = Proxies()
         self._guard = AddressGuard(lambda: (*registries.configured_urls, *self._proxies.urls))
         self._client: Client | None = None
@@ -599,7 +602,9 @@ def _check_manifest(request: Request, data: bytes) -> None:
 class _CountedBody(ObservedBody):
     """A body that reports its bytes to `fetched`, and its start and end to the registry's health."""
 
-    def __init__(self, body: Body, fetched: Callable[[str, int], None], condition: Condition, registry: str) -> None:
+    def __init__(
+        self, body: Body, fetched: Callable[[str, int], None], condition: RegistryHealth, registry: str
+    ) -> None:
         super().__init__(body)
         self._fetched = fetched
         self._condition = condition

@@ -38,7 +38,7 @@ import orjson
 
 from mirror.core.observability.journal import RECENT_MAX
 from mirror.p2p.cluster.keys import object_name
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.pull.oci_api.endpoints import ANSWER_S_MAX
 from tests.benchmark.figures import figure, quantile
 from tests.benchmark.herd_plot import to_svg
@@ -276,7 +276,7 @@ async def disturb(agents: Sequence[Agent], pulls: Pulls, options: Options) -> No
     largest = max(image.layers().items(), key=lambda entry: entry[1])[0]
     if options.kill_coordinator:
         await asyncio.sleep(2)
-        places = [Place(agent.node.name, "") for agent in agents]
+        places = [LiveMember(agent.node.name, "") for agent in agents]
         name = Roster(places[0], places[1:]).in_cluster(object_name(registry.name, largest).encode())[0]
         print(f"killing the agent of {name}, which coordinates the largest layer", flush=True)
         await next(agent for agent in agents if agent.node.name == name).process.kill()

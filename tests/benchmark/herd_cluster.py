@@ -19,22 +19,22 @@ from functools import partial
 from typing import Any
 
 from gossip import UnansweredError
-from mirror.core.content.chunks import GapsPiece, Piece, SocketPiece
+from mirror.core.content.chunks import Chunk, PieceMapChunk, SocketChunk
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import Content, MemoryBody, Request
-from mirror.core.content.trace import What
+from mirror.core.content.trace import StepKind
 from mirror.core.errors import SourceError, UnavailableError
 from mirror.core.http_server.sendfile import STALL_S
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination import Claims, Coordinator, Herd, Pace
 from mirror.p2p.peers.connection import CONNECT_S, SILENCE_S
 from mirror.p2p.peers.headers import LINEAGE_HEADER, SOURCE_HEADER, write_names
 from mirror.p2p.peers.health import Health
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
-from mirror.p2p.peers.upload_slots import Surroundings, UploadSlots, goes_in_chains
+from mirror.p2p.peers.upload_slots import SlotDependencies, UploadSlots, goes_in_chains
 from mirror.p2p.transfers.single_flight import PENDING_S
 from tests.benchmark.herd_flows import Flow, FlowBody, Link, Network, Stock
 
@@ -119,7 +119,7 @@ class Upstream:
         return Descriptor(OCTET_STREAM, request.digest, self._node.stocks[request.digest].size)
 
     async def open(self, request: Request) -> Content:
-        self._registry.escapes += bool(request.trace.steps) and request.trace.steps[-1].what is What.ESCAPED
+        self._registry.escapes += bool(request.trace.steps) and request.trace.steps[-1].what is StepKind.ESCAPED
         start = request.range.first if request.range else 0
         flow = await self._registry.give(self._node.link, self._node.stocks[request.digest], start)
         body = FlowBody(self._registry.network, flow)
@@ -158,7 +158,7 @@ class Exchange:
         if self.flow is not None:
             self.network.end(self.flow, "its path was closed")
 
-    def pieces(self) -> AsyncGenerator[Piece, None]:
+    def pieces(self) -> AsyncGenerator[Chunk, None]:
         # An answer without a flow has no content.
         return FlowBody(self.network, self.flow).pieces() if self.flow else MemoryBody(b"").pieces()
 
@@ -252,7 +252,7 @@ class Node:
         self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, out_of_reach=paths.is_dead)
         self.herd._rng = rng
         self.coordinator = Coordinator(cluster.alive, self.pace, loop.time, ranking.health)
-        around = Surroundings(
+        around = SlotDependencies(
             self.peers.alternatives,
             self._lineage,
             self._near,
@@ -327,10 +327,10 @@ class Node:
         try:
             async for piece in content.body.pieces():
                 stock.lineage = content.lineage
-                if isinstance(piece, GapsPiece):
+                if isinstance(piece, PieceMapChunk):
                     piece.sent = piece.length
                     continue
-                assert isinstance(piece, SocketPiece)
+                assert isinstance(piece, SocketChunk)
                 connection: Any = piece.socket
                 await connection.take(piece)
         finally:
@@ -478,7 +478,7 @@ class Members:
 class CachedRoster(Roster):
     """A roster that caches its rankings, since all nodes of a zone compute the same ones."""
 
-    def __init__(self, me: Place, others: Sequence[Place]) -> None:
+    def __init__(self, me: LiveMember, others: Sequence[LiveMember]) -> None:
         super().__init__(me, others)
         self._ranked: dict[tuple[bool, bytes], list[str]] = {}
 
@@ -531,7 +531,7 @@ class Cluster:
         made_at, roster = self._rosters.get(zone, (0.0, None))
         changed = any(made_at < died_at + CRASH_SEEN_S <= now for died_at in self.deaths.values())
         if roster is None or (changed and now - made_at > ROSTER_S):
-            places = [Place(node.name, node.link.zone) for node in self.nodes.values() if self.alive(node.name)]
+            places = [LiveMember(node.name, node.link.zone) for node in self.nodes.values() if self.alive(node.name)]
             me = next(place for place in places if place.zone == zone)
             roster = CachedRoster(me, [place for place in places if place != me])
             self._rosters[zone] = now, roster

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 from typing import Any
 
-from mirror.core.content.chunks import Piece, SocketPiece
+from mirror.core.content.chunks import Chunk, SocketChunk
 from mirror.core.errors import UnavailableError
 from mirror.core.notifier import Notifier
 from mirror.p2p.peers.connection import BODY_SILENCE_S
@@ -79,8 +79,8 @@ class Flow:
     grant: float = 0.0
     over: asyncio.Event = field(default_factory=asyncio.Event)
     failure: str = ""
-    piece: SocketPiece | None = None
-    """The downloader's `SocketPiece`, whose `sent` follows this flow."""
+    piece: SocketChunk | None = None
+    """The downloader's `SocketChunk`, whose `sent` follows this flow."""
 
     def __post_init__(self) -> None:
         self.position = float(self.begun_at)
@@ -199,7 +199,7 @@ class FlowSocket:
         """End the flow from the downloader's side."""
         self._network.end(self._flow, "it was left")
 
-    async def take(self, piece: SocketPiece) -> None:
+    async def take(self, piece: SocketChunk) -> None:
         """Consume the flow until it ends."""
         self._flow.piece = piece
         piece.sent = int(self._flow.position) - self._flow.begun_at
@@ -213,11 +213,11 @@ class FlowBody:
         self._network = network
         self._flow = flow
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the whole flow as one `SocketPiece`, as a peer's connection does."""
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+        """Yield the whole flow as one `SocketChunk`, as a peer's connection does."""
         flow = self._flow
         connection: Any = FlowSocket(self._network, flow)
-        piece = SocketPiece(connection, flow.given.size - flow.begun_at, BODY_SILENCE_S)
+        piece = SocketChunk(connection, flow.given.size - flow.begun_at, BODY_SILENCE_S)
         yield piece
         if piece.sent < piece.length:
             raise UnavailableError(flow.failure or "it was given up")

@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from mirror.core.content.chunks import Piece, SocketPiece
-from mirror.core.content.gaps import Gaps
+from mirror.core.content.chunks import Chunk, SocketChunk
+from mirror.core.content.gaps import PieceMap
 from mirror.core.content.piece_state import Arrival, Pieces, Wanted
 from mirror.core.content.source import Content, Request
 from mirror.core.errors import LeftBehindError, NotYetError, UnavailableError
@@ -65,21 +65,21 @@ class Way:
         self._digest = request.digest
         self.request = request
         self._start = start
-        self._piece: SocketPiece | None = None
+        self._piece: SocketChunk | None = None
         self._over = asyncio.Event()
         self.entry = entry
         self.failure = ""
         self.is_queued = False
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         connection: Any = self
-        piece = SocketPiece(connection, self._node.stocks[self._digest].size - self._start, BODY_SILENCE_S)
+        piece = SocketChunk(connection, self._node.stocks[self._digest].size - self._start, BODY_SILENCE_S)
         yield piece
         if piece.sent < piece.length:
             error = UnavailableError if self.entry in self._node.unreachable() or not self.failure else LeftBehindError
             raise error(self.failure or "it was given up")
 
-    async def take(self, piece: SocketPiece) -> None:
+    async def take(self, piece: SocketChunk) -> None:
         self._piece = piece
         self.grew()
         await self._over.wait()
@@ -182,7 +182,7 @@ class PieceNode(Node):
         await pulling
 
     def request(self, digest: Digest) -> Request:
-        gaps: Any = Gaps(None, self.cluster.size)  # type: ignore[arg-type] - nothing is written
+        gaps: Any = PieceMap(None, self.cluster.size)  # type: ignore[arg-type] - nothing is written
         gaps.pieces = self.pieces[digest]
         return replace(super().request(digest), gaps=gaps, size=self.cluster.size)
 

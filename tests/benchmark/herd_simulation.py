@@ -118,7 +118,7 @@ def no_contest() -> None:
 
 
 def no_ration() -> None:
-    leases.Ration.take = lambda *_: True
+    leases.GrowingQuota.take = lambda *_: True
 
 
 def no_crowd() -> None:

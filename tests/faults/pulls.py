@@ -9,7 +9,7 @@ from contextlib import ExitStack, aclosing
 from dataclasses import dataclass
 from unittest.mock import patch
 
-from mirror.core.content.gaps import Gaps
+from mirror.core.content.gaps import PieceMap
 from mirror.p2p.transfers.relay import Relay
 from mirror.p2p.transfers.single_flight import Transfers
 from tests.eager_ranges import EAGER_RANGES
@@ -135,14 +135,14 @@ async def as_images(scene: Scene, agent: Agent, path: str) -> None:
     image = scene.registry.put_image(path)
     for each in (scene.keeper, scene.runtime):
         await scene.pull(each, image)
-    with patch.object(Gaps, "wanted", True):
+    with patch.object(PieceMap, "wanted", True):
         await together(scene, agent, path)
 
 
 async def as_image(scene: Scene, agent: Agent, path: str) -> None:
     """Pull on one node that knows the blob's size, so that it gets the blob in pieces from a holder."""
     await scene.pull(agent, scene.registry.put_image(path))
-    with patch.object(Gaps, "wanted", True):
+    with patch.object(PieceMap, "wanted", True):
         await scene.pull(agent, path)
 
 

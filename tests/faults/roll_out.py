@@ -20,10 +20,10 @@ from unittest.mock import AsyncMock, patch
 import trustme
 import uvloop
 
-from mirror.core.content.gaps import Gaps
+from mirror.core.content.gaps import PieceMap
 from mirror.core.content.piece_state import Pieces
-from mirror.core.content.socket_to_file import NoRoomError
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.core.content.socket_to_file import WriteError
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination.messages import Lead
 from mirror.p2p.peers.upload_slots import CHAIN_MAX
 from mirror.p2p.pieces.messages import OBJECTS_MAX
@@ -92,13 +92,13 @@ def tls_settings(directory: Path) -> dict[str, str]:
 def in_pieces():
     """Return a list, and a patch that adds to it the piece map of each download that switches to pieces."""
     wanted = []
-    want = Gaps.want
+    want = PieceMap.want
 
     def recording(gaps):
         wanted.append(gaps)
         want(gaps)
 
-    return wanted, patch.object(Gaps, "want", recording)
+    return wanted, patch.object(PieceMap, "want", recording)
 
 
 async def together(*, held: bool, spread_s: float = 0.0, old: int = 0, tls: bool = False) -> None:
@@ -195,7 +195,7 @@ async def in_step(*, disk_full: bool = False) -> None:
         def note(transfer):
             transfers.put_nowait(transfer)
             if disk_full:
-                transfer._file.write_from = AsyncMock(side_effect=NoRoomError(errno.ENOSPC, "full"))
+                transfer._file.write_from = AsyncMock(side_effect=WriteError(errno.ENOSPC, "full"))
             return run_ahead(transfer)
 
         with (
@@ -246,7 +246,7 @@ async def many_layers() -> None:
             await here.place(keeper, path)
             await here.pull(downloader, here.registry.put_image(path))
         with (
-            patch.object(Gaps, "wanted", True),
+            patch.object(PieceMap, "wanted", True),
             patch.object(Pieces, "add", autospec=True, side_effect=Pieces.add) as add,
         ):
             await asyncio.gather(*(here.pull(downloader, path, alone=True) for path in paths))
@@ -281,7 +281,7 @@ async def orphaned(*, crash_s: float, comes_back: bool = False) -> None:
     """
     async with roll_out(downloaders=4) as (here, agents), AsyncExitStack() as stack:
         leader, process = await stack.enter_async_context(doomed(here, agents))
-        places = [Place(agent.name, "") for agent in (*agents, leader)]
+        places = [LiveMember(agent.name, "") for agent in (*agents, leader)]
         path = here.put(SIZE)
         while Roster(places[0], places[1:]).in_cluster(f"{NAME} {path[6:]}".encode())[0] != leader.name:
             path = here.put(SIZE)

@@ -110,7 +110,7 @@ def test_suite_detects_an_injected_bug(mutant: Mutant, tmp_path: Path) -> None:
     if not mutant.relays:
         for name, condition in (
             ("p2p/transfers/single_flight.py", "not content.only_reader"),
-            ("pull/sources.py", "self._herd.is_crowded(request)"),
+            ("pull/sources.py", "self._herd.has_few_holders(request)"),
         ):
             other = tmp_path / "mirror" / name
             assert condition in other.read_text(), "the edit does not fit"

@@ -31,11 +31,11 @@ from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import Digest, Tag, parse_image_name
 from mirror.p2p.cluster.index import Cluster
-from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
 from mirror.p2p.transfers.single_flight import Transfers
 from mirror.p2p.transfers.spool import Spool
 from mirror.prefetch.cluster_wide import Rollouts
-from mirror.prefetch.jobs import Wishes
+from mirror.prefetch.jobs import JobQueue
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.serving import serving
@@ -98,7 +98,7 @@ def image_keys(image: str) -> list[bytes]:
     assert isinstance(tag, Tag)
     group = tag_group(repository, tag)
     objects = [Digest.of(f"{image} {number}".encode()) for number in range(9)]
-    return [TagElement(TagFact.STORED, int(time.time()), objects[0], group).key, *map(content_key, objects)]
+    return [TagKey(TagFact.STORED, int(time.time()), objects[0], group).key, *map(content_key, objects)]
 
 
 async def answer(name: str, path: str) -> dict[str, Any]:
@@ -126,7 +126,7 @@ def simulated_agent(directory: Path, members: int, services: int = 0) -> ASGIApp
         "pushed": nothing_pushed,
         "images": Images(node, cluster, FirstOf([]), answer).answer,
         "savings": Savings(node, metrics, answer).answer,
-        "prefetch": Prefetching(node, Wishes(time.monotonic), Rollouts(), lambda: True).answer,
+        "prefetch": Prefetching(node, JobQueue(time.monotonic), Rollouts(), lambda: True).answer,
     }
     app = create_registry(FirstOf([]), journal.face("client", metrics.face("client")))
     app.mount(PREFIX, create_local_api(answers, EventStream(views, lambda: False)))

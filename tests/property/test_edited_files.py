@@ -14,7 +14,7 @@ import pytest
 from gossip import ClusterSecret
 from mirror.admin.page.token import read_token
 from mirror.config.runtimes.containerd_config import effective, load
-from mirror.config.runtimes.existing_hosts import take_over
+from mirror.config.runtimes.existing_hosts import read_existing_hosts
 from mirror.config.runtimes.podman import REGISTRIES_CONF, RegistriesConf, configure, drop_in
 from mirror.config.runtimes.signatures import entries_in
 from mirror.config.settings import settings
@@ -74,7 +74,7 @@ def of_containerd(file: Path) -> object:
 
 
 def of_hosts(file: Path) -> object:
-    return take_over(file.parent.parent, 29990)
+    return read_existing_hosts(file.parent.parent, 29990)
 
 
 def of_registries(file: Path) -> object:

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING
 from mirror.core.oci import Digest, parse_image_name
 from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.keys import Use, content_key, group_of
-from mirror.prefetch.following import Following
-from mirror.prefetch.jobs import Wishes
+from mirror.prefetch.following import RolloutFollower
+from mirror.prefetch.jobs import JobQueue
 from mirror.prefetch.staging import STAGED_S
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 
@@ -73,8 +73,8 @@ class Machine:
         self.day, self.name = day, f"node-{number:02}"
         member = day.cluster.add(self.name, **{PLATFORM: "linux/arm64" if number >= 20 else "linux/amd64"}).me
         self.node = day.cluster.nodes[self.name] = IndexedNode(day.cluster, member)
-        self.uses, self.wishes = ClusterUses(self.node), Wishes(lambda: day.now)
-        self.following = Following(
+        self.uses, self.wishes = ClusterUses(self.node), JobQueue(lambda: day.now)
+        self.following = RolloutFollower(
             self.node,
             self.uses,
             self.wishes,

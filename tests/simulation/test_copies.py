@@ -13,7 +13,7 @@ import pytest
 
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import ClusterUses
-from mirror.p2p.cluster.keys import UseWord, content_key
+from mirror.p2p.cluster.keys import UseFlag, content_key
 from mirror.prefetch.automatic import COPIES_S
 from mirror.prefetch.copies import Copies
 from tests.repetitions import first_in_ci
@@ -63,7 +63,7 @@ class Simulation:
     def boot(self, number: int) -> Runtime:
         node = self.cluster.add(f"node-{number}", ZONES[number % len(ZONES)])
         uses = ClusterUses(node)  # type: ignore[arg-type]
-        uses.say(UseWord.COPIES)
+        uses.say(UseFlag.COPIES)
         return Runtime(node, uses, Copies(node, uses), full=self.rng.random() < 0.1)  # type: ignore[arg-type]
 
     def run_pod(self, runtime: Runtime, root: Digest) -> None:

@@ -22,8 +22,8 @@ from gossip.state.index import Index
 from mirror.core.content.source import Request
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
-from mirror.p2p.cluster.advertisement_limit import Advertised
-from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
 from mirror.p2p.cluster.tag_notes import TagNotes
 from mirror.p2p.cluster.tags import ClusterTags
 from mirror.pull.authorization import Authorization
@@ -102,7 +102,7 @@ class ReleasedAgent:
         if isinstance(event, TagSet | TagRemoved):
             self.member.remove(self.names.pop(event.tag, None))
         if isinstance(event, TagSet):
-            self.names[event.tag] = TagElement(TagFact.STORED, event.at, event.digest, tag_group(APP, event.tag)).key
+            self.names[event.tag] = TagKey(TagFact.STORED, event.at, event.digest, tag_group(APP, event.tag)).key
             self.member.add(self.names[event.tag])
 
     async def settle(self):
@@ -124,7 +124,7 @@ class Agent:
     """The current tag handling, wired as in `mirror.app`."""
 
     def __init__(self, machine, member):
-        self.machine, self.member, self.advertised, world = machine, member, Advertised(), machine.world
+        self.machine, self.member, self.advertised, world = machine, member, AdvertisedKeys(), machine.world
         self.tags = ClusterTags(member, f"linux/{machine.architecture}")
         self.notes = TagNotes(member, self.tags, machine, self.advertised, publish=self.publish, clock=machine.now)
         policy = Policy({APP.registry: RegistryPolicy(deleted=Deleted.KEEP if world.keeps else Deleted.FAIL)})

@@ -11,7 +11,7 @@ from urllib.parse import urlencode, urlsplit
 from urllib.request import ProxyHandler, Request, build_opener
 
 from mirror.config.settings.installed import SETTINGS_FILE, client_url
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -87,7 +87,7 @@ def _send(method: str, url: str, path: str, query: Mapping[str, str], headers: M
         raise AgentError(_reason(error)) from error
     except OSError as error:
         cause = getattr(error, "reason", error)
-        why = in_words(cause) if isinstance(cause, OSError) else str(cause)
+        why = describe_error(cause) if isinstance(cause, OSError) else str(cause)
         raise NoAgentError(
             f"no agent answers at {url}: {why}. Is `skvaller serve` "
             "running on this machine, and is this its client port? If not, name it with --agent",

@@ -20,7 +20,7 @@ from urllib.parse import quote
 import orjson
 
 from gossip import Knock
-from mirror.admin.api.routes import QuestionError
+from mirror.admin.api.routes import ApiRequestError
 from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.index import PEER_PORT
 from mirror.p2p.discovery.join_diagnosis import address_seeds
@@ -76,7 +76,7 @@ class Port:
 
 
 @dataclass(slots=True)
-class Sight:
+class ProbeResult:
     """The result of probing a member.
 
     - `ports` has the result for each of its ports.
@@ -91,7 +91,7 @@ class Sight:
     slow: bool = False
 
 
-class Reach:
+class Connectivity:
     """Probes other members, and has them probe this node."""
 
     def __init__(self, node: Node, index: Index, peers: Peers, seeds: Sequence[str]) -> None:
@@ -139,11 +139,11 @@ class Reach:
         """Handle another member's request to probe it. The query has that member's name."""
         member = self._node.member(query.get("name", ""))
         if member is None:
-            raise QuestionError(404, "name: unknown member")
+            raise ApiRequestError(404, "name: unknown member")
         return asdict(await self._probe(member))
 
-    async def _probe(self, member: Member) -> Sight:
-        result = Sight()
+    async def _probe(self, member: Member) -> ProbeResult:
+        result = ProbeResult()
         result.ports = await asyncio.gather(
             self._try_peer_port(member, result),
             self._try_gossip_port(member.name, member.address, member.publish_port, "publish", member.server_key),
@@ -168,7 +168,7 @@ class Reach:
         except (UnavailableError, ValueError, TypeError, LookupError):
             return {}
 
-    async def _try_peer_port(self, member: Member, result: Sight) -> Port:
+    async def _try_peer_port(self, member: Member, result: ProbeResult) -> Port:
         port = Port(member.name, member.address, int(member.attributes.get(PEER_PORT, 0)), "peer")
         holder = self._index.member(member.name)
         if holder is None:

@@ -109,12 +109,12 @@ def control_routes(
         return as_json({"image": f"{repository}:{reference}"})
 
     return [
-        Route("/-/mirroring", careful("on", mirroring), methods=["GET", "POST"]),
-        Route("/-/invalidate", careful("image", invalidation), methods=["POST"]),
+        Route("/-/mirroring", command_endpoint("on", mirroring), methods=["GET", "POST"]),
+        Route("/-/invalidate", command_endpoint("image", invalidation), methods=["POST"]),
     ]
 
 
-def careful(
+def command_endpoint(
     parameter: str, endpoint: Callable[[Request], Awaitable[Response]]
 ) -> Callable[[Request], Awaitable[Response]]:
     """Wrap an endpoint so that it refuses requests from browsers and returns errors as JSON.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mirror.config.settings.store_choice import LAYOUT
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.threads import in_thread
 
 if TYPE_CHECKING:
@@ -31,7 +31,9 @@ def answer_disks(guard: DiskGuard, settings: Settings) -> Answer:
             try:
                 guard.check(getattr(settings, name), USEFUL_BYTES_MIN)
             except OSError as error:
-                found.append({"setting": name, "directory": str(getattr(settings, name)), "reason": in_words(error)})
+                found.append(
+                    {"setting": name, "directory": str(getattr(settings, name)), "reason": describe_error(error)}
+                )
         return found
 
     async def answer(_query: object) -> object:

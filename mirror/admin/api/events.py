@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from mirror.admin.api.views import Views
 
-TURN_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """The interval at which the views are checked for changes."""
 LISTENERS_MAX: Final = 16
 """The maximum number of subscribers. With 1,000 members, each takes about a millisecond of CPU time per second."""
@@ -63,7 +63,7 @@ class EventStream:
                 if pulls := self._views.pulls(number):
                     number = pulls[0]["number"]
                     yield _event("pulls", orjson.dumps(pulls))
-                await asyncio.sleep(TURN_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             self._listeners -= 1
 

@@ -33,7 +33,7 @@ from mirror.p2p.cluster.members import Index
 from mirror.p2p.cluster.tag_precedence import Origin
 from mirror.pull.outages.token_servers import rule_text
 from mirror.pull.policy import Refused
-from mirror.pull.tag_resolution import Knowledge, judge_deletion
+from mirror.pull.tag_resolution import TagCache, judge_deletion
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import TokenServerError, is_caused_by
 
@@ -157,7 +157,7 @@ class Explainer:
     policy: Callable[[], Policy]
     closed: Callable[[], Mapping[str, str]] = dict
     """The peers that cannot be reached, each with the reason (`mirror.p2p.peers.probes`)."""
-    knowledge: Knowledge | None = None
+    knowledge: TagCache | None = None
     """Provides everything that the cluster knows about a tag. If None, only the tag's last known digest is reported."""
     copies: Callable[[Digest], int] = field(default=lambda _: 0)
     is_pushed: Callable[[str], bool] = field(default=lambda _: False)
@@ -270,7 +270,7 @@ class Explainer:
             part.size, part.media_type = len(data), manifest_media_type(data) or ""
             children = list(_children(data))
         except SourceError as error:
-            part.error = f"it cannot be read: {without_answer(error)}"
+            part.error = f"it cannot be read: {failure_text(error)}"
             return []
         except ValueError as error:
             part.error = f"it is not a valid manifest: {error}"
@@ -368,7 +368,7 @@ def _date(at_ms: int) -> str:
     return "at an unknown time"
 
 
-def without_answer(error: SourceError) -> str:
+def failure_text(error: SourceError) -> str:
     """Return the message for a failed anonymous request to a registry, with its likely cause."""
     match error:
         case NotFoundError() | RefusedError(status=404):

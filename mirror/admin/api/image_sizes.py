@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from mirror.admin.api.member_questions import COUNT_MAX
-from mirror.admin.api.routes import QuestionError
+from mirror.admin.api.routes import ApiRequestError
 from mirror.core.content.image_objects import image_objects
 from mirror.core.oci import Digest, InvalidReferenceError
 
@@ -35,7 +35,7 @@ def answer_image_sizes(store: Source) -> Answer:
         try:
             digests = [Digest.parse(text) for text in query.getlist("digest")[:IMAGES_ASKED_MAX]]
         except InvalidReferenceError as error:
-            raise QuestionError(400, f"digest: {error}") from error
+            raise ApiRequestError(400, f"digest: {error}") from error
         sizes = {str(digest): await image_size(store, digest) for digest in digests}
         return {"sizes": {digest: size for digest, size in sizes.items() if size is not None}}
 

@@ -47,7 +47,7 @@ SIZES_MAX: Final = 4 * IMAGES_MAX
 """The maximum number of cached sizes."""
 TRIES_MAX: Final = 3
 """The maximum number of times that members are asked for the size of one image."""
-LOOKED_AT_MAX: Final = 1000
+IMAGES_PLANNED_MAX: Final = 1000
 """The maximum number of images that are considered in one round of requests for sizes."""
 HOLDERS_ASKED_MAX: Final = 8
 """The maximum number of an image's holders that are considered when choosing which member to ask for its size."""
@@ -67,7 +67,7 @@ class Image:
 
 
 class Images:
-    """Lists images. `ask` is `mirror.admin.api.member_questions.MemberQuestions.ask`."""
+    """Lists images. `ask` is `mirror.admin.api.member_questions.MemberClient.ask`."""
 
     def __init__(
         self, node: Node, cluster: Cluster, store: Source, ask: Callable[[str, str], Awaitable[dict[str, Any]]]
@@ -167,7 +167,7 @@ class Images:
         """Choose which member to ask for which sizes. Members that have more of the images are preferred."""
         by_member: defaultdict[str, list[Digest]] = defaultdict(list)
         pending = (digest for digest in digests if self._failed_tries.get(digest, 0) < TRIES_MAX)
-        for digest in islice(pending, LOOKED_AT_MAX):
+        for digest in islice(pending, IMAGES_PLANNED_MAX):
             for holder in self._node.holders(content_key(digest), HOLDERS_ASKED_MAX):
                 if self._skipped_until.get(holder.name, 0) < time.monotonic():
                     by_member[holder.name].append(digest)

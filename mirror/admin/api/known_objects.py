@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from mirror.admin.api.routes import QuestionError
+from mirror.admin.api.routes import ApiRequestError
 from mirror.p2p.cluster.keys import content_digest, content_prefix
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class KnownObjects:
     transfers: Transfers
 
     async def complete(self, text: str) -> str:
-        """Expand an abbreviated digest at the end of `text`. Raises `QuestionError` if it is unknown or ambiguous."""
+        """Expand an abbreviated digest at the end of `text`. Raises `ApiRequestError` if it is unknown or ambiguous."""
         short = _SHORT.fullmatch(text.strip())
         if short is None:
             return text
@@ -44,10 +44,12 @@ class KnownObjects:
             keys = await self.node.keys_beginning_with(content_prefix(prefix))
             found = {digest for key in keys if (digest := str(content_digest(key))).startswith(prefix)}
         if not found:
-            raise QuestionError(404, f"no known digest begins with {prefix}")
+            raise ApiRequestError(404, f"no known digest begins with {prefix}")
         if len(found) > 1:
             examples = ", ".join(sorted(found)[:NAMED_MAX])
-            raise QuestionError(400, f"{len(found)} digests begin with {prefix}, such as {examples}: give more digits")
+            raise ApiRequestError(
+                400, f"{len(found)} digests begin with {prefix}, such as {examples}: give more digits"
+            )
         return short["before"] + found.pop()
 
     def last(self, digest: str) -> Entry | None:

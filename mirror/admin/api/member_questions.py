@@ -21,7 +21,7 @@ COUNT_MAX: Final = 2**53 - 1
 """The largest integer that every JSON parser represents exactly."""
 
 
-class Askable(Protocol):
+class PeerRequests(Protocol):
     """The part of the peer client that this module needs."""
 
     async def ask_part(self, holder: Holder, path: str) -> bytes:
@@ -30,10 +30,10 @@ class Askable(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class MemberQuestions:
+class MemberClient:
     """Sends requests through `peers` to the members of `cluster`."""
 
-    peers: Askable
+    peers: PeerRequests
     cluster: Index
 
     async def ask(self, name: str, path: str) -> dict[str, Any]:

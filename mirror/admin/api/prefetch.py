@@ -27,13 +27,13 @@ from starlette.routing import Route
 
 from gossip import UnansweredError
 from mirror.admin.api.caller import read_caller
-from mirror.admin.api.control import careful
+from mirror.admin.api.control import command_endpoint
 from mirror.admin.api.routes import as_json
 from mirror.core.oci import image_name
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.index import JOBS
 from mirror.prefetch.cluster_wide import Rollout
-from mirror.prefetch.jobs import WISHES_MAX
+from mirror.prefetch.jobs import JOBS_MAX
 from mirror.prefetch.messages import Report, nothing_pushed, read_reports, write_question
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from gossip import Member, Node
     from mirror.prefetch.cluster_wide import Rollouts
-    from mirror.prefetch.jobs import Wishes
+    from mirror.prefetch.jobs import JobQueue
     from mirror.prefetch.messages import PushedDigest
 
 TIMEOUT_S: Final = 900.0
@@ -55,7 +55,7 @@ RENEWED_MAX: Final = 64
 """The maximum number of members that one poll asks for their jobs."""
 ANSWER_S_MAX: Final = 1.0
 """The timeout for a member's response to a poll."""
-TURN_S: Final = 1.0
+POLL_INTERVAL_S_MIN: Final = 1.0
 """The minimum time between polls. A request within this time gets the cached reports."""
 
 log = logging.getLogger("mirror.prefetch")
@@ -73,7 +73,7 @@ class Prefetching:
     def __init__(
         self,
         node: Node,
-        wishes: Wishes,
+        wishes: JobQueue,
         rollouts: Rollouts,
         joined: Callable[[], bool],
         pushed: PushedDigest = nothing_pushed,
@@ -102,7 +102,7 @@ class Prefetching:
             clock = asyncio.get_running_loop().time
             if clock() >= self._next_at:
                 await self._poll()
-                self._next_at = clock() + TURN_S
+                self._next_at = clock() + POLL_INTERVAL_S_MIN
         return here | {
             "nodes": [
                 {"name": name, "images": _reports_json(reports)}
@@ -129,8 +129,8 @@ class Prefetching:
     def start(self, query: Mapping[str, str]) -> dict[str, Any]:
         """Start the prefetch that a query describes. Raises ValueError, which says what is wrong."""
         images = read_images(query)
-        if not 0 < len(images) <= WISHES_MAX:
-            raise ValueError(f"name 1 to {WISHES_MAX} images, separated by commas")
+        if not 0 < len(images) <= JOBS_MAX:
+            raise ValueError(f"name 1 to {JOBS_MAX} images, separated by commas")
         members = choose([self._node.me, *self._node.members()], query.get("nodes", ""), query.get("zone"))
         rollout = Rollout(
             self._node.ask,
@@ -204,4 +204,4 @@ def prefetch_routes(prefetching: Prefetching, may: Callable[[Request], bool]) ->
         log.info("%s starts a prefetch of %s (nodes: %d)", who, ", ".join(started["images"]), len(started["nodes"]))
         return as_json(started)
 
-    return [Route("/-/prefetch", careful("", prefetch), methods=["GET", "POST"])]
+    return [Route("/-/prefetch", command_endpoint("", prefetch), methods=["GET", "POST"])]

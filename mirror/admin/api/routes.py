@@ -33,7 +33,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 from starlette.routing import Route
 
-from mirror.admin.api.explain import without_answer
+from mirror.admin.api.explain import failure_text
 from mirror.core.errors import SourceError, UnavailableError, without_credentials
 from mirror.core.oci import Digest, InvalidReferenceError, Kind, parse_image_name, parse_registry
 from mirror.p2p.cluster.encryption import unencrypted_members
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.rollout_view import HerdWatch
     from mirror.p2p.peers.source import Peers
     from mirror.stores import Store
-    from mirror.upstream.health import Condition
+    from mirror.upstream.health import RegistryHealth
 
     Answer = Callable[[QueryParams], Awaitable[object]]
     """A request handler: an async function from a request's query to the JSON value of the response."""
@@ -65,7 +65,7 @@ if TYPE_CHECKING:
 PREFIX: Final = "/-/api"
 
 
-class QuestionError(Exception):
+class ApiRequestError(Exception):
     """An API request failed. The message says why, and `status` is the HTTP status to respond with."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -80,7 +80,7 @@ def create_local_api(answers: Mapping[str, Answer], events: EventStream | None =
         async def endpoint(request: Request) -> Response:
             try:
                 return as_json(await answer(request.query_params))
-            except QuestionError as error:
+            except ApiRequestError as error:
                 return as_json({"error": str(error)}, error.status)
 
         return Route(f"/{name}", endpoint, methods=["GET"])
@@ -106,7 +106,7 @@ def describe_node(
     settings: Settings,
     store: Store,
     peers: Peers,
-    condition: Condition,
+    condition: RegistryHealth,
     *,
     refused: Callable[[], int],
     switches: Callable[[], Mapping[str, bool]],
@@ -206,18 +206,18 @@ def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> A
             return asdict(await explainer.explain(repository, reference, kind))
         except SourceError as error:
             hint = ". It can be explained when the registry answers, or a node has it"
-            why = without_answer(error) + hint * isinstance(error, UnavailableError)
-            raise QuestionError(404, f"{repository}:{reference} cannot be explained: {why}") from error
+            why = failure_text(error) + hint * isinstance(error, UnavailableError)
+            raise ApiRequestError(404, f"{repository}:{reference} cannot be explained: {why}") from error
 
     return answer
 
 
 def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
-    """Parse the registry (by default `docker.io`) and the digest from a query. Raises `QuestionError`."""
+    """Parse the registry (by default `docker.io`) and the digest from a query. Raises `ApiRequestError`."""
     try:
         return parse_registry(query.get("registry", "docker.io")), Digest.parse(query.get("digest", ""))
     except InvalidReferenceError as error:
-        raise QuestionError(400, f"digest and registry: {error}") from error
+        raise ApiRequestError(400, f"digest and registry: {error}") from error
 
 
 def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
@@ -261,7 +261,7 @@ def _image(name: str) -> tuple[Repository, Reference]:
     try:
         return parse_image_name(name)
     except InvalidReferenceError as error:
-        raise QuestionError(400, f"image: {error}") from error
+        raise ApiRequestError(400, f"image: {error}") from error
 
 
 def _member(member: Member) -> dict[str, Any]:

@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from mirror.admin.api.routes import Answer
     from mirror.core.observability.metrics import Metrics
 
-LOOK_S: Final = 2.0
+POLL_S_MAX: Final = 2.0
 """The time limit of one poll. The remaining members are asked in the next one."""
 RENEWED_MAX: Final = 64
 """The maximum number of reports that one poll refreshes."""
-TURN_S: Final = 2.0
+POLL_INTERVAL_S_MIN: Final = 2.0
 """The minimum time between polls. A request within this time gets the cached reports."""
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class Served:
     """The totals that an agent has served to its clients, and how much of that came from registries.
 
     `bytes` and `pulls` count what was served. `upstream_bytes` and `upstream_pulls` count what came from registries. A
@@ -48,29 +48,29 @@ class Given:
     upstream_pulls: int = 0
 
 
-def given_here(metrics: Metrics) -> Given:
+def served_here(metrics: Metrics) -> Served:
     """This agent's totals since it started. An image that was prefetched and then pulled counts once."""
     totals = metrics.totals()
-    return Given(totals.served_bytes, totals.upstream_bytes, totals.pulls, totals.upstream_pulls)
+    return Served(totals.served_bytes, totals.upstream_bytes, totals.pulls, totals.upstream_pulls)
 
 
-def answer_given(metrics: Metrics) -> Answer:
+def answer_served(metrics: Metrics) -> Answer:
     """The handler through which other members get this agent's totals."""
 
     async def answer(_: QueryParams) -> object:
-        return asdict(given_here(metrics))
+        return asdict(served_here(metrics))
 
     return answer
 
 
 class Savings:
-    """Adds up the members' totals. `ask` is `mirror.admin.api.member_questions.MemberQuestions.ask`."""
+    """Adds up the members' totals. `ask` is `mirror.admin.api.member_questions.MemberClient.ask`."""
 
     def __init__(self, node: Node, metrics: Metrics, ask: Callable[[str, str], Awaitable[dict[str, Any]]]) -> None:
         self._node = node
         self._metrics = metrics
         self._ask = ask
-        self._reports: dict[str, Given | None] = {}
+        self._reports: dict[str, Served | None] = {}
         """The last report of each member, least recently asked first. None if it has never responded."""
         self._lock = asyncio.Lock()
         self._next_at = float("-inf")
@@ -84,10 +84,10 @@ class Savings:
             clock = asyncio.get_running_loop().time
             if clock() >= self._next_at:
                 await self._poll()
-                self._next_at = clock() + TURN_S
-        here = given_here(self._metrics)
+                self._next_at = clock() + POLL_INTERVAL_S_MIN
+        here = served_here(self._metrics)
         reported = [here, *(each for each in self._reports.values() if each)]
-        total = Given(*(sum(getattr(each, field.name) for each in reported) for field in fields(Given)))
+        total = Served(*(sum(getattr(each, field.name) for each in reported) for field in fields(Served)))
         return {
             "here": _saved(here),
             "cluster": _saved(total),
@@ -100,12 +100,12 @@ class Savings:
         self._reports = {name: totals for name, totals in self._reports.items() if name in members}
         unasked = sorted(members - self._reports.keys())
         names = iter(unasked or list(islice(self._reports, RENEWED_MAX)))
-        until = asyncio.get_running_loop().time() + LOOK_S
+        until = asyncio.get_running_loop().time() + POLL_S_MAX
 
         async def ask_some() -> None:
             for name in names:
                 reported = await self._ask(name, "/-/savings")
-                totals = Given(*(count(reported.get(field.name)) for field in fields(Given))) if reported else None
+                totals = Served(*(count(reported.get(field.name)) for field in fields(Served))) if reported else None
                 before = self._reports.pop(name, None)
                 self._reports[name] = totals or before  # keep the old report, because the member may only be busy
                 if asyncio.get_running_loop().time() > until:
@@ -114,7 +114,7 @@ class Savings:
         await asyncio.gather(*(ask_some() for _ in range(AT_ONCE)))
 
 
-def _saved(totals: Given) -> dict[str, int]:
+def _saved(totals: Served) -> dict[str, int]:
     """Return the totals as JSON, together with the saved bytes and pulls.
 
     Bytes can be downloaded before they are served, so the saved bytes are clamped at zero.

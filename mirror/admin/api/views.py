@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gossip import Status, Visibility
 from mirror.admin.api.known_objects import KnownObjects
 from mirror.admin.api.other_registries import same_elsewhere
-from mirror.admin.api.routes import QuestionError
+from mirror.admin.api.routes import ApiRequestError
 from mirror.core.errors import without_credentials
 from mirror.core.oci import Digest, InvalidReferenceError, parse_image_name
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
@@ -165,10 +165,10 @@ class Views:
         - `without_layers` lists the nodes that have the image's manifest but not its layers.
         - `meant` suggests names at other registries, if only those have such a repository.
 
-        Raises `QuestionError` if `what` is empty or a malformed digest.
+        Raises `ApiRequestError` if `what` is empty or a malformed digest.
         """
         if not what.strip():
-            raise QuestionError(400, "what: an image, a part of its name, or a digest")
+            raise ApiRequestError(400, "what: an image, a part of its name, or a digest")
         digest, images = self._search(what.strip())
         lacking = self.cluster.without_layers(digest) if digest and images else set()
         holders = [each for each in self._holders(digest) if each["name"] not in lacking] if digest else []
@@ -226,7 +226,7 @@ class Views:
             try:
                 return Digest.parse(what), []
             except InvalidReferenceError as error:
-                raise QuestionError(400, f"what: {error}") from error
+                raise ApiRequestError(400, f"what: {error}") from error
         try:
             repository, reference = parse_image_name(what)
         except InvalidReferenceError:
@@ -267,7 +267,7 @@ class Views:
 def _number(query: QueryParams, name: str, default: int) -> int:
     text = query.get(name, str(default))
     if not (text.isascii() and text.isdecimal() and len(text) < 16):
-        raise QuestionError(400, f"{name}: expected a number, not {text[:32]!r}")
+        raise ApiRequestError(400, f"{name}: expected a number, not {text[:32]!r}")
     return int(text)
 
 

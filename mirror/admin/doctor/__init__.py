@@ -10,6 +10,6 @@ through the mirror, whatever the configuration files say.
 from mirror.admin.doctor.checks import diagnose
 from mirror.admin.doctor.facts import NodeFacts
 from mirror.admin.doctor.findings import Finding, Level
-from mirror.admin.doctor.gather import Places, gather
+from mirror.admin.doctor.gather import DoctorPaths, gather
 
-__all__ = ["Finding", "Level", "NodeFacts", "Places", "diagnose", "gather"]
+__all__ = ["DoctorPaths", "Finding", "Level", "NodeFacts", "diagnose", "gather"]

@@ -23,7 +23,7 @@ from mirror.admin.doctor.unpacking import has_igzip
 from mirror.config.reload import POLL_S
 from mirror.config.runtimes.atomic_files import FILE_BYTES_MAX
 from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, in_force, split
-from mirror.config.runtimes.combined_dir import place
+from mirror.config.runtimes.combined_dir import combined_path
 from mirror.config.runtimes.containerd_advice import advise
 from mirror.config.runtimes.containerd_config import DEFAULT_CONFIG_PATH, ConfigFileError, effective, load
 from mirror.config.runtimes.existing_hosts import read_capabilities
@@ -34,7 +34,7 @@ from mirror.config.settings.store_choice import CONTAINERD, has_blobs
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.core.errors import UnavailableError
 from mirror.core.options import SettingsError
-from mirror.p2p.discovery.join_diagnosis import seed_places
+from mirror.p2p.discovery.join_diagnosis import seed_endpoints
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -62,7 +62,7 @@ DEFAULT_SOCKET: Final = Path("/run/containerd/containerd.sock")
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class DoctorPaths:
     """The sockets and files to inspect.
 
     - `certs_dir` has the hosts.toml files. It defaults to containerd's `config_path`.
@@ -81,7 +81,7 @@ class Places:
     """Whether to check this machine's Docker Engine too."""
 
 
-async def gather(places: Places) -> NodeFacts:
+async def gather(places: DoctorPaths) -> NodeFacts:
     """Collect all facts about this node."""
     from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415 (agents load this module, but not gRPC)
 
@@ -113,7 +113,7 @@ async def gather(places: Places) -> NodeFacts:
         config_error=config_error,
         config_path_advice=advice,
         certs_dir=certs_dir,
-        combined_dir=place(read).is_dir(),
+        combined_dir=combined_path(read).is_dir(),
         hosts=hosts,
         probe=probe,
         podman=_read_podman(drop_in(places.registries_conf)),
@@ -333,7 +333,7 @@ _PORTS: Final = ("peer", "publish", "router")
 
 async def _seeds(agent: Agent) -> list[tuple[str, int]]:
     me = agent.get("me", {})
-    return await seed_places(agent.get("seeds", ()), (me.get("address", ""), me.get("router_port", 0)))
+    return await seed_endpoints(agent.get("seeds", ()), (me.get("address", ""), me.get("router_port", 0)))
 
 
 async def _reach(name: str, address: str, port: int, use: str) -> Reach:

@@ -15,7 +15,7 @@ from urllib.parse import parse_qs, quote, unquote
 from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse, RedirectResponse
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -40,7 +40,9 @@ def read_token(file: Path) -> str:
         with file.open("rb") as opened:
             text = opened.read(TOKEN_BYTES_MAX).decode("utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
-        raise TokenError(f"cannot read the page's token from {file}: {in_words(error, with_file=False)}") from error
+        raise TokenError(
+            f"cannot read the page's token from {file}: {describe_error(error, with_file=False)}"
+        ) from error
     lines = [line for line in map(str.strip, text.split("\n")) if line and not line.startswith("# ")]
     token = "\n".join([line for line in lines if not line.startswith("#")] or lines)
     if len(token) < TOKEN_CHARACTERS_MIN or not token.isprintable():

@@ -22,7 +22,7 @@ from typing import Final
 
 import uvloop
 
-from mirror.commands.demo.story import tell
+from mirror.commands.demo.story import run_story
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -39,7 +39,7 @@ def run_demo(*, once: bool) -> int:
 async def _until_stopped(*, once: bool) -> int:
     """Cancel the demo at the first signal. Further signals are ignored, because cleaning up takes only seconds."""
     loop = asyncio.get_running_loop()
-    story = asyncio.create_task(tell(once=once))
+    story = asyncio.create_task(run_story(once=once))
     received: list[int] = []
 
     def stop(number: int) -> None:

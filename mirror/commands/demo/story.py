@@ -55,7 +55,7 @@ class Claim:
     held: bool
 
 
-async def tell(*, once: bool, view: View | None = None) -> int:
+async def run_story(*, once: bool, view: View | None = None) -> int:
     """Run the demo in a temporary directory, and return the exit code."""
     view = view or View()
     with tempfile.TemporaryDirectory(prefix="skvaller-demo-") as name:

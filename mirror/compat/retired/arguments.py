@@ -105,4 +105,4 @@ Request = _class(
 TrustedIndex = _class(quarantine.TrustedIndex, "index suspicion:quarantine")
 create_local_api = _function(routes.create_local_api, "answers feed:events")
 host_files = _function(existing_hosts.host_files, "directory:config_path")
-take_over = _function(existing_hosts.take_over, "directory:config_path own_port")
+take_over = _function(existing_hosts.read_existing_hosts, "directory:config_path own_port")

@@ -14,7 +14,7 @@ from mirror.p2p.coordination.plan import TIMING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.gaps import PieceMap
     from mirror.core.errors import UnavailableError
     from mirror.p2p.coordination.claims import Lease
 
@@ -65,7 +65,7 @@ class Attempt:
     known: bool
     lost: dict[str, float]
     slow: frozenset[str] = frozenset()
-    gaps: Gaps | None = None  # records which pieces of the object have arrived
+    gaps: PieceMap | None = None  # records which pieces of the object have arrived
     in_one_piece: bool = False  # any node that has part of the object has all of it
     followed: set[str] = field(default_factory=set)
     out_of_reach: set[str] = field(default_factory=set)

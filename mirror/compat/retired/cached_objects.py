@@ -17,7 +17,7 @@ from mirror.compat.retired.limits import PARSED_BYTES_MAX
 from mirror.core.content.source import Content, FileBody, Source, part_in_memory
 from mirror.core.oci import OCTET_STREAM, Descriptor, Kind, manifest_media_type
 from mirror.stores.blob_files import closed_on_failure
-from mirror.stores.layout_files import USE_NOTED_S
+from mirror.stores.layout_files import USE_RESOLUTION_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -101,7 +101,7 @@ def open_in_layout(self: LayoutFiles, digest: Digest, kind: Kind) -> tuple[int, 
 
 def _has_recent_atime(status: os.stat_result) -> bool:
     """Return whether the file's access time is so recent that the store need not record this use."""
-    return time.time() - status.st_atime < USE_NOTED_S
+    return time.time() - status.st_atime < USE_RESOLUTION_S
 
 
 def _open(path: Path, accepts: Callable[[os.stat_result], bool]) -> int | None:

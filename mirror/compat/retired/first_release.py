@@ -13,7 +13,7 @@ from mirror.core.content.source import ObservedBody, Request
 from mirror.core.observability import metrics
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream import source
-from mirror.upstream.health import Condition
+from mirror.upstream.health import RegistryHealth
 
 if TYPE_CHECKING:
     import socket
@@ -130,18 +130,18 @@ class Metrics(metrics.Metrics):
 
 
 def crowded(self: Herd, request: Request | Digest | None = None, *, digest: Digest | None = None) -> bool:
-    """`Herd.is_crowded`, which took a blob's digest in the first release."""
+    """`Herd.has_few_holders`, which took a blob's digest in the first release."""
     wanted = request or digest
     if isinstance(wanted, Digest):
         wanted = Request(Repository("docker.io", "any"), Kind.BLOB, wanted)  # holders are found by digest alone
     if wanted is None:
         raise TypeError("crowded() needs a request or a digest")
-    return self.is_crowded(wanted)
+    return self.has_few_holders(wanted)
 
 
 def answer_node(node: Node, settings: Settings, store: Store, peers: Peers, **callbacks: Any) -> routes.Answer:
     """Wrap `describe_node` as a handler of the local API. The callbacks are `refused` and `switches`."""
-    condition = Condition(time.monotonic)
+    condition = RegistryHealth(time.monotonic)
     return routes.answer_node(routes.describe_node(node, settings, store, peers, condition, **callbacks))
 
 

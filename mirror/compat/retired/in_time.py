@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Generator
 
-    from mirror.core.http_server.waiting_limit import Crowd
+    from mirror.core.http_server.waiting_limit import WaitingRequests
 
 T = TypeVar("T")
 
 
 @types.coroutine
 def in_time(
-    seconds: float, coroutine: Coroutine[Any, Any, T], crowd: Crowd | None = None, registry: str = ""
+    seconds: float, coroutine: Coroutine[Any, Any, T], crowd: WaitingRequests | None = None, registry: str = ""
 ) -> Generator[Any, Any, T]:
     """Run the coroutine and return its result. Raises `TimeoutError` if it takes longer than `seconds`.
 
@@ -39,7 +39,11 @@ def in_time(
 
 
 async def _limited(
-    limit: asyncio.Timeout, coroutine: Coroutine[Any, Any, T], awaited: object, crowd: Crowd | None, registry: str
+    limit: asyncio.Timeout,
+    coroutine: Coroutine[Any, Any, T],
+    awaited: object,
+    crowd: WaitingRequests | None,
+    registry: str,
 ) -> T:
     with crowd.wait(registry, limit) if crowd else nullcontext():
         async with limit:

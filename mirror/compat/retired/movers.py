@@ -11,7 +11,7 @@ import os
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-from mirror.core.content.chunks import FilePiece, SocketPiece
+from mirror.core.content.chunks import FileChunk, SocketChunk
 from mirror.core.http_server.asgi_extensions import ClientGoneError
 from mirror.core.http_server.sendfile import Sender
 
@@ -88,7 +88,7 @@ class FileMover(Mover):
         more: object = None,
     ) -> None:
         super().__init__(client, len(positions), 0.0)
-        piece = FilePiece(self._duplicate(file), positions.start, len(positions), is_kept)
+        piece = FileChunk(self._duplicate(file), positions.start, len(positions), is_kept)
         self._start(self._sender.send_file(piece, disk))
 
 
@@ -97,7 +97,7 @@ class SocketMover(Mover):
 
     def __init__(self, client: socket.socket, source: socket.socket, length: int, silence_s: float, pipe: Pipe) -> None:
         super().__init__(client, length, silence_s)
-        piece = SocketPiece(self._duplicates.enter_context(source.dup()), length, silence_s)
+        piece = SocketChunk(self._duplicates.enter_context(source.dup()), length, silence_s)
         self._start(self._sender.send_socket(piece, (self._duplicate(pipe.read_end), self._duplicate(pipe.write_end))))
 
     @property

@@ -13,7 +13,7 @@ from functools import cached_property
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.chunks import SocketChunk
 from mirror.core.content.http_response import reason
 from mirror.core.content.throughput import received_on
 from mirror.core.errors import UnavailableError
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import AsyncGenerator
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.http_client.pool import Pool
     from mirror.p2p.peers.client import PeerClient
     from mirror.p2p.peers.connection import Place
@@ -54,7 +54,7 @@ class Connection(Protocol):
         """Receive at least one byte. Raises `OSError`, and `ConnectionResetError` at the end of the stream."""
         ...
 
-    def body(self, length: int) -> AsyncGenerator[Piece, None]:
+    def body(self, length: int) -> AsyncGenerator[Chunk, None]:
         """Yield the next `length` bytes in chunks. If the body ends early, `failure` says why."""
         ...
 
@@ -149,9 +149,9 @@ class PlainConnection:
             raise ConnectionResetError("it closed the connection")
         return data
 
-    async def body(self, length: int) -> AsyncGenerator[Piece, None]:
-        """Yield the whole body as one `SocketPiece`."""
-        piece = SocketPiece(self._socket, length, BODY_SILENCE_S)
+    async def body(self, length: int) -> AsyncGenerator[Chunk, None]:
+        """Yield the whole body as one `SocketChunk`."""
+        piece = SocketChunk(self._socket, length, BODY_SILENCE_S)
         yield piece
         self.failure = piece.failure
 
@@ -207,7 +207,7 @@ class TlsConnection:
             raise ConnectionResetError("it closed the connection")
         return data
 
-    async def body(self, length: int) -> AsyncGenerator[Piece, None]:
+    async def body(self, length: int) -> AsyncGenerator[Chunk, None]:
         """Yield the body's bytes as they arrive."""
         try:
             while length:

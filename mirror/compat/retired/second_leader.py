@@ -21,7 +21,7 @@ from mirror.p2p.coordination.messages import End
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Content
     from mirror.p2p.coordination.claims import Lease
 
@@ -58,7 +58,7 @@ class _Body:
         self._open_at = open_at
         self._rest: Content | None = None
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the chunks in order: from the registry, and after a switch from the rival."""
         clock = asyncio.get_running_loop().time
         position, tries, next_at = self._positions.start, TRIES_MAX, clock()

@@ -10,8 +10,8 @@ from mirror.app.agent import (
     Task,
 )
 from mirror.app.services import create_services
-from mirror.p2p.cluster.rejection_log import Refusals
-from mirror.p2p.discovery.join_diagnosis import Joining
+from mirror.p2p.cluster.rejection_log import RejectionLog
+from mirror.p2p.discovery.join_diagnosis import JoinMonitor
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,8 +40,8 @@ async def create_servers(
     quarantine: Quarantine | None = None,
     secret: ClusterSecret | None,
     stopping: Callable[[], bool],
-    joining: Joining | None = None,
-    refusals: Refusals | None = None,
+    joining: JoinMonitor | None = None,
+    refusals: RejectionLog | None = None,
     suspicion: Quarantine | None = None,
     later: list[Task] | None = None,
     before_leaving: list[Task] | None = None,
@@ -54,7 +54,7 @@ async def create_servers(
     """
     quarantine = quarantine or suspicion
     assert quarantine is not None, "a quarantine is required"
-    joining, refusals = joining or Joining(node, lambda: settings.seeds, secret), refusals or Refusals()
+    joining, refusals = joining or JoinMonitor(node, lambda: settings.seeds, secret), refusals or RejectionLog()
     agent = Agent(live, settings, metrics, store, node, cluster, quarantine, secret, stopping, joining, refusals)
     agent = replace(agent, guard=guard or agent.guard)
     services = await create_services(stack, agent)

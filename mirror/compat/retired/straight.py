@@ -16,13 +16,13 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.chunks import GapsPiece, moved
+from mirror.core.content.chunks import PieceMapChunk, moved
 from mirror.core.errors import LeftBehindError, UnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Body, Content, Request, Source
     from mirror.p2p.transfers.spool import SpoolFile
     from mirror.p2p.transfers.transfer import Transfer
@@ -82,13 +82,13 @@ class StraightBody:
         self._transfer = transfer
         self._content.stream.leave()
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes as they arrive. Raises `UnavailableError` if they end early."""
         position, stop = self._positions.start, self._positions.stop
         try:
             async with aclosing(self._body.pieces()) as pieces:
                 async for piece in pieces:
-                    if isinstance(piece, GapsPiece):
+                    if isinstance(piece, PieceMapChunk):
                         self._switch_to_pieces(piece, range(position, stop))
                         break
                     yield piece
@@ -124,7 +124,7 @@ class StraightBody:
         finally:
             await self._body.aclose()
 
-    def _switch_to_pieces(self, piece: GapsPiece, positions: range) -> None:
+    def _switch_to_pieces(self, piece: PieceMapChunk, positions: range) -> None:
         assert self._file is not None
         self._file.skip(positions.start)
         rest = replace(self._content, positions=positions, body=_PiecesBody(piece), only_reader=False)
@@ -143,11 +143,11 @@ class StraightBody:
 class _PiecesBody:
     """A body whose bytes the piece exchange writes into the spool file."""
 
-    def __init__(self, piece: GapsPiece) -> None:
+    def __init__(self, piece: PieceMapChunk) -> None:
         self._piece = piece
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the whole body as one `GapsPiece`."""
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+        """Yield the whole body as one `PieceMapChunk`."""
         yield self._piece
         if self._piece.sent < self._piece.length:
             raise UnavailableError(self._piece.failure or "it was given up")

@@ -15,7 +15,7 @@ from mirror.core.oci import Kind
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Request
 
 SILENCE_S: Final = 330.0
@@ -78,7 +78,7 @@ class StreamedBody:
             except OSError as error:
                 raise NoBodyError(f"reading the body: {reason(error)}") from error
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the requested bytes. Raises `UnavailableError` if the server breaks off."""
         left = self._length
         chunk = self._first

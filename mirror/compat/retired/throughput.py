@@ -18,12 +18,12 @@ from collections.abc import Awaitable, Callable, Coroutine
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.chunks import SocketChunk
 from mirror.core.content.socket_to_file import GATHER_S
 from mirror.core.content.throughput import FLOOR_BYTES_S, received_on, unread_on
 
 if TYPE_CHECKING:
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
 
 LOOK_S: Final = 1.5
 """For how long a rate is measured before it is judged."""
@@ -80,15 +80,15 @@ class ThroughputWatch:
         self._watching: asyncio.Task[None] | None = None
         self._is_over = False
 
-    def comes(self, piece: Piece) -> None:
+    def comes(self, piece: Chunk) -> None:
         """Record a chunk that is about to be passed to the reader."""
-        if isinstance(piece, SocketPiece):
+        if isinstance(piece, SocketChunk):
             self._connection = piece.socket
             self._start()
         elif isinstance(piece, bytes):
             self._came += len(piece)
 
-    def taken(self, piece: Piece) -> None:
+    def taken(self, piece: Chunk) -> None:
         """Record that the reader has consumed a chunk and wants the next."""
         if isinstance(piece, bytes):
             self._taken += len(piece)

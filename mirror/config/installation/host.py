@@ -68,7 +68,7 @@ def hidden_by(path: Path) -> Path | None:
     return next((directory for directory in HIDDEN if path.is_relative_to(directory)), None)
 
 
-def trouble_with(file: Path) -> str:
+def why_unusable(file: Path) -> str:
     """Return why a service that runs as root cannot or should not run the program `file`, or "" if it can."""
     if not file.exists():
         return f"{file} does not exist"

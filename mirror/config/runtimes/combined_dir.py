@@ -40,29 +40,29 @@ _TEXT: Final = (
 )
 
 
-def place(roots: Sequence[Path]) -> Path:
+def combined_path(roots: Sequence[Path]) -> Path:
     """Return the path of the combined directory, for a `config_path` that lists `roots`."""
     return Path(":".join(map(str, roots)))
 
 
-def is_theirs(roots: Sequence[Path]) -> bool:
+def is_operator_made(roots: Sequence[Path]) -> bool:
     """Whether the operator created the combined directory."""
-    directory = place(roots)
+    directory = combined_path(roots)
     return len(roots) > 1 and directory.is_dir() and not (directory / MARK).exists()
 
 
 def link(roots: Sequence[Path]) -> Change:
     """Create the combined directory, or update its links."""
-    return guarded(place(roots), partial(_link, roots))
+    return guarded(combined_path(roots), partial(_link, roots))
 
 
 def unlink(roots: Sequence[Path]) -> Change:
     """Remove the combined directory and the parents that were created for it, unless the operator created it."""
-    return guarded(place(roots), partial(_unlink, place(roots)))
+    return guarded(combined_path(roots), partial(_unlink, combined_path(roots)))
 
 
 def _link(roots: Sequence[Path]) -> Change:
-    directory = place(roots)
+    directory = combined_path(roots)
     wanted = in_force(roots)
     mark = directory / MARK
     if is_rehearsed():

@@ -53,7 +53,7 @@ from mirror.config.runtimes.atomic_files import (
     sweep,
 )
 from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, registries_in, split
-from mirror.config.runtimes.combined_dir import is_theirs, link, place, unlink
+from mirror.config.runtimes.combined_dir import combined_path, is_operator_made, link, unlink
 from mirror.config.runtimes.hosts_toml import Created, Mirror, has_referrers, hosts_of, with_block, without_block
 from mirror.core.oci import InvalidReferenceError, parse_registry
 from mirror.core.options import SettingsError
@@ -114,10 +114,10 @@ def configure(options: ConfigureOptions) -> list[Change]:
     """Add the mirror to the hosts.toml files under `options.root`, and return what happened to each file."""
     roots = split(options.root)
     changes = _configure(roots, options)
-    if len(roots) > 1 and not is_theirs(roots):
+    if len(roots) > 1 and not is_operator_made(roots):
         changes.append(link(roots) if options.transfer_service else unlink(roots))
     elif _extra_root(roots):
-        changes += _configure([place(roots)], options)
+        changes += _configure([combined_path(roots)], options)
     return changes
 
 
@@ -134,8 +134,8 @@ def _extra_root(roots: Sequence[Path]) -> list[Path]:
 
     That is the case if the operator created it, and it is not just a link to one of `roots`.
     """
-    combined = place(roots)
-    same = any(root.exists() and combined.samefile(root) for root in roots) if is_theirs(roots) else True
+    combined = combined_path(roots)
+    same = any(root.exists() and combined.samefile(root) for root in roots) if is_operator_made(roots) else True
     return [] if same else [combined]
 
 
@@ -212,8 +212,8 @@ def _root_for_new_directories(roots: Sequence[Path], names: Mapping[Path, Collec
         file = root / DEFAULT_DIRECTORY / FILE_NAME
         if DEFAULT_DIRECTORY in names[root] and not _is_ours(file):
             return root
-    combined = place(roots)
-    if is_theirs(roots):
+    combined = combined_path(roots)
+    if is_operator_made(roots):
         same = [root for root in roots if root.exists() and combined.samefile(root)]
         if same:
             return same[0]

@@ -17,7 +17,7 @@ from urllib.parse import quote, urlencode
 
 import orjson
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 
 if TYPE_CHECKING:
@@ -132,4 +132,4 @@ class Docker:
                 async for line in reader:
                     yield orjson.loads(line)
         except (OSError, EOFError, ValueError, LookupError, TypeError, asyncio.LimitOverrunError) as error:
-            raise UnavailableError(f"Docker does not answer at {self._socket}: {in_words(error)}") from error
+            raise UnavailableError(f"Docker does not answer at {self._socket}: {describe_error(error)}") from error

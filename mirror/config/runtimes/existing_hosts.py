@@ -57,7 +57,7 @@ def host_files(config_path: Path) -> list[Path]:
     return sorted(file for file in files if file.exists())
 
 
-def take_over(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
+def read_existing_hosts(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
     """Read the hosts.toml files below `config_path`, and return their hosts by registry. Blocks.
 
     `own_port` is the agent's client port, by which hosts that point back to the agent are recognized.

@@ -1,9 +1,9 @@
 """Parses the per-registry tables of the settings file, such as `[registries."docker.io"]`.
 
-A table has two kinds of keys. `POLICY_KEYS` declares the rules, such as what is mirrored and who may pull. `PLACE_KEYS`
-declares the keys that say how to reach the registry, such as its URL and certificates. The parser and the JSON schema
-both use these declarations. A table is named after a registry or a pattern of registries (`*.corp.example`, `*`). Only
-a table for a single registry can have `PLACE_KEYS`.
+A table has two kinds of keys. `POLICY_KEYS` declares the rules, such as what is mirrored and who may pull.
+`LOCATION_KEYS` declares the keys that say how to reach the registry, such as its URL and certificates. The parser and
+the JSON schema both use these declarations. A table is named after a registry or a pattern of registries
+(`*.corp.example`, `*`). Only a table for a single registry can have `LOCATION_KEYS`.
 
 The patterns in `include`, `exclude` and `tag_rules` match repository names. Such a pattern may start with a registry,
 as in `quay.io/team/*`, and then applies only to that registry.
@@ -25,8 +25,8 @@ from mirror.config.settings.patterns import (
     matches_some_image,
     matches_some_registry,
 )
-from mirror.config.settings.spelling import question
-from mirror.core.error_text import in_words
+from mirror.config.settings.spelling import did_you_mean
+from mirror.core.error_text import describe_error
 from mirror.core.oci import DOCKER_HUB, InvalidReferenceError, is_registry, parse_registry
 from mirror.core.options import DURATION, read_duration, read_flag
 from mirror.core.tls import tls_context
@@ -90,7 +90,7 @@ def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
     """
     if not isinstance(tables, Mapping):
         raise TableError((), 'tables, such as [registries."docker.io"]')
-    values = {name: _read_table((name,), table, {**POLICY_KEYS, **PLACE_KEYS}) for name, table in tables.items()}
+    values = {name: _read_table((name,), table, {**POLICY_KEYS, **LOCATION_KEYS}) for name, table in tables.items()}
     _check_patterns(values)
     values = _by_name(values)
     for name in _named_in_patterns(values):
@@ -239,7 +239,7 @@ def _read_table(place: tuple[str, ...], table: object, keys: Mapping[str, Key]) 
             raise TableError(parts, f'quotation marks: [registries."{".".join(parts)}"]')
         if name not in keys:
             table_name = f'[registries."{place[0]}"]' if place else "mirrors"
-            advice = question(name, keys) or f"; the settings there are {', '.join(keys)}"
+            advice = did_you_mean(name, keys) or f"; the settings there are {', '.join(keys)}"
             raise UnknownKeyError((*place, name), f"unknown setting {name} in {table_name}{advice}")
         try:
             values[name] = keys[name].read(value)
@@ -257,7 +257,7 @@ def _is_part_of_name(place: tuple[str, ...], name: str, keys: Mapping[str, Key])
     """
     if len(place) != 1 or is_registry(place[0]) or is_pattern(place[0]):
         return False
-    return keys[name].schema.get("type") != "object" if name in keys else not question(name, keys)
+    return keys[name].schema.get("type") != "object" if name in keys else not did_you_mean(name, keys)
 
 
 def _tables_in(table: Mapping[str, Any], keys: Mapping[str, Key]) -> list[str]:
@@ -278,7 +278,7 @@ def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
     if "tag_rules" in rules:
         rules["tag_rules"] = tuple((_repository_pattern(name, pattern), rule) for pattern, rule in rules["tag_rules"])
     policy = replace(RegistryPolicy(), **rules, authorize_is_set="authorize" in rules)
-    place = {key: value for key, value in values.items() if key in PLACE_KEYS}
+    place = {key: value for key, value in values.items() if key in LOCATION_KEYS}
     if not place:
         return RegistrySettings(policy)
     if is_pattern(name):
@@ -300,7 +300,7 @@ def _endpoint(values: Mapping[str, Any]) -> Endpoint:
         try:
             tls_context(certificate=(certificate, key))
         except OSError as error:
-            allowed = f"a certificate and its key in PEM, without a password ({in_words(error)})"
+            allowed = f"a certificate and its key in PEM, without a password ({describe_error(error)})"
             raise TableError(("client_certificate_file",), allowed) from error
     return Endpoint(
         values["url"],
@@ -333,7 +333,7 @@ def _read_certificates(value: object) -> Path:
     try:
         tls_context(ca_files=[path])
     except OSError as error:
-        raise ValueError(f"certificates in PEM ({path}: {in_words(error, with_file=False)})") from error
+        raise ValueError(f"certificates in PEM ({path}: {describe_error(error, with_file=False)})") from error
     return path
 
 
@@ -386,7 +386,7 @@ ENDPOINT_KEYS: Final[Mapping[str, Key]] = {
     "client_key_file": Key(_read_file, _FILE, "The certificate's key (PEM), if it is not in the same file."),
 }
 
-PLACE_KEYS: Final[Mapping[str, Key]] = {
+LOCATION_KEYS: Final[Mapping[str, Key]] = {
     **ENDPOINT_KEYS,
     "mirrors": Key(
         _read_mirrors,

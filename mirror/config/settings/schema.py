@@ -12,7 +12,7 @@ from dataclasses import Field, fields
 from pathlib import Path
 from typing import Any, Final
 
-from mirror.config.settings.registry_table import PLACE_KEYS, POLICY_KEYS
+from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
 from mirror.config.settings.settings import Settings
 from mirror.core import options
 
@@ -74,7 +74,7 @@ def _kind(setting: Field[Any]) -> Mapping[str, Any]:
 
 
 def _table() -> dict[str, Any]:
-    keys = {**POLICY_KEYS, **PLACE_KEYS}
+    keys = {**POLICY_KEYS, **LOCATION_KEYS}
     return {
         "type": "object",
         "properties": {name: {"description": key.help, **key.schema} for name, key in keys.items()},

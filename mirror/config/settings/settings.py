@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.settings.registry_ports import RegistryPort, read_registry_ports
 from mirror.config.settings.registry_table import (
-    PLACE_KEYS,
+    LOCATION_KEYS,
     POLICY_KEYS,
     RegistrySettings,
     TableError,
@@ -27,9 +27,9 @@ from mirror.config.settings.registry_table import (
     split_words,
 )
 from mirror.config.settings.repository_patterns import read_repositories
-from mirror.config.settings.spelling import question, unread_variables
+from mirror.config.settings.spelling import did_you_mean, unknown_variable_warnings
 from mirror.config.settings.toml_lines import TOML_ERRORS, line_of, parse_toml
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.oci import InvalidReferenceError, parse_registry
 from mirror.core.options import (
     LEASE_SEED,
@@ -597,9 +597,11 @@ class Settings:
         return f"{host}:{self.router_port}"
 
 
-def unread(environment: Mapping[str, str]) -> list[str]:
+def environment_warnings(environment: Mapping[str, str]) -> list[str]:
     """Warnings about environment variables that look like settings but are unknown."""
-    return unread_variables(environment, {CONFIG_VARIABLE, *(_variable(setting.name) for setting in fields(Settings))})
+    return unknown_variable_warnings(
+        environment, {CONFIG_VARIABLE, *(_variable(setting.name) for setting in fields(Settings))}
+    )
 
 
 def load(
@@ -654,7 +656,7 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
     try:
         text = file.read_text(encoding="utf-8-sig") if content is None else content
     except (OSError, UnicodeError) as error:
-        raise SettingsError(f"{file}: {in_words(error, with_file=False)}") from error
+        raise SettingsError(f"{file}: {describe_error(error, with_file=False)}") from error
     try:
         document = parse_toml(text)
     except TOML_ERRORS as error:
@@ -688,11 +690,11 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
 
 def _advice(name: str, value: object, known: Collection[str]) -> str:
     """The end of the message about an unknown setting: what to write instead."""
-    if name in POLICY_KEYS or name in PLACE_KEYS:
+    if name in POLICY_KEYS or name in LOCATION_KEYS:
         return '; it belongs in a table such as [registries."docker.io"]'
     if isinstance(value, dict) and (flat := f"{name}_{next(iter(value), '')}") in known:
         return f" (did you mean {flat}, outside a table?)"
-    return question(name, known) or "; `skvaller help serve` lists the settings"
+    return did_you_mean(name, known) or "; `skvaller help serve` lists the settings"
 
 
 def _missing_quotes(text: str) -> str:

@@ -18,7 +18,7 @@ If a Service is called skvaller, its variables look like settings, but they must
 _HOSTS_OF_DOCKER_HUB: Final = {"docker.com", "hub.docker.com", "registry-1.docker.io", "registry.hub.docker.com"}
 
 
-def question(name: str, known: Collection[str]) -> str:
+def did_you_mean(name: str, known: Collection[str]) -> str:
     """Returns " (did you mean NAME?)" with the nearest known name, or "" if none is close."""
     spellings = {_letters(each): each for each in known}
     return "".join(f" (did you mean {spellings[each]}?)" for each in get_close_matches(_letters(name), spellings, 1))
@@ -29,16 +29,16 @@ def _letters(name: str) -> str:
     return re.sub(r"[-_.]", "", name.lower())
 
 
-def unread_variables(names: Iterable[str], known: Collection[str]) -> list[str]:
+def unknown_variable_warnings(names: Iterable[str], known: Collection[str]) -> list[str]:
     """A warning for each environment variable that looks like a setting but is unknown."""
     return [
-        f"ignoring unknown setting {name} in the environment{question(name, known)}"
+        f"ignoring unknown setting {name} in the environment{did_you_mean(name, known)}"
         for name in sorted(names)
         if name.upper().startswith(_PREFIX) and name not in known and not _SERVICE_VARIABLE.fullmatch(name)
     ]
 
 
-def other_names(registries: Iterable[str]) -> list[str]:
+def docker_hub_warnings(registries: Iterable[str]) -> list[str]:
     """A warning for each of these registries that is probably meant to be Docker Hub."""
     return [
         f'the rules for {name} apply only to images with that name; for Docker Hub, write [registries."docker.io"]'

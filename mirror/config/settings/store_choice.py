@@ -29,7 +29,7 @@ BOOT_S: Final = 300.0
 """How long after the machine's start it counts as booting, so that the agent waits for containerd."""
 WAIT_S: Final = 30.0
 """The longest time that the agent waits for containerd."""
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 """How often the agent tries to reach containerd while it waits."""
 _DEFAULTS: Final = {each.name: each.default for each in fields(Settings)}
 
@@ -69,7 +69,7 @@ async def _wait_for_containerd(socket: Path) -> bool:
         return False  # only root can use the socket
     deadline = time.monotonic() + WAIT_S
     while _is_booting() and shutil.which("containerd") and time.monotonic() < deadline:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         if await _has_images(socket):
             return True
     return False

@@ -3,9 +3,9 @@
 There are four kinds of chunk:
 
 - `bytes` in memory;
-- `FilePiece`, a range of a file;
-- `SocketPiece`, bytes that will arrive on a connection;
-- `GapsPiece`, bytes that other tasks write into the consumer's own file (only with `Request.gaps`).
+- `FileChunk`, a range of a file;
+- `SocketChunk`, bytes that will arrive on a connection;
+- `PieceMapChunk`, bytes that other tasks write into the consumer's own file (only with `Request.gaps`).
 
 Some names in the code call a chunk a *piece*. That is unrelated to the pieces that peers exchange (`piece_state`).
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import AsyncGenerator, Callable
 
-    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.gaps import PieceMap
 
 FILE_READ_BYTES: Final = 1024 * 1024
 """How much of a file is read at a time, in a thread. Larger reads cost memory per transfer and save little."""
@@ -42,7 +42,7 @@ NOT_KEPT: Final = "its bytes are kept no longer"
 
 
 @dataclass(slots=True)
-class FilePiece:
+class FileChunk:
     """A chunk of `length` bytes of a file, from offset `start` on.
 
     - `descriptor` belongs to the body, and stays open until the body is closed.
@@ -62,7 +62,7 @@ class FilePiece:
 
 
 @dataclass(slots=True)
-class SocketPiece:
+class SocketChunk:
     """A chunk of the next `length` bytes of a non-blocking connection.
 
     The body owns the connection, and only the consumer reads from it. If no byte arrives for `silence_s`, the consumer
@@ -78,27 +78,27 @@ class SocketPiece:
 
 
 @dataclass(slots=True)
-class GapsPiece:
+class PieceMapChunk:
     """A chunk of `length` bytes that other tasks write into the consumer's file, as pieces in any order."""
 
-    gaps: Gaps
+    gaps: PieceMap
     length: int
     sent: int = 0
     failure: str = ""
     """Why no more pieces arrive, as a message for the log."""
 
 
-Piece = bytes | FilePiece | SocketPiece | GapsPiece
+Chunk = bytes | FileChunk | SocketChunk | PieceMapChunk
 
 
-def moved(piece: Piece) -> int:
+def moved(piece: Chunk) -> int:
     """Return how many bytes of a chunk the consumer has taken. The number is final once the consumer requests the next
     chunk.
     """
     return len(piece) if isinstance(piece, bytes) else piece.sent
 
 
-async def read_piece(piece: Piece) -> AsyncGenerator[bytes, None]:
+async def read_piece(piece: Chunk) -> AsyncGenerator[bytes, None]:
     """Read a chunk into memory, and yield it in parts. The chunk's `sent` counts the bytes that the consumer has taken.
 
     If the source ends early, this sets the chunk's `failure` and returns without an exception. The body's generator
@@ -107,14 +107,14 @@ async def read_piece(piece: Piece) -> AsyncGenerator[bytes, None]:
     if isinstance(piece, bytes):
         yield piece
         return
-    assert not isinstance(piece, GapsPiece), "these bytes are in the consumer's file"
+    assert not isinstance(piece, PieceMapChunk), "these bytes are in the consumer's file"
     while piece.sent < piece.length:
         try:
-            chunk = await (_read_file(piece) if isinstance(piece, FilePiece) else _read_socket(piece))
+            chunk = await (_read_file(piece) if isinstance(piece, FileChunk) else _read_socket(piece))
         except (OSError, TimeoutError) as error:
             piece.failure = str(error) or type(error).__name__
             return
-        if isinstance(piece, FilePiece) and not piece.is_kept():
+        if isinstance(piece, FileChunk) and not piece.is_kept():
             piece.failure = NOT_KEPT
             return
         if not chunk:
@@ -124,13 +124,13 @@ async def read_piece(piece: Piece) -> AsyncGenerator[bytes, None]:
         piece.sent += len(chunk)
 
 
-async def _read_file(piece: FilePiece) -> bytes:
+async def _read_file(piece: FileChunk) -> bytes:
     """Read in a thread, so that the disk never blocks the event loop."""
     wanted = min(FILE_READ_BYTES, piece.length - piece.sent)
     return await in_thread(os.pread, piece.descriptor, wanted, piece.start + piece.sent)
 
 
-async def _read_socket(piece: SocketPiece) -> bytes:
+async def _read_socket(piece: SocketChunk) -> bytes:
     await asyncio.sleep(0)  # otherwise a source that always has bytes ready would starve other tasks
     wanted = min(SOCKET_READ_BYTES, piece.length - piece.sent)
     try:

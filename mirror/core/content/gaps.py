@@ -30,7 +30,7 @@ class GapFile(Protocol):
         ...
 
 
-class Gaps:
+class PieceMap:
     """The pieces of an object of `size` bytes, and the file that they go into."""
 
     wanted = False

@@ -13,7 +13,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError, without_credentials
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, InvalidReferenceError, Kind, is_manifest_type
 
@@ -204,4 +204,4 @@ def reason(error: BaseException) -> str:
 
     Credentials are removed, and so are the queries of URLs, which may hold signatures. Invalid text is escaped.
     """
-    return _QUERY.sub("?...", without_credentials(in_words(error))).encode(errors="backslashreplace").decode()
+    return _QUERY.sub("?...", without_credentials(describe_error(error))).encode(errors="backslashreplace").decode()

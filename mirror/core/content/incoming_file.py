@@ -12,7 +12,7 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.socket_to_file import NoRoomError, receive, splice, write_all
+from mirror.core.content.socket_to_file import WriteError, receive, splice, write_all
 
 if TYPE_CHECKING:
     import socket
@@ -30,7 +30,7 @@ class IncomingFile:
 
     - `make` creates the file.
     - `digest` selects the hash algorithm. If it is None, the bytes are not hashed.
-    - `prepare(file, start, stop)` is called before each write, and may raise `NoRoomError`.
+    - `prepare(file, start, stop)` is called before each write, and may raise `WriteError`.
 
     Most methods block, so call them in a thread.
     """
@@ -52,7 +52,7 @@ class IncomingFile:
         self._ended = False
 
     def write(self, chunks: Sequence[bytes]) -> None:
-        """Append bytes. Raises `NoRoomError`."""
+        """Append bytes. Raises `WriteError`."""
         with self._adding() as file:
             for chunk in chunks:
                 self._add(file, chunk)
@@ -73,7 +73,7 @@ class IncomingFile:
         self.written = position
 
     def put(self, chunk: bytes, position: int) -> None:
-        """Write bytes after a gap. They count as `written` only after `extend`. Raises `NoRoomError`."""
+        """Write bytes after a gap. They count as `written` only after `extend`. Raises `WriteError`."""
         with self._unlocked_descriptor(position, len(chunk)) as file:
             write_all(file, chunk, position)
 
@@ -110,7 +110,7 @@ class IncomingFile:
                     self._hash = self._digest.hasher()
                     _hash_part(self._open().fileno(), 0, self.written, self._hash)
                 return self._hash.hexdigest()
-            except NoRoomError:
+            except WriteError:
                 return ""
             finally:
                 self._end()
@@ -128,7 +128,7 @@ class IncomingFile:
         """Yield a separate descriptor, so that the write holds no lock and survives `finish`."""
         with self._lock:
             if self._ended:
-                raise NoRoomError("it was given up")
+                raise WriteError("it was given up")
             opened = self._open().fileno()
             self._prepare(opened, position, position + length)
             file = os.dup(opened)
@@ -143,12 +143,12 @@ class IncomingFile:
     def _adding(self) -> Iterator[int]:
         with self._lock:
             if self._ended:
-                raise NoRoomError("it was given up")
+                raise WriteError("it was given up")
             try:
                 yield self._open().fileno()
             except BaseException as error:
                 # After a failure of the connection the file stays usable, because all that arrived was written.
-                if isinstance(error, NoRoomError) or not isinstance(error, OSError):
+                if isinstance(error, WriteError) or not isinstance(error, OSError):
                     self._end()
                 raise
 
@@ -157,7 +157,7 @@ class IncomingFile:
             try:
                 self._file = self._make()
             except OSError as error:
-                raise NoRoomError(error.errno, error.strerror) from error
+                raise WriteError(error.errno, error.strerror) from error
         return self._file
 
     def _end(self) -> None:
@@ -171,8 +171,8 @@ def _hash_part(file: int, start: int, stop: int, hasher: Hasher) -> None:
         try:
             part = os.pread(file, min(READ_BYTES, stop - start), start)
         except OSError as error:
-            raise NoRoomError(error.errno, error.strerror) from error
+            raise WriteError(error.errno, error.strerror) from error
         if not part:
-            raise NoRoomError("what was put there cannot be read")
+            raise WriteError("what was put there cannot be read")
         hasher.update(part)
         start += len(part)

@@ -22,10 +22,10 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.chunks import GapsPiece, moved
+from mirror.core.content.chunks import PieceMapChunk, moved
 from mirror.core.content.http_response import REGISTRY_SILENCE_S
 from mirror.core.content.source import MemoryBody
-from mirror.core.content.trace import What
+from mirror.core.content.trace import StepKind
 from mirror.core.errors import (
     CorruptError,
     LeftBehindError,
@@ -41,7 +41,7 @@ from mirror.core.oci import ByteRange
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Content, Request, Source
 
 log = logging.getLogger("mirror.resuming")
@@ -88,21 +88,21 @@ class ResumingBody:
         self._current = replace(content)
         self._position, self._stop = positions.start, positions.stop
         self._resumes_left = RESUMES_MAX
-        self._piece: Piece | None = None  # the chunk that the consumer is taking
+        self._piece: Chunk | None = None  # the chunk that the consumer is taking
         self._silence = (self._position, 0.0)  # the last position seen, and the seconds without progress
         self._checking: asyncio.TimerHandle | None = None
         self._replacing: asyncio.Task[None] | None = None
         self._replacement: Content | None = None
         self._no_replacement = ""  # why the search for a replacement has ended
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be
         wrong.
         """
         while True:
             current, rest = self._current, None
             if self._request.gaps is not None and current.positions and self._position < current.positions.start:
-                yield GapsPiece(self._request.gaps, current.positions.start - self._position)
+                yield PieceMapChunk(self._request.gaps, current.positions.start - self._position)
                 self._position = current.positions.start
             # Only a peer is abandoned for being slow, because the registry has no alternative. A body that resumes by
             # itself makes that decision itself.
@@ -190,7 +190,7 @@ class ResumingBody:
         log.warning("the download of %s was interrupted at byte %d: %s", self._request.digest, self._position, error)
         current = self._current
         if isinstance(error, TooSlowError):
-            self._request.trace.note(What.STALLED, current.origin, current.holder)
+            self._request.trace.note(StepKind.STALLED, current.origin, current.holder)
         if not isinstance(error, LeftBehindError):
             is_slow = isinstance(error, TooSlowError) and not error.hopeless
             self._request = self._request.without([current.holder], [current.holder] if is_slow else [])
@@ -207,7 +207,7 @@ class ResumingBody:
         if not self._fits(rest):
             await rest.body.aclose()
             raise UnusableError(f"a source sent {rest.positions} instead of the bytes from {self._position} on")
-        self._request.trace.note(What.RESUMED, rest.origin, rest.holder)
+        self._request.trace.note(StepKind.RESUMED, rest.origin, rest.holder)
         return rest
 
     async def _reopen(self) -> Content:

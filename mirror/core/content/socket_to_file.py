@@ -61,7 +61,7 @@ T = TypeVar("T")
 _local = threading.local()
 
 
-class NoRoomError(OSError):
+class WriteError(OSError):
     """A write to the file failed. An unknown part of that write may have reached the file."""
 
 
@@ -88,7 +88,7 @@ def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview]
 def splice(connection: socket.socket, wanted: int, file: int, position: int) -> int:
     """Move up to `wanted` bytes into a file descriptor from `position` on. Returns and raises as `receive` does.
 
-    Raises `NoRoomError` if the write fails. If no pipe can be created, the bytes are copied instead of spliced.
+    Raises `WriteError` if the write fails. If no pipe can be created, the bytes are copied instead of spliced.
     """
     try:
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
@@ -111,7 +111,7 @@ def splice(connection: socket.socket, wanted: int, file: int, position: int) -> 
                 try:
                     moved = os.splice(read_end, file, held, offset_dst=position)
                 except OSError as error:
-                    raise NoRoomError(error.errno, error.strerror) from error
+                    raise WriteError(error.errno, error.strerror) from error
                 position, held = position + moved, held - moved
             return size
 
@@ -193,14 +193,14 @@ async def finished(work: Coroutine[None, None, T]) -> T:
 
 
 def write_all(file: int, part: bytes | memoryview, position: int) -> None:
-    """Write all of `part` to a file descriptor from `position` on. Raises `NoRoomError`."""
+    """Write all of `part` to a file descriptor from `position` on. Raises `WriteError`."""
     rest = memoryview(part)
     try:
         while rest:
             size = os.pwrite(file, rest, position)
             rest, position = rest[size:], position + size
     except OSError as error:
-        raise NoRoomError(error.errno, error.strerror) from error
+        raise WriteError(error.errno, error.strerror) from error
 
 
 def _take_all(wanted: int, take: Callable[[int], int]) -> int:
@@ -220,7 +220,7 @@ def _take_all(wanted: int, take: Callable[[int], int]) -> int:
             worth_pause = taken + PAUSE_BYTES_MIN
             time.sleep(PAUSE_S)
             continue
-        except NoRoomError:
+        except WriteError:
             raise
         except OSError:
             if not taken:

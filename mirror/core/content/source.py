@@ -14,7 +14,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
-from mirror.core.content.chunks import FilePiece, moved, read_piece
+from mirror.core.content.chunks import FileChunk, moved, read_piece
 from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import ByteRange, Digest
@@ -22,8 +22,8 @@ from mirror.core.oci import ByteRange, Digest
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 
-    from mirror.core.content.chunks import Piece
-    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.chunks import Chunk
+    from mirror.core.content.gaps import PieceMap
     from mirror.core.oci import Descriptor, Kind, Reference, Repository
 
 
@@ -63,7 +63,7 @@ class Request:
     user_agent: str = field(default="", compare=False)
     protection: str = field(default="", repr=False, compare=False)
     missed: set[str] = field(default_factory=set, repr=False, compare=False)
-    gaps: Gaps | None = field(default=None, repr=False, compare=False)
+    gaps: PieceMap | None = field(default=None, repr=False, compare=False)
     slot_at: str = field(default="", repr=False, compare=False)
     trace: RequestTrace = field(default_factory=RequestTrace, repr=False, compare=False)
     confirmed_public: bool = field(default=False, repr=False, compare=False)
@@ -102,7 +102,7 @@ class Request:
 class Body(Protocol):
     """The bytes of a `Content`. They can be read only once. `aclose` ends the body early and releases its resources."""
 
-    def pieces(self) -> AsyncGenerator[Piece, None]:
+    def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes in order, as chunks. `mirror.core.content.chunks` describes what the consumer must do with
         each chunk.
 
@@ -207,9 +207,9 @@ class FileBody:
     """Called when the file cannot be read to its end."""
     closed: bool = False
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the whole range as one chunk."""
-        piece = FilePiece(self.descriptor, self.positions.start, len(self.positions))
+        piece = FileChunk(self.descriptor, self.positions.start, len(self.positions))
         if piece.length:
             yield piece
         if piece.sent < piece.length:
@@ -233,7 +233,7 @@ class MemoryBody:
 
     data: bytes
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield all bytes at once."""
         yield self.data
 
@@ -253,14 +253,14 @@ class ObservedBody:
     def __init__(self, body: Body) -> None:
         self._body = body
         self._before = 0
-        self._piece: Piece = b""
+        self._piece: Chunk = b""
 
     @property
     def taken(self) -> int:
         """The number of bytes that the consumer has taken, including those of the current chunk."""
         return self._before + (0 if isinstance(self._piece, bytes) else self._piece.sent)
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes of the wrapped body unchanged."""
         try:
             async with aclosing(self._body.pieces()) as pieces:

@@ -36,7 +36,7 @@ _random = Random()  # noqa: S311 (an id is no secret)
 _ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
-class What(StrEnum):
+class StepKind(StrEnum):
     """The kind of a step.
 
     The values from `ABSENT` to `OVER_QUOTA` say why a source did not serve the object. The others say how the pull
@@ -73,30 +73,38 @@ class What(StrEnum):
     """No peer or coordinator helped in time, so the object came from the registry without a lease."""
 
 
-ASIDE: Final = frozenset({404, 503})
+FALLBACK_STATUSES: Final = frozenset({404, 503})
 """The statuses that make a runtime fall back to the registry."""
 
 MISSES: Final = frozenset(
-    {What.ABSENT, What.STALE, What.FULL, What.UNAVAILABLE, What.CORRUPT, What.REFUSED, What.OVER_QUOTA}
+    {
+        StepKind.ABSENT,
+        StepKind.STALE,
+        StepKind.FULL,
+        StepKind.UNAVAILABLE,
+        StepKind.CORRUPT,
+        StepKind.REFUSED,
+        StepKind.OVER_QUOTA,
+    }
 )
 """The steps in which a source did not serve the object."""
 
-HERD: Final = frozenset({What.LED, What.FOLLOWED, What.ESCAPED})
+HERD: Final = frozenset({StepKind.LED, StepKind.FOLLOWED, StepKind.ESCAPED})
 """The steps that describe this node's role in a herd."""
 
 
 class Step(NamedTuple):
     """One step of a request. `source` is `store`, `peer` or `upstream`, and `who` is the member's name, if any."""
 
-    what: What
+    what: StepKind
     source: str
     who: str = ""
 
     def __str__(self) -> str:
         """Describe the step for the log and the live page."""
-        if self.what is What.ABSENT:
+        if self.what is StepKind.ABSENT:
             return _ABSENT[self.source]
-        if self.what is What.LED and self.source == "peer":
+        if self.what is StepKind.LED and self.source == "peer":
             return "this node led its zone"
         return _MESSAGES[self.what].format(self.who or _NAMES[self.source])
 
@@ -104,18 +112,18 @@ class Step(NamedTuple):
 _NAMES: Final = {"store": "the store", "peer": "a peer", "upstream": "the registry"}
 _ABSENT: Final = {"store": "not in the store", "peer": "no peer has it", "upstream": "the registry does not have it"}
 _MESSAGES: Final = {
-    What.STALE: "{} no longer has it",
-    What.FULL: "{} has no free upload slot",
-    What.UNAVAILABLE: "{} is unavailable",
-    What.CORRUPT: "{} gave wrong bytes",
-    What.REFUSED: "{} refused",
-    What.OVER_QUOTA: "{} is rate limiting",
-    What.HEDGED: "{} was slow, so another one was tried",
-    What.STALLED: "{} was too slow",
-    What.RESUMED: "resumed from {}",
-    What.LED: "this node fetched it for others",
-    What.FOLLOWED: "{} was fetching it",
-    What.ESCAPED: "no other node sent it in time",
+    StepKind.STALE: "{} no longer has it",
+    StepKind.FULL: "{} has no free upload slot",
+    StepKind.UNAVAILABLE: "{} is unavailable",
+    StepKind.CORRUPT: "{} gave wrong bytes",
+    StepKind.REFUSED: "{} refused",
+    StepKind.OVER_QUOTA: "{} is rate limiting",
+    StepKind.HEDGED: "{} was slow, so another one was tried",
+    StepKind.STALLED: "{} was too slow",
+    StepKind.RESUMED: "resumed from {}",
+    StepKind.LED: "this node fetched it for others",
+    StepKind.FOLLOWED: "{} was fetching it",
+    StepKind.ESCAPED: "no other node sent it in time",
 }
 
 
@@ -141,7 +149,7 @@ class RequestTrace:
             self.note(_reason(error), source)
             raise
 
-    def note(self, what: What, source: str, who: str = "") -> None:
+    def note(self, what: StepKind, source: str, who: str = "") -> None:
         """Add a step."""
         step = Step(what, source, who)
         if len(self.steps) < STEPS_MAX:
@@ -187,7 +195,7 @@ class ResponseRecord:
         """
         if self.content is not None:
             return self.content.source
-        return "aside" if self.request is not None and self.status in ASIDE else "none"
+        return "aside" if self.request is not None and self.status in FALLBACK_STATUSES else "none"
 
 
 class Observer(Protocol):
@@ -206,15 +214,15 @@ class Observer(Protocol):
         ...
 
 
-def _reason(error: SourceError) -> What:
+def _reason(error: SourceError) -> StepKind:
     match error:
         case RefusedError(status=404):
-            return What.ABSENT
+            return StepKind.ABSENT
         case RefusedError():
-            return What.REFUSED
+            return StepKind.REFUSED
         case OverQuotaError():
-            return What.OVER_QUOTA
+            return StepKind.OVER_QUOTA
         case CorruptError():
-            return What.CORRUPT
+            return StepKind.CORRUPT
         case _:
-            return What.UNAVAILABLE
+            return StepKind.UNAVAILABLE

@@ -22,7 +22,7 @@ from mirror.core.oci import MANIFEST_BYTES_MAX, Kind, is_manifest_type, manifest
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Body, Content, Request
     from mirror.core.oci import Digest
 
@@ -38,7 +38,7 @@ slow blobs, but uses more of the time that a client waits for a response (`mirro
 """
 
 
-def hashed_on_its_way(request: Request, size: int | None) -> bool:
+def is_hashed_in_transit(request: Request, size: int | None) -> bool:
     """Whether the object is a blob that its transfer hashes as it arrives. Smaller blobs are verified in memory, and
     larger ones by the runtime.
     """
@@ -57,7 +57,7 @@ async def open_verified(open_: Callable[[Request], Awaitable[Content]], request:
     beyond_the_end = content.positions == range(0) and size != 0  # a 416; an empty object is verified like any other
     if beyond_the_end or (request.kind is Kind.BLOB and too_large):
         return content
-    if request.hashes and hashed_on_its_way(request, size):
+    if request.hashes and is_hashed_in_transit(request, size):
         return content
     if too_large:
         await content.body.aclose()
@@ -158,7 +158,7 @@ class _HashedBody:
         self._digest = digest
         self._positions = positions
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes in order. If the digest is wrong, raises `CorruptError` instead of yielding the last
         chunk.
         """

@@ -8,7 +8,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final, cast
 
 from mirror.compat import released
-from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.chunks import SocketChunk
 from mirror.core.content.http_response import read_head, reason
 from mirror.core.content.socket_to_file import gathering, wake_for, worth_waking
 from mirror.core.content.source import Content
@@ -21,7 +21,7 @@ from mirror.core.oci import Kind
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Request
     from mirror.core.http_client.connection import Connection
     from mirror.core.http_client.pool import Pool
@@ -173,13 +173,13 @@ class Response:
             self.silence_s = silence_s
         return Content(descriptor, positions, self, origin)
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the body, or the range of it that `open` selected. Raises `UnavailableError` if it ends early."""
         left = self._wanted
         while left != 0:
             if left and self.splices and self._connection.is_plain and not self._buffered:
                 assert self.silence_s is not None
-                piece = SocketPiece(self._connection.socket, left, self.silence_s)
+                piece = SocketChunk(self._connection.socket, left, self.silence_s)
                 yield piece
                 self.parser.advance(piece.sent)
                 if piece.sent < left:

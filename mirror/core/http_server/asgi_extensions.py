@@ -8,7 +8,7 @@ If `scope["extensions"]` has the name `ZERO_COPY_SEND` or `SPLICE`, the app may 
 - `file`: a file descriptor, or an object that has one;
 - `offset` and `count`: the range to send, by default from the file's position to its end;
 - `more_body`: whether more of the body follows;
-- `is_kept`: this project's addition (see `mirror.core.content.chunks.FilePiece`).
+- `is_kept`: this project's addition (see `mirror.core.content.chunks.FileChunk`).
 
 `SPLICE` is this project's own extension. Its keys are:
 

@@ -43,7 +43,7 @@ def threads_left(wanted: int, *, grpc: bool) -> int:
     return found - others
 
 
-async def start_look_ups() -> None:
+async def start_resolver_threads() -> None:
     """Make libuv start its threads now."""
     # An IP address needs no name server. Without a socket type, uvloop passes it to libuv instead of parsing it.
     await asyncio.get_running_loop().getaddrinfo("127.0.0.1", 0)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from concurrent.futures import Executor
 
-    from mirror.core.content.chunks import FilePiece, SocketPiece
+    from mirror.core.content.chunks import FileChunk, SocketChunk
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 """The most bytes that are sent in one iteration of the event loop, which takes 0.3 to 0.6 ms.
@@ -90,7 +90,7 @@ class Sender:
         """Stop watching the client and the source. Call this before either is closed."""
         self._waiter.close()
 
-    async def send_file(self, piece: FilePiece, disk: Executor) -> None:
+    async def send_file(self, piece: FileChunk, disk: Executor) -> None:
         """Send a range of a file, one window at a time.
 
         Once a window is missing from the page cache, a thread of `disk` loads each further window before it is needed.
@@ -109,7 +109,7 @@ class Sender:
             if self.sent < piece.length:
                 await self._wait_for_client()
 
-    async def send_socket(self, piece: SocketPiece, pipe: tuple[int, int]) -> None:
+    async def send_socket(self, piece: SocketChunk, pipe: tuple[int, int]) -> None:
         """Splice bytes from a socket to the client through `pipe`, which must be empty. No more than the chunk's length
         is read, so the socket can be reused.
         """
@@ -128,7 +128,7 @@ class Sender:
                 self._waited_at = self.sent
                 await asyncio.sleep(0)
 
-    def _send_part(self, piece: FilePiece, position: int, size: int) -> None:
+    def _send_part(self, piece: FileChunk, position: int, size: int) -> None:
         if not piece.is_kept():
             raise OSError(NOT_KEPT)
         try:
@@ -144,7 +144,7 @@ class Sender:
             raise OSError(f"the file ended {piece.length - self.sent} bytes early")
         self._count(size)
 
-    async def _fill_pipe(self, piece: SocketPiece, write_end: int) -> int:
+    async def _fill_pipe(self, piece: SocketChunk, write_end: int) -> int:
         """Move the bytes that the source has ready into the pipe, and wait if there are none. Return their number.
 
         On a slow link, waking up for each packet would waste CPU. So the first wait lasts until many bytes have

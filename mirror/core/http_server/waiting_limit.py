@@ -27,7 +27,7 @@ need, because a runtime requests only three layers of an image at a time.
 log = logging.getLogger("mirror.server.crowd")
 
 
-class Crowd:
+class WaitingRequests:
     """The waiting requests, by registry."""
 
     def __init__(self) -> None:

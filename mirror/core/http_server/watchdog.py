@@ -37,9 +37,9 @@ log = logging.getLogger("mirror.watchdog")
 
 BEAT_S: Final = 0.5
 """The interval between the loop's beats."""
-CALM_S: Final = 1.0
+POLL_S: Final = 1.0
 """How often the thread checks for a beat."""
-TURN_S: Final = 0.25
+STALLED_POLL_S: Final = 0.25
 """How often the thread checks while beats are missing."""
 CLOSE_AFTER_S: Final = 3.0
 """How long the loop may be stuck before the listening sockets are closed."""
@@ -100,7 +100,7 @@ class Watchdog:
         self._on_beat(max(0.0, late_s))
 
     def _watch(self) -> None:
-        seen, silent_s, closed, sleep_s = 0, 0.0, False, CALM_S
+        seen, silent_s, closed, sleep_s = 0, 0.0, False, POLL_S
         before = time.monotonic()
         while not self._stopped.wait(sleep_s):
             now = time.monotonic()
@@ -108,7 +108,7 @@ class Watchdog:
                 silent_s += max(0.0, min(now - max(before, self._due), 2 * sleep_s))
             else:
                 seen, silent_s = self._beats, max(0.0, min(now - self._due, sleep_s))
-            before, sleep_s = now, TURN_S if silent_s > 2 * BEAT_S else CALM_S
+            before, sleep_s = now, STALLED_POLL_S if silent_s > 2 * BEAT_S else POLL_S
             if silent_s >= self._close_after_s and not closed:
                 closed = True
                 self._close()

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from mirror.core.content.chunks import FilePiece, SocketPiece, read_piece
+from mirror.core.content.chunks import FileChunk, SocketChunk, read_piece
 from mirror.core.http_server.asgi_extensions import REASON, SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 from mirror.core.http_server.request_limits import LimitedProtocol
 from mirror.core.http_server.sendfile import Pipes, Sender
@@ -144,7 +144,7 @@ class ZeroCopyProtocol(LimitedProtocol):
             self._check_client(cycle, 0)
             transport.set_write_buffer_limits()
 
-    async def _send_zero_copy(self, cycle: RequestResponseCycle, piece: FilePiece | SocketPiece) -> bool:
+    async def _send_zero_copy(self, cycle: RequestResponseCycle, piece: FileChunk | SocketChunk) -> bool:
         """Send a chunk without copying it. Return False, with nothing sent, if no file descriptor or pipe is
         available.
         """
@@ -152,7 +152,7 @@ class ZeroCopyProtocol(LimitedProtocol):
             try:
                 duplicate = os.dup(self.transport.get_extra_info("socket").fileno())
                 sender = Sender(stack.enter_context(socket.socket(fileno=duplicate)))
-                if isinstance(piece, FilePiece):
+                if isinstance(piece, FileChunk):
                     sending = sender.send_file(piece, self._shared.disk)
                 else:
                     sending = sender.send_socket(piece, stack.enter_context(self._shared.pipes.open()))
@@ -173,7 +173,7 @@ class ZeroCopyProtocol(LimitedProtocol):
                 cycle.expected_content_length -= sender.sent
         return True
 
-    async def _send_copy(self, cycle: RequestResponseCycle, piece: FilePiece | SocketPiece, send: Send) -> None:
+    async def _send_copy(self, cycle: RequestResponseCycle, piece: FileChunk | SocketChunk, send: Send) -> None:
         async with aclosing(read_piece(piece)) as chunks:
             async for chunk in chunks:
                 await send({"type": "http.response.body", "body": chunk, "more_body": True})
@@ -186,13 +186,13 @@ class ZeroCopyProtocol(LimitedProtocol):
             raise ClientGoneError("the client closed the connection", sent)
 
 
-def _read_message(message: Message) -> FilePiece | SocketPiece:
+def _read_message(message: Message) -> FileChunk | SocketChunk:
     if message["type"] == SPLICE:
-        return SocketPiece(message["socket"], message["count"], message["silence_s"])
+        return SocketChunk(message["socket"], message["count"], message["silence_s"])
     file, start, length = message["file"], message.get("offset"), message.get("count")
     descriptor = file if isinstance(file, int) else file.fileno()
     if start is None:
         start = os.lseek(descriptor, 0, os.SEEK_CUR)
     if length is None:
         length = os.fstat(descriptor).st_size - start
-    return FilePiece(descriptor, start, length, message.get("is_kept", lambda: True))
+    return FileChunk(descriptor, start, length, message.get("is_kept", lambda: True))

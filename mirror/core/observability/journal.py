@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.observability.logs import AnswerRecord
+from mirror.core.observability.logs import ResponseLogRecord
 from mirror.core.observability.text import route_text, size_text, steps_text
 from mirror.core.oci import Tag
 
@@ -111,9 +111,9 @@ class Journal:
         until its GET for the digest, whose journal entry then shows the tag.
         """
 
-    def face(self, name: str, then: Observer) -> FaceJournal:
+    def face(self, name: str, then: Observer) -> ListenerJournal:
         """The observer for one listener (`client`, `peer` or `piece`). It forwards every event to `then`."""
-        return FaceJournal(self, name, then)
+        return ListenerJournal(self, name, then)
 
     def last(self, registry: str, path: str) -> Entry | None:
         """The last response for `<name>/manifests/<reference>` or `<name>/blobs/<digest>` of a registry."""
@@ -172,7 +172,7 @@ class Journal:
             self._last.popitem(last=False)
 
 
-class FaceJournal:
+class ListenerJournal:
     """Records one listener's responses in the journal, and forwards each event to the next observer."""
 
     def __init__(self, journal: Journal, face: str, then: Observer) -> None:
@@ -227,7 +227,7 @@ def _entry(answer: ResponseRecord, face: str, number: int) -> Entry:
 
 def _write(level: int, entry: Entry) -> None:
     if log.isEnabledFor(level):
-        log.handle(AnswerRecord(log.name, level, entry))
+        log.handle(ResponseLogRecord(log.name, level, entry))
 
 
 def _level(entry: Entry) -> int:

@@ -39,7 +39,7 @@ _HUMAN: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 def configure_logs(level: str, form: str) -> None:
     """Write records of `level` and above to standard error; `form` is `human` or `json`."""
-    handler = LateHandler(sys.stderr)
+    handler = BatchingHandler(sys.stderr)
     handler.setFormatter(JsonFormatter() if form == "json" else HumanFormatter(_HUMAN))
     handler.addFilter(RateLimit(time.monotonic))
     # The formats use none of these, and each costs time per record (docs.python.org, "Logging HOWTO", "Optimization").
@@ -57,7 +57,7 @@ def _is_not_cancellation(record: logging.LogRecord) -> bool:
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
-class AnswerRecord(logging.LogRecord):
+class ResponseLogRecord(logging.LogRecord):
     """The log record of a response. It skips `LogRecord.__init__`, which is slow, and is formatted from `fields`."""
 
     def __init__(self, name: str, level: int, fields: object) -> None:
@@ -71,7 +71,7 @@ class AnswerRecord(logging.LogRecord):
 _EMPTY_RECORD: Final = {**vars(logging.LogRecord("", 0, "", 0, "%s", (), None)), "fields": None}
 
 
-class LateHandler(logging.StreamHandler[TextIO]):
+class BatchingHandler(logging.StreamHandler[TextIO]):
     """Buffers the records that have `fields`, one per response, and writes them in batches.
 
     A client then rarely waits for a write to the log, and a batch costs little more than one line. Any other record
@@ -86,7 +86,7 @@ class LateHandler(logging.StreamHandler[TextIO]):
         """Handle a record. As a shortcut, add a response's record directly to a batch that has begun, without running
         the filters.
         """
-        if type(record) is AnswerRecord and self.lock is not None:
+        if type(record) is ResponseLogRecord and self.lock is not None:
             with self.lock:
                 if 0 < len(self._records) < LATE_MAX - 1:
                     self._records.append(record)
@@ -130,7 +130,7 @@ class HumanFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """The record as a line, and its traceback."""
-        if type(record) is AnswerRecord and self._fmt is _HUMAN and (text := str(record.fields)).isprintable():
+        if type(record) is ResponseLogRecord and self._fmt is _HUMAN and (text := str(record.fields)).isprintable():
             return without_credentials(f"{self.formatTime(record)} {record.levelname} {record.name}: {text}")
         return without_credentials(super().format(record))
 

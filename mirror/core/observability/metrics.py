@@ -1,6 +1,6 @@
 """An agent's Prometheus metrics. Each agent has its own collector registry, so one test process can run many.
 
-Observers update the metrics: `FaceObserver` for each HTTP listener, `QuarantineObserver` for suspect content, and
+Observers update the metrics: `ListenerObserver` for each HTTP listener, `QuarantineObserver` for suspect content, and
 others for the store, the event loop and the gossip node. A new event needs a counter here, an observer method, and a
 line in `docs/reference/metrics.md`, which a test compares with what an agent exports. The label `face` names the
 listener.
@@ -19,7 +19,7 @@ from prometheus_client.metrics import Counter, Gauge, Histogram, disable_created
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import CollectorRegistry
 
-from mirror.core.content.trace import HERD, MISSES, What
+from mirror.core.content.trace import HERD, MISSES, StepKind
 from mirror.core.observability.gossip_metrics import GossipCollector
 from mirror.core.observability.registry_metrics import RegistryCollector, is_test_pull
 from mirror.core.observability.repeats import Repeats
@@ -64,7 +64,7 @@ class Metrics:
         self.repeats = Repeats()
         self._outage_pulls = 0
         self._registries: set[str] = set()
-        self._listeners: dict[str, FaceObserver] = {}
+        self._listeners: dict[str, ListenerObserver] = {}
         self.requests = self._counter(
             "requests", "Responses, by status class, source and registry.", "face", "status", "source", "registry"
         )
@@ -118,7 +118,9 @@ class Metrics:
         self.job_agent = self._gauge("job_agent", "1 on an agent for CI jobs, 0 on a node's agent.")
         ProcessCollector(registry=self.registry)
         self.registry.register(RunCollector(self.totals))
-        self.mirroring = self._gauge("mirroring", "1 while mirroring is on, 0 while the kill switch is.")
+        self.mirroring = self._gauge(
+            "mirroring", "1 while mirroring is on, and 0 while the kill switch has turned it off."
+        )
         self.reloads = self._counter("reloads", "Configuration reloads, by result.", "result")
 
         self.prefetches = self._counter("prefetches", "Prefetch jobs, by result.", "result")
@@ -182,9 +184,9 @@ class Metrics:
     def _histogram(self, name: str, help_text: str, buckets: Iterable[float], *labels: str) -> Histogram:
         return Histogram(f"skvaller_{name}", help_text, labels, buckets=tuple(buckets), registry=self.registry)
 
-    def face(self, name: str) -> FaceObserver:
+    def face(self, name: str) -> ListenerObserver:
         """The observer of one HTTP listener: `client` or `peer`."""
-        return self._listeners.setdefault(name, FaceObserver(self, name))
+        return self._listeners.setdefault(name, ListenerObserver(self, name))
 
     def quarantine(self) -> QuarantineObserver:
         """The observer that counts suspect and corrupt objects."""
@@ -317,7 +319,7 @@ def _samples(metric: Counter | Gauge) -> Iterable[Sample]:
     return (sample for family in metric.collect() for sample in family.samples)
 
 
-class FaceObserver:
+class ListenerObserver:
     """Counts the requests of one HTTP listener (a `mirror.core.content.trace.Observer`), and its refusals."""
 
     def __init__(self, metrics: Metrics, face: str) -> None:
@@ -336,9 +338,9 @@ class FaceObserver:
         metrics = self._metrics
         if step.what in MISSES:
             metrics.misses.labels(step.source, step.what.value).inc()
-        elif step.what is What.HEDGED:
+        elif step.what is StepKind.HEDGED:
             metrics.hedges.inc()
-        elif step.what is What.STALLED:
+        elif step.what is StepKind.STALLED:
             metrics.stalls.inc()
         elif step.what in HERD:
             metrics.herd.labels(step.what.value).inc()

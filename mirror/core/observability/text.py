@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.trace import Step, What
+from mirror.core.content.trace import Step, StepKind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -13,10 +13,10 @@ _UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB")
 _ROUTINE_STEPS: Final = frozenset(
     str(Step(what, source))
     for what, source in (
-        (What.ABSENT, "store"),
-        (What.ABSENT, "peer"),
-        (What.LED, "peer"),
-        (What.LED, "upstream"),
+        (StepKind.ABSENT, "store"),
+        (StepKind.ABSENT, "peer"),
+        (StepKind.LED, "peer"),
+        (StepKind.LED, "upstream"),
     )
 )
 
@@ -52,6 +52,6 @@ def steps_text(steps: Sequence[str], holder: str) -> str:
     Steps that the source already implies are left out, such as that a downloaded layer was not in the store. So are
     repeats.
     """
-    followed = str(Step(What.FOLLOWED, "peer", holder))
+    followed = str(Step(StepKind.FOLLOWED, "peer", holder))
     unusual = [step for step in dict.fromkeys(steps) if step not in _ROUTINE_STEPS and step != followed]
     return f" ({', '.join(unusual)})" if unusual else ""

@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING, Final
 
 from gossip.state.or_set import KEYS_PER_OWNER_MAX
 from mirror.p2p.cluster.images_in_use import USES_MAX
-from mirror.p2p.cluster.keys import UseWord
+from mirror.p2p.cluster.keys import UseFlag
 from mirror.p2p.cluster.tags import VERIFIED_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - 1 - USES_MAX - len(UseWord)
+ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - 1 - USES_MAX - len(UseFlag)
 """The maximum number of keys that a node advertises for its store. The rest of gossip's limit for one member is
 reserved for verified tags, the kill switch, and the images that the node's containers use.
 """
 
 
-class Advertised:
+class AdvertisedKeys:
     """Tracks all keys of a store, and the subset that is advertised to the cluster."""
 
     def __init__(self, elements_max: int = ELEMENTS_MAX) -> None:

@@ -1,7 +1,7 @@
 """Shares through gossip which images each node's containers use.
 
-Nodes advertise their images only while some member sets the flag `UseWord.WANTED`, so clusters that do not need this
-information have no extra keys. A node that advertises its images also sets the flag `UseWord.TOLD`. That flag
+Nodes advertise their images only while some member sets the flag `UseFlag.WANTED`, so clusters that do not need this
+information have no extra keys. A node that advertises its images also sets the flag `UseFlag.TOLD`. That flag
 distinguishes a node without containers from a node that does not advertise, such as an agent of an earlier release.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.oci import parse_image_name
-from mirror.p2p.cluster.keys import USE_GROUP, Use, UseWord
+from mirror.p2p.cluster.keys import USE_GROUP, Use, UseFlag
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -32,27 +32,27 @@ class ClusterUses:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._advertised: frozenset[bytes] = frozenset()
-        self._flags: frozenset[UseWord] = frozenset()
+        self._flags: frozenset[UseFlag] = frozenset()
 
     @property
     def wanted(self) -> bool:
         """Whether any member, including this one, needs to know which images are in use."""
-        return UseWord.WANTED in self._flags or bool(self._node.holders(UseWord.WANTED.value, 1))
+        return UseFlag.WANTED in self._flags or bool(self._node.holders(UseFlag.WANTED.value, 1))
 
-    def say(self, *words: UseWord) -> None:
-        """Set this node's flags to `words`, and withdraw the other flags. `UseWord.TOLD` is left to `tell`."""
+    def say(self, *words: UseFlag) -> None:
+        """Set this node's flags to `words`, and withdraw the other flags. `UseFlag.TOLD` is left to `tell`."""
         flags = frozenset(words)
-        for word in UseWord:
-            if word is not UseWord.TOLD and word in flags - self._flags:
+        for word in UseFlag:
+            if word is not UseFlag.TOLD and word in flags - self._flags:
                 self._node.add(word.value)
-            elif word is not UseWord.TOLD and word in self._flags - flags:
+            elif word is not UseFlag.TOLD and word in self._flags - flags:
                 self._node.remove(word.value)
         self._flags = flags
 
     def tell(self, uses: Collection[Use] | None) -> None:
-        """Advertise the images that this node uses, with the flag `UseWord.TOLD`. If `uses` is None, withdraw both."""
+        """Advertise the images that this node uses, with the flag `UseFlag.TOLD`. If `uses` is None, withdraw both."""
         keys = frozenset(
-            [UseWord.TOLD.value, *(use.key for use in sorted(uses)[:USES_MAX])] if uses is not None else []
+            [UseFlag.TOLD.value, *(use.key for use in sorted(uses)[:USES_MAX])] if uses is not None else []
         )
         for key in sorted(self._advertised - keys):
             self._node.remove(key)
@@ -77,6 +77,6 @@ class ClusterUses:
                 counts[use] = sum(each.attributes.get(PLATFORM) == platform for each in users)
         return {use: count for use, count in counts.items() if count}
 
-    def who(self, word: UseWord) -> list[Member]:
+    def who(self, word: UseFlag) -> list[Member]:
         """Return the other visible members that advertise this flag."""
         return self._node.holders(word.value, MEMBERS_MAX)

@@ -13,12 +13,12 @@ import time
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from mirror.p2p.cluster.advertisement_limit import Advertised
+from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX, ClusterUses
-from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, incomplete_key, tag_group
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, incomplete_key, tag_group
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.cluster.protection_exchange import ProtectionExchange
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.cluster.switch_log import SwitchLog
 from mirror.p2p.cluster.tag_notes import TagNotes
 from mirror.p2p.cluster.tags import ClusterTags
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest, Repository, Tag
     from mirror.p2p.cluster.protection import Protection
     from mirror.stores import Store, StoreEvent
-    from mirror.stores.notes import Notebook
+    from mirror.stores.notes import NoteStore
 
 T = TypeVar("T")
 log = logging.getLogger("mirror.cluster")
@@ -69,7 +69,7 @@ class Cluster:
         self._roster_until = 0.0
         self._live: list[Member] = []
         self._tags: dict[tuple[Repository, Tag], bytes] = {}
-        self._advertised = Advertised()
+        self._advertised = AdvertisedKeys()
         self._publishing = asyncio.Lock()
         self._left_out = 0
         self.cluster_tags = ClusterTags(node)
@@ -117,7 +117,7 @@ class Cluster:
         store: Store,
         *listeners: Callable[[StoreEvent], None],
         after: asyncio.Event | None = None,
-        notebook: Notebook | None = None,
+        notebook: NoteStore | None = None,
     ) -> None:
         """Keep this node's keys in the index in step with its store, until cancelled.
 
@@ -162,7 +162,7 @@ class Cluster:
         elif notes is None:
             self._forget_tag(event.repository, event.tag)
             if isinstance(event, TagSet):
-                key = TagElement(TagFact.STORED, event.at, event.digest, tag_group(event.repository, event.tag)).key
+                key = TagKey(TagFact.STORED, event.at, event.digest, tag_group(event.repository, event.tag)).key
                 self._tags[event.repository, event.tag] = key
                 self._advertised.add_tag(key, content_key(event.digest))
         if notes is not None:
@@ -205,7 +205,7 @@ class Cluster:
             live = [each for each in self._node.members() if not self._node.ranked_last(each.name)]
             if self._roster is None or live != self._live:
                 self._live = live
-                self._roster = Roster(Place(me.name, me.zone), [Place(each.name, each.zone) for each in live])
+                self._roster = Roster(LiveMember(me.name, me.zone), [LiveMember(each.name, each.zone) for each in live])
             self._roster_until = now + ROSTER_S * len(live)
         return self._roster
 

@@ -18,7 +18,7 @@ seconds, as 8 big-endian bytes.
 - *switcher*: `W<at><1 or 0><who>`. Names the user who set the switch to this state.
 - *protection*: `P<rules>`. The owner protects these registries: see `mirror.p2p.cluster.protection`.
 - *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of the owner uses the image. The tag is absent if
-  the pod names the digest. The flags in `UseWord` are in the same group.
+  the pod names the digest. The flags in `UseFlag` are in the same group.
 - *update*: begins with `R`. A rollout is under way: see `mirror.p2p.cluster.image_updates`.
 - *push*: begins with `H`. Describes images that were pushed to the cluster: see `mirror.push.catalog`.
 - *proof*: begins with `J`. A registry served an object anonymously: see `mirror.ci.proofs`.
@@ -135,7 +135,7 @@ class TagFact(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class TagElement:
+class TagKey:
     """A parsed tag key.
 
     - `word`: the key's type.
@@ -161,7 +161,7 @@ class TagElement:
         return Fact(_ORIGINS[self.word], self.at * 1000, self.digest)
 
     @classmethod
-    def parse(cls, key: bytes) -> TagElement | None:
+    def parse(cls, key: bytes) -> TagKey | None:
         """Parse a key. Returns None if it is not a valid tag key, since a member can send any bytes."""
         word = _TAG_TYPES.get(key[:1])
         if word is None or len(key) < 2 + _AT_BYTES:
@@ -185,7 +185,7 @@ _ORIGINS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class TagStatus:
     """What the cluster knows about a tag, for this node's platform.
 
     - `verified`: the digest in the registry's newest answer, while a running agent advertises that answer. Only such a
@@ -250,7 +250,7 @@ class Known:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class SwitchElement:
+class SwitchKey:
     """One state of the cluster-wide kill switch. States are ordered by their Unix time `at`, and the latest applies."""
 
     at: int
@@ -262,14 +262,14 @@ class SwitchElement:
         return SWITCH_GROUP + self.at.to_bytes(_AT_BYTES, "big") + (b"1" if self.mirroring else b"0")
 
     @classmethod
-    def parse(cls, key: bytes) -> SwitchElement | None:
+    def parse(cls, key: bytes) -> SwitchKey | None:
         """Parse a key. Returns None if it is not a valid switch key, since a member can send any bytes."""
         if key[:1] != SWITCH_GROUP or len(key) != 2 + _AT_BYTES or key[-1:] not in b"10":
             return None
         return cls(int.from_bytes(key[1:-1], "big"), key[-1:] == b"1")
 
 
-class UseWord(Enum):
+class UseFlag(Enum):
     """The flags that a member advertises in addition to its images in use."""
 
     WANTED = USE_GROUP + b"\0wanted"
@@ -317,10 +317,10 @@ class Use:
 
 def group_of(key: bytes) -> bytes | None:
     """Return the group under which gossip indexes a key, or None if the key is only looked up directly."""
-    if element := TagElement.parse(key):
+    if element := TagKey.parse(key):
         return element.group
     if parsed := parse_fact(key):
         return parsed[0]
     if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, UPDATE_GROUP, PUSH_GROUP}:
         return key[:1]
-    return SWITCH_GROUP if SwitchElement.parse(key) else None
+    return SWITCH_GROUP if SwitchKey.parse(key) else None

@@ -22,7 +22,7 @@ still count in gossip's metrics, such as `skvaller_gossip_refused_connections_to
 log = logging.getLogger("mirror.cluster.refusals")
 
 
-class Refusals:
+class RejectionLog:
     """Tracks each reason for a rejection: how often it occurred, when it was logged, and when it last occurred."""
 
     def __init__(self) -> None:

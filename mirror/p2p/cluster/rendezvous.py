@@ -25,7 +25,7 @@ _MASK: Final = 2**64 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LiveMember:
     """The name and zone of a live member."""
 
     name: str
@@ -35,7 +35,7 @@ class Place:
 class Roster:
     """The live members, including this node (`me`). Ranking them for an object takes less than a millisecond."""
 
-    def __init__(self, me: Place, others: Iterable[Place]) -> None:
+    def __init__(self, me: LiveMember, others: Iterable[LiveMember]) -> None:
         self.me = me
         members_with_zone = [(_hash(member.name.encode()), member.name, member.zone) for member in (me, *others)]
         cluster = [(number, name) for number, name, _ in members_with_zone]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from mirror.p2p.cluster.keys import SWITCH_GROUP, SWITCHER_GROUP, SwitchElement
+from mirror.p2p.cluster.keys import SWITCH_GROUP, SWITCHER_GROUP, SwitchKey
 
 if TYPE_CHECKING:
     from gossip import Node
@@ -26,8 +26,8 @@ class SwitchLog:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._advertised = b""
-        self._seen: SwitchElement | None = None
-        self._logged: SwitchElement | None = None
+        self._seen: SwitchKey | None = None
+        self._logged: SwitchKey | None = None
 
     def asked(self, who: str) -> None:
         """Advertise who requested the latest change of the switch."""
@@ -58,14 +58,14 @@ class SwitchLog:
             )
         self._logged = latest
 
-    def _requester(self, state: SwitchElement) -> str:
+    def _requester(self, state: SwitchKey) -> str:
         matching = (key for key in self._node.keys_in_group(SWITCHER_GROUP) if key.startswith(_key(state)))
         return next(matching, b"").removeprefix(_key(state)).decode(errors="replace")
 
-    def _latest(self) -> SwitchElement | None:
-        states = (SwitchElement.parse(key) for key in self._node.keys_in_group(SWITCH_GROUP))
+    def _latest(self) -> SwitchKey | None:
+        states = (SwitchKey.parse(key) for key in self._node.keys_in_group(SWITCH_GROUP))
         return max((state for state in states if state), default=None)
 
 
-def _key(state: SwitchElement) -> bytes:
+def _key(state: SwitchKey) -> bytes:
     return SWITCHER_GROUP + state.key.removeprefix(SWITCH_GROUP)

@@ -31,8 +31,8 @@ from mirror.core.errors import UnavailableError
 from mirror.core.threads import in_thread_or_here
 from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.keys import (
-    TagElement,
     TagFact,
+    TagKey,
     content_key,
     fact_key,
     incomplete_key,
@@ -41,7 +41,7 @@ from mirror.p2p.cluster.keys import (
     tag_group,
     tag_of,
 )
-from mirror.p2p.cluster.tag_precedence import Fact, Origin, decide, recall
+from mirror.p2p.cluster.tag_precedence import Fact, Origin, decide, pending_invalidation
 from mirror.stores import ContentAdded, ContentRemoved, TagSet
 from mirror.stores.inventory import Inventory, take_inventory
 
@@ -51,10 +51,10 @@ if TYPE_CHECKING:
 
     from gossip import Node
     from mirror.core.oci import Digest
-    from mirror.p2p.cluster.advertisement_limit import Advertised
+    from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
     from mirror.p2p.cluster.tags import ClusterTags
     from mirror.stores import StoreEvent
-    from mirror.stores.notes import Notebook
+    from mirror.stores.notes import NoteStore
 
 T = TypeVar("T")
 log = logging.getLogger("mirror.tags")
@@ -101,8 +101,8 @@ class TagNotes:
         self,
         node: Node,
         tags: ClusterTags,
-        store: Notebook,
-        advertised: Advertised,
+        store: NoteStore,
+        advertised: AdvertisedKeys,
         *,
         publish: Callable[[], Awaitable[None]],
         clock: Callable[[], float] = time.time,
@@ -115,7 +115,7 @@ class TagNotes:
         self._clock = clock
         self._started_ms = int(clock() * 1000)
         self._loaded = False
-        self._names: dict[bytes, TagElement] = {}  # the store's image names, by tag
+        self._names: dict[bytes, TagKey] = {}  # the store's image names, by tag
         self._images: dict[Digest, _Image] = {}
         self._images_of: dict[bytes, list[Digest]] = {}  # by tag
         self._part_of: dict[bytes, list[Digest]] = {}  # by content key
@@ -182,7 +182,7 @@ class TagNotes:
                     await self._load(await self._store.read_notes())
         except UnavailableError:
             for group, event in self._new_names.items():
-                self._names[group] = TagElement(TagFact.STORED, event.at, event.digest, group)
+                self._names[group] = TagKey(TagFact.STORED, event.at, event.digest, group)
                 self._advertise(group)
             await self._publish()
             return
@@ -261,7 +261,7 @@ class TagNotes:
             if self._new_names.get(group) is not event:
                 continue
             del self._new_names[group]
-            self._names[group] = TagElement(TagFact.STORED, event.at, event.digest, group)
+            self._names[group] = TagKey(TagFact.STORED, event.at, event.digest, group)
             self._changed_tags[group] = None
             if not self._has_or_awaits(event.digest, group):
                 continue
@@ -321,7 +321,7 @@ class TagNotes:
         self._remember_answer(group, facts, int(now * 1000))
         winning_fact = decide(facts, "", int(now * 1000))
         answer = winning_fact if winning_fact and winning_fact.is_answer else None
-        invalidation = recall(facts, answer, int(now * 1000))
+        invalidation = pending_invalidation(facts, answer, int(now * 1000))
         for digest in dict.fromkeys(each.digest for each in facts if each.digest):
             if self._has_or_awaits(digest, group):
                 images[digest] = None
@@ -364,7 +364,7 @@ class TagNotes:
             return answer
         if answer.origin is Origin.PUSH or not self._started_ms <= saved_fact.at_ms <= answer.at_ms:
             return answer
-        asked_here = self._node.holds(TagElement(TagFact.VERIFIED, answer.at_ms // 1000, answer.digest, group).key)
+        asked_here = self._node.holds(TagKey(TagFact.VERIFIED, answer.at_ms // 1000, answer.digest, group).key)
         rivals = (each for each in facts if each.digest != answer.digest and each.origin is not Origin.NAME)
         if asked_here or any(each.at_ms >= saved_fact.at_ms for each in rivals):
             return answer

@@ -106,7 +106,7 @@ def last_invalidation(facts: Iterable[Fact], now_ms: int) -> Fact | None:
     return max(valid, key=lambda each: each.at_ms, default=None)
 
 
-def recall(facts: Collection[Fact], meaning: Fact | None, now_ms: int) -> Fact | None:
+def pending_invalidation(facts: Collection[Fact], meaning: Fact | None, now_ms: int) -> Fact | None:
     """Return the newest invalidation if it still applies, or None.
 
     `meaning` is the fact that determines the tag's digest. If that is an answer from after the invalidation, the

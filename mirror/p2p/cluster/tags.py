@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.platforms import HERE
 from mirror.core.oci import InvalidReferenceError, Tag, parse_image_name
-from mirror.p2p.cluster.keys import SWITCH_GROUP, Known, SwitchElement, TagElement, TagFact, parse_fact, tag_group
-from mirror.p2p.cluster.tag_precedence import SKEW_S_MAX, Fact, Origin, decide, last_invalidation, recall
+from mirror.p2p.cluster.keys import SWITCH_GROUP, SwitchKey, TagFact, TagKey, TagStatus, parse_fact, tag_group
+from mirror.p2p.cluster.tag_precedence import SKEW_S_MAX, Fact, Origin, decide, last_invalidation, pending_invalidation
 
 if TYPE_CHECKING:
     from gossip import Node
@@ -59,11 +59,11 @@ class ClusterTags:
     def __init__(self, node: Node, platform: str = HERE) -> None:
         self._node = node
         self._platform = platform
-        self._published: dict[tuple[TagFact, bytes], TagElement] = {}  # oldest first
-        self._switch: SwitchElement | None = None
+        self._published: dict[tuple[TagFact, bytes], TagKey] = {}  # oldest first
+        self._switch: SwitchKey | None = None
         self._mirroring, self._seen = True, -1
 
-    def known(self, repository: Repository, tag: Tag, now: float) -> Known:
+    def known(self, repository: Repository, tag: Tag, now: float) -> TagStatus:
         """Return what the cluster, including this node, knows about a tag."""
         return self._known(tag_group(repository, tag), now)
 
@@ -101,7 +101,7 @@ class ClusterTags:
         found: list[tuple[int, Verified]] = []
         for group in islice(self._node.groups(), GROUPS_MAX):
             for key in self._node.keys_in_group(group):
-                element = TagElement.parse(key)
+                element = TagKey.parse(key)
                 if element is None or element.word is not TagFact.VERIFIED or element.digest is None:
                     continue
                 with suppress(InvalidReferenceError, UnicodeDecodeError):
@@ -124,13 +124,13 @@ class ClusterTags:
         if own is not None and own.at > at:  # an answer relayed by another node can be older
             return
         if self.known(repository, tag, at).fresh(at, old_s) != digest:
-            self._publish(TagElement(TagFact.VERIFIED, int(at), digest, group))
+            self._publish(TagKey(TagFact.VERIFIED, int(at), digest, group))
 
     def invalidate(self, repository: Repository, tag: Tag, now: float) -> None:
         """Invalidate all verifications of a tag so far on all nodes, including those from a clock that is ahead."""
         answer = self.known(repository, tag, now).answer
         at = int(now) if answer is None or answer.is_future(int(now * 1000)) else max(int(now), _seconds(answer))
-        self._publish(TagElement(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
+        self._publish(TagKey(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
 
     @property
     def mirroring(self) -> bool:
@@ -143,7 +143,7 @@ class ClusterTags:
     def switch(self, *, on: bool, now: float) -> None:
         """Switch mirroring on or off for all nodes."""
         latest = self._latest_switch()
-        self._adopt_switch(SwitchElement(max(int(now), latest.at + 1 if latest else 0), on))
+        self._adopt_switch(SwitchKey(max(int(now), latest.at + 1 if latest else 0), on))
 
     async def keep_tidy(self) -> None:
         """Call `tidy` periodically, until cancelled."""
@@ -176,7 +176,7 @@ class ClusterTags:
         for key in self._node.keys_in_group(group):
             if parsed := parse_fact(key):
                 facts.append(parsed[1])
-            elif (element := TagElement.parse(key)) and (
+            elif (element := TagKey.parse(key)) and (
                 element.word is TagFact.STORED or now - VERIFIED_S_MAX < element.at <= now + SKEW_S_MAX
             ):
                 facts.append(element.fact)
@@ -184,7 +184,7 @@ class ClusterTags:
                     verified.append((element.at, element.digest))
         return facts, max(verified, default=(0, None))
 
-    def _known(self, group: bytes, now: float) -> Known:
+    def _known(self, group: bytes, now: float) -> TagStatus:
         (facts, (verified_at, digest)), now_ms = self._read(group, now), int(now * 1000)
         meaning, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
         if meaning is None or meaning.digest != digest:
@@ -192,27 +192,27 @@ class ClusterTags:
         stored = meaning
         if digest is not None:
             stored = decide([each for each in facts if each.origin is Origin.NAME], self._platform, now_ms)
-        return Known(
+        return TagStatus(
             digest,
             verified_at,
             stored.digest if stored else None,
             _seconds(invalidation) if invalidation else 0,
             meaning,
             tuple(facts),
-            recalled=recall(facts, meaning, now_ms) is not None,
+            recalled=pending_invalidation(facts, meaning, now_ms) is not None,
         )
 
-    def _latest_switch(self) -> SwitchElement | None:
-        states = (SwitchElement.parse(key) for key in self._node.keys_in_group(SWITCH_GROUP))
+    def _latest_switch(self) -> SwitchKey | None:
+        states = (SwitchKey.parse(key) for key in self._node.keys_in_group(SWITCH_GROUP))
         return max((state for state in states if state), default=None)
 
-    def _adopt_switch(self, state: SwitchElement) -> None:
+    def _adopt_switch(self, state: SwitchKey) -> None:
         if self._switch is not None:
             self._node.remove(self._switch.key)
         self._switch = state
         self._node.add(state.key)
 
-    def _publish(self, element: TagElement) -> None:
+    def _publish(self, element: TagKey) -> None:
         if before := self._published.get((element.word, element.group)):
             self._withdraw(before)
         self._published[element.word, element.group] = element
@@ -220,7 +220,7 @@ class ClusterTags:
         if len(self._published) > VERIFIED_MAX:
             self._withdraw(next(iter(self._published.values())))
 
-    def _withdraw(self, element: TagElement) -> None:
+    def _withdraw(self, element: TagKey) -> None:
         del self._published[element.word, element.group]
         self._node.remove(element.key)
 

@@ -3,9 +3,9 @@
 On a full link, each further round trip waits behind image bytes. Without batches, a pull of 12 small layers at 200 kB/s
 takes 0.2 s longer (`python -m tests.benchmark.dead_ends slow-link`).
 
-A batch is the prefix `WORD` followed by one question per line; questions are JSON without line breaks. The answer has
-one line per question. An empty line means no answer, and that question is sent again alone. Only members that advertise
-support receive batches.
+A batch is the prefix `BATCH_PREFIX` followed by one question per line; questions are JSON without line breaks. The
+answer has one line per question. An empty line means no answer, and that question is sent again alone. Only members
+that advertise support receive batches.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from mirror.p2p.coordination.claims import Members
 
-WORD: Final = b"batch\n"
+BATCH_PREFIX: Final = b"batch\n"
 """The prefix that marks a message as a batch."""
 QUESTIONS_MAX: Final = 32
 """The maximum number of questions in one batch."""
@@ -77,7 +77,9 @@ class Batches:
 
     async def _send(self, name: str, batch: _Batch, timeout_s: float) -> None:
         try:
-            answer = await self._members.ask(name, WORD + b"\n".join(payload for payload, _ in batch), timeout_s)
+            answer = await self._members.ask(
+                name, BATCH_PREFIX + b"\n".join(payload for payload, _ in batch), timeout_s
+            )
             lines = answer.split(b"\n")
             _resolve(batch, lines if len(lines) == len(batch) else [b""] * len(batch))
         except UnansweredError:
@@ -92,9 +94,9 @@ def answer_batches(answer: Callable[[str, bytes], bytes]) -> Callable[[str, byte
     """
 
     def answer_all(member: str, question: bytes) -> bytes:
-        if not question.startswith(WORD):
+        if not question.startswith(BATCH_PREFIX):
             return answer(member, question)
-        parts = question.removeprefix(WORD).split(b"\n", QUESTIONS_MAX)
+        parts = question.removeprefix(BATCH_PREFIX).split(b"\n", QUESTIONS_MAX)
         if len(parts) > QUESTIONS_MAX:
             raise ValueError(f"a batch has at most {QUESTIONS_MAX} questions")
         lines, bytes_left = [], QUESTION_BYTES_MAX - len(parts)

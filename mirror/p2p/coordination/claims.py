@@ -31,7 +31,7 @@ from mirror.p2p.coordination.messages import (
 )
 from mirror.p2p.peers.deadlines import Deadlines, Waits
 from mirror.p2p.peers.health import Health
-from mirror.p2p.peers.hedging import Patience
+from mirror.p2p.peers.hedging import HedgeDelay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
@@ -114,7 +114,7 @@ class Claims:
         self.closed_s = closed_s
         self._late = late
         self._until_unreachable = until_unreachable
-        self._answers = Patience()
+        self._answers = HedgeDelay()
         self._deadlines = deadlines or Deadlines(Health())
         self._health = self._deadlines.health
         self._timing = self._health.timing

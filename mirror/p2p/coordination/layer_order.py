@@ -74,7 +74,7 @@ class _Image:
         return [digest for digest, position in first if position < self.reached]
 
 
-class InStep:
+class LayerOrder:
     """Starts the extra downloads. It tracks the most recent image of each repository.
 
     - `own_part` returns what this node is doing with a layer, and `part_of` what another member is doing.

@@ -158,7 +158,7 @@ OBJECT_IDLE_S: Final = 60.0
 
 
 @dataclass(slots=True)
-class Ration:
+class GrowingQuota:
     """A quota that grows: it allows `first` uses in the first period, and twice as many in each following period.
 
     It starts again after 17 periods. Without this quota, 60 nodes took 60 copies of an image from a registry whose
@@ -343,7 +343,7 @@ class _Object:
     unanswered: set[str] = field(default_factory=set)
     contest_since: float | None = None
     contenders: dict[str, int] = field(default_factory=dict)
-    escapes: Ration = field(default_factory=lambda: Ration(1, ESCAPES_S))
+    escapes: GrowingQuota = field(default_factory=lambda: GrowingQuota(1, ESCAPES_S))
     referrals: Referrals = field(default_factory=Referrals)
     tried_by: str = ""
     tried_at: float = float("-inf")

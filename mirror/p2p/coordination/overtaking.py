@@ -37,7 +37,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.source import read_chunks
-from mirror.core.content.trace import RequestTrace, What
+from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import NoSourceLeftError, SourceError
 from mirror.core.oci import ByteRange
 from mirror.p2p.cluster.keys import object_name
@@ -374,7 +374,7 @@ class Overtaking:
     def _record_slow(self, download: _Comparison, alternative: str) -> None:
         name, digest, rate = download.content.holder, self._request.digest, download.rate
         log.info("%s sends %s at only %.1f MB/s; overtaking it through %s", name, digest, rate / 1e6, alternative)
-        self._request.trace.note(What.STALLED, "peer", name)
+        self._request.trace.note(StepKind.STALLED, "peer", name)
         self._rates.record_slow_peer(name, download.uploader_rate, _now())
 
     def _leave(self, download: _Comparison, faster: Open) -> None:

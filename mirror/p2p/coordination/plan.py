@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.trace import What
+from mirror.core.content.trace import StepKind
 from mirror.core.errors import (
     FullError,
     LeftBehindError,
@@ -290,7 +290,7 @@ class RateLimited:
 class Note:
     """Add a step to the request's trace."""
 
-    what: What
+    what: StepKind
     origin: str
     holder: str = ""
 
@@ -416,7 +416,7 @@ class Plan:
             case State.CLAIMING, Given(small) if self._wanted.digest.matches(small.data):
                 return self._enter(State.DONE, Serve(small))
             case State.CLAIMING, Given():
-                return [Note(What.CORRUPT, "peer"), *self._pause()]
+                return [Note(StepKind.CORRUPT, "peer"), *self._pause()]
             case State.CLAIMING, Closed(seconds, registry):
                 return self._back_off(seconds, rate_limited=registry)
             case State.CLAIMING, _:
@@ -457,7 +457,7 @@ class Plan:
                 return self._switch([member] if (member := view.member(rival)) else [])
             case State.SWITCHING, PeersAnswered(holder=str() as holder):
                 released = self._release([Scope.CLUSTER], End.LOST)
-                return self._enter(State.DONE, *released, Note(What.FOLLOWED, "peer", holder))
+                return self._enter(State.DONE, *released, Note(StepKind.FOLLOWED, "peer", holder))
             # If another node overtook this node, its followers still have this node in their lineage, and answer 404.
             # So ask again as an overtaking node, which earns an extra upload slot.
             case State.SWITCHING, PeersAnswered(search, error=FullError()) if search.absent and self._may_switch():
@@ -494,7 +494,7 @@ class Plan:
                     leader = self._verdict.leader
                     peers.barren = leader if leader in search.barren | search.absent else ""
                     peers.promised |= leader in search.absent  # the coordinator will find another leader
-                    self._accepted = [] if holder is None else [Note(What.FOLLOWED, "peer", holder)]
+                    self._accepted = [] if holder is None else [Note(StepKind.FOLLOWED, "peer", holder)]
                 else:
                     peers.soon |= any(each.target.name in peers.slow for each in self._holders())
                     self._accepted = []
@@ -567,7 +567,7 @@ class Plan:
         """Take the zone's lease. The whole wait so far now counts towards extra upload slots in other zones."""
         self._leases.append(Scope.ZONE)
         self._renewed_s, self._idle_s = self._waited_s, 0.0
-        return [Hold(Scope.ZONE), Note(What.LED, "peer"), *self._sleep(0.0)]
+        return [Hold(Scope.ZONE), Note(StepKind.LED, "peer"), *self._sleep(0.0)]
 
     def _leave_zone(self) -> list[Action]:
         self._left_zone = True
@@ -582,13 +582,13 @@ class Plan:
 
     def _lead(self) -> list[Action]:
         self._leases.append(Scope.CLUSTER)
-        return self._enter(State.LEADING, Hold(Scope.CLUSTER), Note(What.LED, "upstream"), OpenRegistry())
+        return self._enter(State.LEADING, Hold(Scope.CLUSTER), Note(StepKind.LED, "upstream"), OpenRegistry())
 
     def _fall_back(self) -> list[Action]:
         """Go to the registry without a lease. No quota applies, because otherwise the runtime would go there at the
         same cost.
         """
-        return self._enter(State.FALLBACK, Note(What.ESCAPED, "upstream"), OpenRegistry())
+        return self._enter(State.FALLBACK, Note(StepKind.ESCAPED, "upstream"), OpenRegistry())
 
     def _back_off(self, seconds: float, *, rate_limited: bool) -> list[Action]:
         """Wait until the registry may be asked again, unless that is too long for a client."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from mirror.core.content.source import Content, Request
     from mirror.core.oci import Digest
-    from mirror.p2p.coordination.layer_order import InStep
+    from mirror.p2p.coordination.layer_order import LayerOrder
     from mirror.p2p.transfers.single_flight import Transfers
 
 
@@ -43,7 +43,7 @@ class ReadAhead:
         is_shared: Callable[[Request], bool],
         holds: Callable[[Digest], bool],
         check: Callable[[Request], Awaitable[None]] | None,
-        in_step: InStep | None,
+        in_step: LayerOrder | None,
     ) -> None:
         self.sizes = ExpectedSizes(self._expect)
         """Learns blob sizes from the manifests that are served. Each manifest that it sees can start a read-ahead."""

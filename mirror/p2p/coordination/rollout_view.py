@@ -8,8 +8,8 @@ and then the members that their answers name. The request goes to the peer liste
 The same request has two other uses. It asks relays for the origins of suspect bytes (`mirror.p2p.peers.quarantine`),
 and it asks neighbours in a chain for their progress (`mirror.p2p.coordination.layer_order`).
 
-A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `LOOK_S`. A node starts at
-most one survey every `TURN_S`, however many clients watch.
+A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `SURVEY_S_MAX`. A node
+starts at most one survey every `SURVEY_INTERVAL_S`, however many clients watch.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.members import Holder
     from mirror.p2p.cluster.rendezvous import Roster
-    from mirror.p2p.peers.quarantine import Given
+    from mirror.p2p.peers.quarantine import Origins
     from mirror.p2p.transfers.single_flight import Transfers
 
 PATH: Final = "/-/herd"
@@ -49,18 +49,18 @@ HOLDERS_ASKED_MAX: Final = 16
 """The maximum number of holders that a survey starts with. Of a thousand holders, only a few are uploading."""
 ANSWER_S: Final = 1.0
 """How long one member may take to answer."""
-LOOK_S: Final = 5.0
+SURVEY_S_MAX: Final = 5.0
 """The time after which a survey asks no further members."""
 ROUNDS_MAX: Final = 3
 """The maximum number of rounds in which relays are asked, because a relay may name further relays.
 
 Each round takes up to `ANSWER_S`, and a pull waits for the result.
 """
-TURN_S: Final = 1.0
+SURVEY_INTERVAL_S: Final = 1.0
 """The minimum interval between the starts of two surveys."""
 
 
-class Givers(Protocol):
+class PeerRequests(Protocol):
     """What a survey needs from the peers."""
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
@@ -88,7 +88,7 @@ class Parts:
     journal: Journal
     transfers: Transfers
     leaders: Callable[[str], list[str]]
-    given: Callable[[Digest], Given]
+    given: Callable[[Digest], Origins]
 
     def of(self, registry: str, digest: Digest) -> Part:
         """How this node takes part now. A blob that comes from two registries is shown as one rollout."""
@@ -120,7 +120,7 @@ class Parts:
 class HerdWatch:
     """Surveys rollouts: combines this node's own part with those that the `peers` report."""
 
-    def __init__(self, own_part: Callable[[str, Digest], Part], peers: Givers, cluster: Members) -> None:
+    def __init__(self, own_part: Callable[[str, Digest], Part], peers: PeerRequests, cluster: Members) -> None:
         self._own_part = own_part
         self._peers = peers
         self._cluster = cluster
@@ -142,7 +142,7 @@ class HerdWatch:
         """
         async with self._surveying:
             loop = asyncio.get_running_loop()
-            wait_s = self._surveyed_at + TURN_S - loop.time()
+            wait_s = self._surveyed_at + SURVEY_INTERVAL_S - loop.time()
             if wait_s <= 0 or (registry, digest) != self._last:
                 await asyncio.sleep(max(0.0, wait_s))
                 self._last, self._surveyed_at = None, loop.time()  # a cancelled survey leaves no result
@@ -176,7 +176,7 @@ class HerdWatch:
         parts: dict[str, Part | None] = {self._me.name: self._own_part(registry, digest)}
         first = chain(_members_named_in(parts.values()), roster.in_cluster(key), roster.in_zone(key), holders)
         queue = [name for name in dict.fromkeys(first) if name not in parts]
-        until = asyncio.get_running_loop().time() + LOOK_S
+        until = asyncio.get_running_loop().time() + SURVEY_S_MAX
         while queue and len(parts) < ASKED_MAX and asyncio.get_running_loop().time() < until:
             batch, queue = queue[:AT_ONCE], queue[AT_ONCE:]
             responses = await asyncio.gather(*(self._ask(name, path) for name in batch))

@@ -36,7 +36,7 @@ from mirror.p2p.transfers.single_flight import WINDOW_FROM_BYTES
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
-    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.gaps import PieceMap
     from mirror.core.content.source import Request, Source
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.members import Holder
@@ -54,7 +54,7 @@ AVOIDING_S: Final = 5.0
 """How long a request looks for another source before it uses a holder that is known to be slow."""
 
 
-class Givers(Protocol):
+class PeerSource(Protocol):
     """What the herd needs from the peers."""
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -81,7 +81,7 @@ class Herd:
 
     def __init__(
         self,
-        peers: Givers,
+        peers: PeerSource,
         upstream: Source,
         index: Index,
         claims: Claims,
@@ -124,7 +124,7 @@ class Herd:
             replace_relay,
         )
 
-    def is_crowded(self, request: Request) -> bool:
+    def has_few_holders(self, request: Request) -> bool:
         """Whether so few nodes of this zone have the object that a node should serve it while it fetches it.
 
         A manifest arrives before another node could follow, so one holder is enough.
@@ -288,7 +288,7 @@ class _Driver:
         have: Callable[[], int],
         request: Request,
         *,
-        peers: Givers,
+        peers: PeerSource,
         upstream: Source,
         claims: Claims,
         rate_limits: _RateLimits,
@@ -462,7 +462,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _gets_pieces(gaps: Gaps, had: int) -> bool:
+def _gets_pieces(gaps: PieceMap, had: int) -> bool:
     return not gaps.in_order and (bool(gaps.pieces.coming) or gaps.pieces.here != had)
 
 

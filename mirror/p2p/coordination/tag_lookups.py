@@ -44,7 +44,7 @@ With a shorter time, more nodes ask a slow registry. A longer time delays every 
 
 
 @dataclass(frozen=True, slots=True)
-class Meaning:
+class ResolvedTag:
     """What the registry resolved a tag to, and how many seconds ago."""
 
     descriptor: Descriptor
@@ -52,7 +52,7 @@ class Meaning:
 
 
 class SharedTags:
-    """The registries, asked about tags together with other nodes; see `mirror.pull.tag_resolution.Together`.
+    """The registries, asked about tags together with other nodes; see `mirror.pull.tag_resolution.SharedLookup`.
 
     `is_known` returns whether the cluster knows an image for a request's tag.
     """
@@ -69,7 +69,7 @@ class SharedTags:
         self._claims = claims
         self._rng = rng
 
-    async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> Meaning:
+    async def meaning(self, request: Request, age_max_s: float, invalidated_at: int) -> ResolvedTag:
         """Resolve the request's tag, or return another node's recent result. Raises `SourceError`.
 
         `age_max_s` is the greatest acceptable age of another node's result; with 0, nothing is shared. `invalidated_at`
@@ -92,7 +92,7 @@ class SharedTags:
                         return meaning
                     break
                 case Lead(escape=False):
-                    return Meaning(await self._lead(request, name))
+                    return ResolvedTag(await self._lead(request, name))
                 case Follow():
                     sleep_s = pause_s(waited_s, self._rng)
                 case Wait(seconds):
@@ -100,7 +100,7 @@ class SharedTags:
                 case _:
                     break
             await asyncio.sleep(sleep_s)
-        return Meaning(await self._upstream.resolve(request))
+        return ResolvedTag(await self._upstream.resolve(request))
 
     async def _ask(self, request: Request) -> Descriptor:
         """Resolve the tag as the leader. If the cluster knows no image to fall back on, wait out a short backoff and
@@ -142,12 +142,12 @@ def _write(descriptor: Descriptor) -> bytes:
     return orjson.dumps([str(descriptor.digest), descriptor.size])
 
 
-def _read(small: Small) -> Meaning | None:
+def _read(small: Small) -> ResolvedTag | None:
     """The shared answer; None if the member sent something invalid."""
     try:
         digest, size = orjson.loads(small.data)
         if not (size is None or type(size) is int):
             return None
-        return Meaning(Descriptor(small.media_type, Digest.parse(digest), size), small.age_s)
+        return ResolvedTag(Descriptor(small.media_type, Digest.parse(digest), size), small.age_s)
     except (ValueError, TypeError, AttributeError, InvalidDigestError):
         return None

@@ -7,9 +7,9 @@
 - `lease:NAME`, a Kubernetes Lease in the pod's namespace whose holder is the seed (see `election`).
 
 An agent polls URLs and Leases while it is alone. After it has joined, it keeps polling only if it is among the first
-`ASKERS_MAX` members by name, or holds the Lease. The load on the URL or the API server therefore does not grow with the
-cluster. Gossip spreads any new members that the polling agents find. A cluster that has formed is not affected by an
-outage of a seed, a URL, the API server or DNS.
+`POLLERS_MAX` members by name, or holds the Lease. The load on the URL or the API server therefore does not grow with
+the cluster. Gossip spreads any new members that the polling agents find. A cluster that has formed is not affected by
+an outage of a seed, a URL, the API server or DNS.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.options import LEASE_SEED, PAGE_SEEDS
-from mirror.p2p.discovery.known_members import Met
-from mirror.p2p.discovery.polling import ASK_S, SeedError
+from mirror.p2p.discovery.known_members import KnownMembers
+from mirror.p2p.discovery.polling import POLL_INTERVAL_S, SeedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from mirror.p2p.discovery.polling import Asked
+    from mirror.p2p.discovery.polling import SeedSource
 
 log = logging.getLogger("mirror.bootstrap")
 
-ASKERS_MAX: Final = 3
+POLLERS_MAX: Final = 3
 """The number of members that keep polling URLs and Leases after they have joined."""
 LEAVE_S_MAX: Final = 2.0
 """The longest time that a stopping agent waits for the API server to release its Leases."""
@@ -55,19 +55,19 @@ class Bootstrap:
         me: str,
         environment: Mapping[str, str],
         account: Path | None = None,
-        met: Met | None = None,
+        met: KnownMembers | None = None,
     ) -> None:
-        self.met = met or Met(None)
+        self.met = met or KnownMembers(None)
         """The members from earlier runs, which are extra seeds while this agent is alone."""
         self.fixed = tuple(seed for seed in seeds if not seed.startswith((*PAGE_SEEDS, LEASE_SEED)))
         """The addresses and DNS names, which gossip resolves itself."""
-        self._sources: dict[str, Asked] = {}
+        self._sources: dict[str, SeedSource] = {}
         for seed in seeds:
             # Imported only when needed, mainly to avoid loading the HTTP client.
             if seed.startswith(PAGE_SEEDS):
-                from mirror.p2p.discovery.http_seeds import Page  # noqa: PLC0415
+                from mirror.p2p.discovery.http_seeds import HttpSeeds  # noqa: PLC0415
 
-                self._sources[seed] = Page(seed)
+                self._sources[seed] = HttpSeeds(seed)
             elif seed.startswith(LEASE_SEED):
                 from mirror.p2p.discovery.kubernetes import ACCOUNT, KubernetesApi  # noqa: PLC0415
                 from mirror.p2p.discovery.lease_seed import LeaseSeed  # noqa: PLC0415
@@ -87,16 +87,16 @@ class Bootstrap:
         """
         try:
             while self._sources:
-                is_among_first = sum(other < name for other in others()) < ASKERS_MAX
+                is_among_first = sum(other < name for other in others()) < POLLERS_MAX
                 waits = [await self._poll(*each) for each in self._sources.items() if is_among_first or each[1].must]
-                await asyncio.sleep(min(waits, default=ASK_S))
+                await asyncio.sleep(min(waits, default=POLL_INTERVAL_S))
         finally:
             with suppress(SeedError, TimeoutError):  # the Lease then expires
                 async with asyncio.timeout(LEAVE_S_MAX):
                     for source in self._sources.values():
                         await source.leave()
 
-    async def _poll(self, seed: str, source: Asked) -> float:
+    async def _poll(self, seed: str, source: SeedSource) -> float:
         """Poll one source, and log a change of its seeds or its error. Return the seconds until the next poll."""
         before, last_error = source.seeds, self._errors.pop(seed, None)
         try:
@@ -104,8 +104,8 @@ class Bootstrap:
         except SeedError as error:
             self._errors[seed] = str(error)
             if self._errors[seed] != last_error:
-                log.warning("seed %s: %s; retrying every %.0f s", seed, error, ASK_S)
-            return ASK_S
+                log.warning("seed %s: %s; retrying every %.0f s", seed, error, POLL_INTERVAL_S)
+            return POLL_INTERVAL_S
         if last_error is not None or source.seeds != before:
             log.info("seed %s now lists %s", seed, ", ".join(source.seeds) or "no agent")
         return wait_s

@@ -14,7 +14,7 @@ from mirror.core.content.aiohttp_response import CLIENT_ERRORS, read_body
 from mirror.core.content.http_response import reason
 from mirror.core.options import read_addresses
 from mirror.core.plain_text import plain_text
-from mirror.p2p.discovery.polling import ASK_S, SeedError
+from mirror.p2p.discovery.polling import POLL_INTERVAL_S, SeedError
 from mirror.upstream.proxies import Proxies
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ REDIRECTS_MAX: Final = 10
 """The maximum number of requests in one chain of redirects."""
 
 
-class Page:
+class HttpSeeds:
     """Polls a URL that serves a list of seeds."""
 
     must = False
@@ -46,7 +46,7 @@ class Page:
             self.seeds = read_addresses(text)[:SEEDS_MAX]
         except CLIENT_ERRORS as error:
             raise SeedError(reason(error)) from error
-        return ASK_S
+        return POLL_INTERVAL_S
 
     async def _download(self, session: aiohttp.ClientSession) -> bytes:
         """Return the list's bytes. Redirects are followed here, because each URL may need another proxy."""

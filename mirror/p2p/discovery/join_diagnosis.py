@@ -33,14 +33,14 @@ BATCH_S: Final = 2.0
 has to list all members.
 """
 LOOKUP_S: Final = 2.0
-"""The timeout for resolving one host name in `seed_places`."""
+"""The timeout for resolving one host name in `seed_endpoints`."""
 ADDRESSES_MAX: Final = 16
-"""The maximum number of addresses that `seed_places` returns."""
+"""The maximum number of addresses that `seed_endpoints` returns."""
 
 log = logging.getLogger("mirror.joining")
 
 
-class Joining:
+class JoinMonitor:
     """Logs whether the gossip node knows other members, and if not, why.
 
     `seeds` returns the current seeds as `host:port`. `secret` is ignored, because the node already has the secret.
@@ -103,7 +103,7 @@ def address_seeds(seeds: Sequence[str]) -> list[str]:
     return [seed for seed in seeds if "/" not in seed and re.fullmatch(r".+:[0-9]+", seed)]
 
 
-async def seed_places(seeds: Sequence[str], me: tuple[str, int]) -> list[tuple[str, int]]:
+async def seed_endpoints(seeds: Sequence[str], me: tuple[str, int]) -> list[tuple[str, int]]:
     """Resolve the `host:port` seeds to addresses other than `me`. A name that cannot be resolved is returned as is.
 
     `doctor` uses this for agents of earlier releases, which cannot test their seeds themselves.

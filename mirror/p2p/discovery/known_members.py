@@ -26,14 +26,14 @@ ASKED_MAX: Final = 4
 """The maximum number of stored addresses used in one attempt to join. An attempt contacts a limited number of
 addresses, and these must not displace the configured seeds.
 """
-LOOK_S: Final = 10.0
+UPDATE_INTERVAL_S: Final = 10.0
 """How often the stored addresses are compared with the current members."""
 PORT_MAX: Final = 65535
 
 log = logging.getLogger("mirror.seeds")
 
 
-class Met:
+class KnownMembers:
     """The stored members, each as `address:port`. Without a file, nothing is stored."""
 
     def __init__(self, file: Path | None) -> None:
@@ -45,7 +45,7 @@ class Met:
                 self._kept = [line for line in file.read_text().splitlines()[:KEPT_MAX] if _is_address(line)]
 
     @classmethod
-    def beside(cls, epoch_file: Path | None) -> Met:
+    def beside(cls, epoch_file: Path | None) -> KnownMembers:
         """Use the `.met` file next to an agent's epoch file."""
         return cls(epoch_file and epoch_file.with_name(f"{epoch_file.name}.met"))
 
@@ -74,7 +74,7 @@ class Met:
         """Update the file periodically until cancelled. Return if there is no file, or it cannot be written."""
         while self._file is not None:
             await self.note(members())
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(UPDATE_INTERVAL_S)
 
 
 def _address(member: Member) -> str:

@@ -14,7 +14,7 @@ import orjson
 
 from mirror.core.content.aiohttp_response import CLIENT_ERRORS, read_body
 from mirror.core.content.http_response import reason
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.options import SettingsError
 from mirror.core.tls import tls_context
 
@@ -60,7 +60,7 @@ class KubernetesApi:
             self.namespace = (account / "namespace").read_text().strip()
             self._ssl = tls_context(ca_files=[account / "ca.crt"])
         except (KeyError, OSError) as error:
-            missing = f"{error.args[0]} is not set" if isinstance(error, KeyError) else in_words(error)
+            missing = f"{error.args[0]} is not set" if isinstance(error, KeyError) else describe_error(error)
             raise SettingsError(
                 f"the Kubernetes API cannot be used: this is no pod with a service account's token ({missing})"
             ) from error

@@ -9,7 +9,7 @@ from mirror.p2p.discovery.election import RENEW_S
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-ASK_S: Final = RENEW_S
+POLL_INTERVAL_S: Final = RENEW_S
 """The default time between two polls of a source, and the delay before a failed poll is retried."""
 
 
@@ -17,7 +17,7 @@ class SeedError(Exception):
     """A source could not be polled, and its previous seeds remain valid. The message gives the reason."""
 
 
-class Asked(Protocol):
+class SeedSource(Protocol):
     """A source of seeds that has to be polled."""
 
     seeds: Sequence[str]

@@ -18,7 +18,7 @@ from mirror.core.http_client.connection import READ_BYTES, Connection
 from mirror.core.http_client.messages import InvalidResponseError, write_request
 from mirror.core.http_client.pool import Pool
 from mirror.core.http_client.response import Response, exchange
-from mirror.p2p.peers.connection import UnreachableError, open_socket, read_place
+from mirror.p2p.peers.connection import UnreachableError, open_socket, parse_endpoint
 from mirror.p2p.peers.health import TIMING, Timing
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class PeerClient:
 
         Raises `UnavailableError`, or `OSError` if this node has run out of file descriptors.
         """
-        endpoint = read_place(url)
+        endpoint = parse_endpoint(url)
         try:
             request = write_request(method, path, [("Host", url.partition("//")[2]), *headers.items()])
         except ValueError as error:
@@ -96,7 +96,7 @@ class PeerClient:
 
     async def knock(self, url: str, connect_s: float) -> None:
         """Check that the peer's machine accepts connections, even if the peer is busy. Raises `UnavailableError`."""
-        (await open_socket(read_place(url), connect_s)).close()
+        (await open_socket(parse_endpoint(url), connect_s)).close()
 
     keep = released.Method("peer_connection.keep")
 

@@ -37,7 +37,7 @@ Place = tuple[str, str, int]
 """An endpoint: the scheme (`http` or `https`), the address and the port."""
 
 
-def read_place(url: str) -> Place:
+def parse_endpoint(url: str) -> Place:
     """Parse `http://<address>:<port>`, or the same with `https`. Raises `UnavailableError`."""
     try:
         parts = urlsplit(url)

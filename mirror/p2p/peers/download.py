@@ -17,7 +17,7 @@ from collections import deque
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.chunks import SocketChunk
 from mirror.core.content.throughput import unread_on
 from mirror.core.errors import TooSlowError
 from mirror.p2p.peers.health import Download
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
     from typing import Any
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.p2p.peers.client import PeerResponse
     from mirror.p2p.peers.health import Health, Probe
 
@@ -74,12 +74,12 @@ class DownloadWatch:
         self._answer = answer
         self._health = health
         self._doubt = doubt
-        self._piece: Callable[[], Piece] | None = None
+        self._piece: Callable[[], Chunk] | None = None
         self._judging: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._timer = None if answer.over else self._loop.call_later(health.timing.trickle_s, self._check)
 
-    def judge_rate(self, piece: Callable[[], Piece]) -> None:
+    def judge_rate(self, piece: Callable[[], Chunk]) -> None:
         """Judge the rate too, from now on. `piece` returns the chunk that the reader is consuming, or empty bytes."""
         self._piece = piece
         self._download.rate_since, self._download.rate_from = self._loop.time(), self._answer.came
@@ -102,7 +102,7 @@ class DownloadWatch:
         if self._piece is None or came >= len(self.positions):
             return
         piece = self._piece()
-        reader_is_behind = came - unread_on(piece.socket) < before if isinstance(piece, SocketPiece) else bool(piece)
+        reader_is_behind = came - unread_on(piece.socket) < before if isinstance(piece, SocketChunk) else bool(piece)
         if self.compare is not None:
             self._report(self.compare, came, waits_for_peer=not (reader_is_behind or self._is_full(piece)))
         if self._judging and not self._judging.done():
@@ -112,12 +112,12 @@ class DownloadWatch:
         ) is not None:
             self._judging = asyncio.create_task(self._judge(rate, self.positions.start + came))
 
-    def _is_full(self, piece: Piece) -> bool:
+    def _is_full(self, piece: Chunk) -> bool:
         """Whether unread bytes pile up on this node. Then its runtime, disk or CPU limits the rate, and not the
         peer.
         """
         unread = self._answer.unread
-        if not unread or not isinstance(piece, SocketPiece):
+        if not unread or not isinstance(piece, SocketChunk):
             return unread > 0
         try:
             return unread >= FULL_SHARE * piece.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)

@@ -25,7 +25,7 @@ Asked = TypeVar("Asked")
 Given = TypeVar("Given")
 
 
-class Patience:
+class HedgeDelay:
     """Computes the hedge delay from recent response times."""
 
     def __init__(self, timing: Timing = TIMING) -> None:
@@ -61,7 +61,7 @@ class Race(Generic[Asked, Given]):
         self,
         ask: Callable[[Asked], Awaitable[Given]],
         let_go: Callable[[Given], Awaitable[None]],
-        patience: Patience,
+        patience: HedgeDelay,
     ) -> None:
         self._ask = ask
         self._let_go = let_go

@@ -30,7 +30,7 @@ from mirror.p2p.peers.connection import UnreachableError
 from mirror.p2p.peers.deadlines import Deadlines, Waits
 from mirror.p2p.peers.download import DownloadWatch
 from mirror.p2p.peers.health import NEVER, Health, Probe
-from mirror.p2p.peers.hedging import Patience
+from mirror.p2p.peers.hedging import HedgeDelay
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
@@ -85,7 +85,7 @@ class Paths:
         self._paths: dict[str, _Path] = {}
         self._requests = Waits(self.health.reason)
         self._questions = Waits(self.health.reason)
-        self._answers = Patience()
+        self._answers = HedgeDelay()
 
     async def aclose(self) -> None:
         """Stop probing."""

@@ -68,7 +68,7 @@ Lists: TypeAlias = tuple[list[str], list[str]]
 """The names of a response's origins, and the names of its relays."""
 
 
-class Given(NamedTuple):
+class Origins(NamedTuple):
     """The origins of a blob (`givers`), and its relays."""
 
     givers: frozenset[str] = frozenset()
@@ -134,12 +134,12 @@ class _Case:
         self.delivered_at = None
         self.verified = True
 
-    def given(self) -> Given:
+    def given(self) -> Origins:
         """The origins and relays of the last delivery."""
         origins = chain.from_iterable(origins for origins, _ in self.lists)
-        return Given(frozenset(origins), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
+        return Origins(frozenset(origins), frozenset(chain.from_iterable(relays for _, relays in self.lists)))
 
-    def suspect(self, given: Given) -> None:
+    def suspect(self, given: Origins) -> None:
         """Record that some of these origins may have served wrong bytes."""
         self.in_doubt = True
         self.suspects |= given.givers - self.cleared
@@ -215,15 +215,15 @@ class Quarantine:
             case.begin()
         return case.in_doubt
 
-    def given(self, digest: Digest) -> Given:
+    def given(self, digest: Digest) -> Origins:
         """Return the origins that this node reports when it is asked as a relay.
 
         These are the blamed origins if there are any, or else the suspects, or else all origins of the last delivery.
         """
         if to_blame := frozenset(name for name in list(self._blamed) if digest in self._still_blamed(name)):
-            return Given(to_blame)
+            return Origins(to_blame)
         case = self._case(digest)
-        return Given(frozenset(case.suspects), frozenset(case.relays)) if case.suspects else case.given()
+        return Origins(frozenset(case.suspects), frozenset(case.relays)) if case.suspects else case.given()
 
     def to_ask(self, digest: Digest) -> set[str]:
         """The relays to ask for the origins of a blob in doubt. They are returned once for each failed delivery."""
@@ -268,7 +268,7 @@ class Quarantine:
         A single origin that sent the bytes directly is blamed. With several origins, or with relays, the culprit is
         unknown, and the origins only become suspects.
         """
-        names, given = sorted(set(givers)), Given(frozenset(givers), frozenset(relays))
+        names, given = sorted(set(givers)), Origins(frozenset(givers), frozenset(relays))
         if len(names) > 1 or given.relays:
             case = self._case(digest, keep=True)
             case.cleared.clear()

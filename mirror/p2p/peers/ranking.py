@@ -67,7 +67,7 @@ class Search:
 
 
 @dataclass(frozen=True, slots=True)
-class Opinion:
+class RankingInputs:
     """The inputs to a holder's rank, for display.
 
     - `near`: whether the holder is in this node's zone.
@@ -126,11 +126,11 @@ class PeerRanking:
         )
         self._sweep()
 
-    def opinion(self, holder: Holder) -> Opinion:
+    def opinion(self, holder: Holder) -> RankingInputs:
         """The reasons for a holder's rank, for display."""
         now = self._clock()
         avoided_s, because = self.health.avoided(holder.target.name, now)
-        return Opinion(holder.zone == self._zone, avoided_s, because, self._load(holder, now))
+        return RankingInputs(holder.zone == self._zone, avoided_s, because, self._load(holder, now))
 
     def ranked(self, holders: Sequence[Holder]) -> Iterator[Holder]:
         """The holders in the order in which to ask them."""

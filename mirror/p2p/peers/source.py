@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from mirror.core.content.http_response import OPENED, read_head, read_length, read_media_type
 from mirror.core.content.source import Content, MemoryBody, ObservedBody, read_all
-from mirror.core.content.trace import What
+from mirror.core.content.trace import StepKind
 from mirror.core.content.verification import IN_MEMORY_BYTES_MAX, VERIFY_FIRST_BYTES_MAX, open_verified
 from mirror.core.errors import (
     CorruptError,
@@ -51,7 +51,7 @@ from mirror.p2p.peers.headers import (
     read_names,
 )
 from mirror.p2p.peers.health import TIMING
-from mirror.p2p.peers.hedging import Patience, Race
+from mirror.p2p.peers.hedging import HedgeDelay, Race
 from mirror.p2p.peers.probes import Paths
 from mirror.p2p.peers.ranking import Search
 from mirror.p2p.peers.sample import PATH as SAMPLE_PATH
@@ -134,7 +134,7 @@ class Peers:
         self._name = name
         self._protection = protection
         self._timing = ranking.health.timing
-        self._patience = Patience(self._timing)
+        self._patience = HedgeDelay(self._timing)
         self.paths = paths or Paths(self._fetch_sample, members, ranking.health)
         self._client = PeerClient(tls, self.paths.deadlines.timeout, self._timing)
         self.received_bytes = self._client.received_bytes
@@ -226,7 +226,7 @@ class Peers:
     def _holders(self, request: Request) -> list[Holder]:
         holders = [each for each in self._index.holders(request.digest) if each.target.name not in request.left_out]
         if not holders:
-            request.trace.note(What.ABSENT, "peer")
+            request.trace.note(StepKind.ABSENT, "peer")
         return holders
 
     async def _in_turn(
@@ -263,7 +263,7 @@ class Peers:
                 answered = await race.next(may_hedge=may_hedge) if race.running else None
                 if answered is None:
                     if race.running:
-                        request.trace.note(What.HEDGED, "peer")
+                        request.trace.note(StepKind.HEDGED, "peer")
                     race.start(candidates.pop(0))
                     tries -= 1
                     continue
@@ -271,7 +271,7 @@ class Peers:
                 try:
                     return answer.result()
                 except NotFoundError:
-                    request.trace.note(What.STALE, "peer", holder.target.name)
+                    request.trace.note(StepKind.STALE, "peer", holder.target.name)
                     search.absent.add(holder.target.name)
                     request.missed.add(holder.target.name)
                 except NotYetError as error:
@@ -279,7 +279,7 @@ class Peers:
                     search.barren.add(holder.target.name)
                     candidates.append(holder)
                 except FullError as error:
-                    request.trace.note(What.FULL, "peer", holder.target.name)
+                    request.trace.note(StepKind.FULL, "peer", holder.target.name)
                     retryable = error
                     if error.in_pieces:
                         search.in_pieces = holder
@@ -309,7 +309,7 @@ class Peers:
         """The error for a request that has no holder to ask."""
         if all(self.paths.is_open(holder.target.name) for holder in holders):
             return NotFoundError(f"no peer has {request.digest}")
-        request.trace.note(What.UNAVAILABLE, "peer")
+        request.trace.note(StepKind.UNAVAILABLE, "peer")
         return UnavailableError(f"no peer that has {request.digest} can be reached")
 
     async def fetch_sample(self, holder: Holder, size: int, connect_s: float | None = None) -> Mapping[str, str]:
@@ -453,7 +453,7 @@ class Peers:
         self._ranking.fail(holder, error)
         if isinstance(error, UnreachableError):
             self.paths.look([name])
-        request.trace.note(What.CORRUPT if isinstance(error, CorruptError) else What.UNAVAILABLE, "peer", name)
+        request.trace.note(StepKind.CORRUPT if isinstance(error, CorruptError) else StepKind.UNAVAILABLE, "peer", name)
         log.warning("peer %s cannot serve %s: %s", name, request.digest, error)
         return UnavailableError(f"peer {name}: {error}")
 

@@ -16,7 +16,7 @@ import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.tls import tls_context
 
 log = logging.getLogger("mirror.peer_tls")
@@ -44,7 +44,7 @@ class PeerTls:
         try:
             self._server, self._client = self._read()
         except (OSError, ValueError) as error:
-            raise TlsFilesError(f"the TLS files cannot be used: {in_words(error)}") from error
+            raise TlsFilesError(f"the TLS files cannot be used: {describe_error(error)}") from error
         self._listener = _context(files, server_side=True)
         self._listener.sni_callback = self._choose
 

@@ -12,12 +12,12 @@ import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.chunks import FilePiece, GapsPiece, SocketPiece
+from mirror.core.content.chunks import FileChunk, PieceMapChunk, SocketChunk
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterator
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Body, Content, Request, Source
     from mirror.core.oci import Descriptor
 
@@ -53,7 +53,7 @@ class UploadRate:
         return max(0.0, begins_at - now)
 
 
-class Paced:
+class RateLimitedSource:
     """Wraps a `Source`, and limits the rate of its bodies."""
 
     def __init__(self, source: Source, rate: UploadRate) -> None:
@@ -80,7 +80,7 @@ class _PacedBody:
         self._open = True
         rate.uploads += 1
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the body in slices, each at its reserved time."""
         loop = asyncio.get_running_loop()
         async with aclosing(self._body.pieces()) as pieces:
@@ -97,7 +97,7 @@ class _PacedBody:
             await self._body.aclose()
 
 
-def _parts(piece: Piece, rate: UploadRate) -> Iterator[tuple[Piece, int]]:
+def _parts(piece: Chunk, rate: UploadRate) -> Iterator[tuple[Chunk, int]]:
     """Split the chunk `piece` into slices, and yield each with its size.
 
     For a file or socket chunk, the bytes sent and any failure are copied from each slice back to `piece`.
@@ -109,13 +109,13 @@ def _parts(piece: Piece, rate: UploadRate) -> Iterator[tuple[Piece, int]]:
             start += len(chunk)
             yield chunk, len(chunk)
         return
-    assert not isinstance(piece, GapsPiece), "nobody is given these"
+    assert not isinstance(piece, PieceMapChunk), "nobody is given these"
     while piece.sent < piece.length:
         size = min(rate.turn_bytes, piece.length - piece.sent)
         part = (
-            FilePiece(piece.descriptor, piece.start + piece.sent, size, piece.is_kept)
-            if isinstance(piece, FilePiece)
-            else SocketPiece(piece.socket, size, piece.silence_s)
+            FileChunk(piece.descriptor, piece.start + piece.sent, size, piece.is_kept)
+            if isinstance(piece, FileChunk)
+            else SocketChunk(piece.socket, size, piece.silence_s)
         )
         yield part, size
         piece.sent += part.sent

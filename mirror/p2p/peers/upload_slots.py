@@ -91,7 +91,7 @@ class SlotsObserver(RefusalObserver, Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class SlotDependencies:
     """What the slots need to know about this node and its peers."""
 
     alternatives: Callable[[Digest], Sequence[str]]
@@ -111,7 +111,7 @@ class Surroundings:
 class UploadSlots:
     """Admits `slots` uploads at a time, and reports the load in each response."""
 
-    def __init__(self, app: ASGIApp, observer: SlotsObserver, slots: int, surroundings: Surroundings) -> None:
+    def __init__(self, app: ASGIApp, observer: SlotsObserver, slots: int, surroundings: SlotDependencies) -> None:
         self._app = app
         self._observer = observer
         self._slots = slots

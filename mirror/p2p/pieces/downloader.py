@@ -20,9 +20,9 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.chunks import GapsPiece, SocketPiece, read_piece
+from mirror.core.content.chunks import PieceMapChunk, SocketChunk, read_piece
 from mirror.core.content.piece_state import Arrival
-from mirror.core.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable
+from mirror.core.content.socket_to_file import BATCH_BYTES, WriteError, finished, readable
 from mirror.core.content.source import Content
 from mirror.core.errors import FullError, LeftBehindError, NotFoundError, NotYetError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, Descriptor
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     import random
     from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
-    from mirror.core.content.chunks import Piece
-    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.chunks import Chunk
+    from mirror.core.content.gaps import PieceMap
     from mirror.core.content.piece_state import Wanted
     from mirror.core.content.source import Body, Request
     from mirror.p2p.cluster.members import Holder
@@ -96,7 +96,7 @@ class PieceDownloader:
         self._rng = rng
         self._own = own
         self._zones = defaultdict(lambda: Downloader(Contacts(index.me().name, rng)), {zone: Downloader(own)})
-        self._downloads: dict[Gaps, _Download] = {}
+        self._downloads: dict[PieceMap, _Download] = {}
         self._loops: dict[str, asyncio.Task[None]] = {}  # by zone
         self._requests: set[asyncio.Task[None]] = set()
         self._unanswered: dict[object, asyncio.Event] = {}  # by member
@@ -154,7 +154,7 @@ class PieceDownloader:
             lineage=(name,),
         )
 
-    def _until_wanted(self, content: Content, request: Request, gaps: Gaps) -> Content:
+    def _until_wanted(self, content: Content, request: Request, gaps: PieceMap) -> Content:
         """Make a stream end when other nodes request pieces of the blob. The content then continues in pieces."""
         stream = content.body
         if not (content.positions and isinstance(stream, PeerBody) and self._participants([content.holder])):
@@ -335,7 +335,7 @@ class PieceDownloader:
             # For an overdue piece this time is a lower bound. A piece that broke off is not recorded, because its short
             # time would make all later pieces seem overdue.
             self._pace.note(arrival.size - offset, clock() - arrival.began_at)
-        except (NoRoomError, NoThreadError) as error:
+        except (WriteError, NoThreadError) as error:
             self._downloads.pop(gaps, download).fail(f"nothing more can be written: {error}")
         except (OSError, UnavailableError) as error:
             log.debug("a piece from %s broke off: %s", name, error)
@@ -397,13 +397,13 @@ class PieceDownloader:
 class _Download:
     """The body of a blob from `start` on, which arrives in pieces. `entry` is the member that was asked first."""
 
-    def __init__(self, request: Request, gaps: Gaps, entry: str, zone: str, start: int) -> None:
+    def __init__(self, request: Request, gaps: PieceMap, entry: str, zone: str, start: int) -> None:
         self.request = request
         self.gaps = gaps
         self.entry = entry
         self.zone = zone
         self.positions = range(start, gaps.pieces.size)
-        self.rest = GapsPiece(gaps, len(self.positions))
+        self.rest = PieceMapChunk(gaps, len(self.positions))
         self.active_at = asyncio.get_running_loop().time()
         self.doubted = ""
         """The name of a leader that did not respond in time, or ""."""
@@ -427,8 +427,8 @@ class _Download:
         self.rest.failure, self._error = reason, error
         self.gaps.ring()
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the rest of the blob as a single `GapsPiece`, which stands for bytes that arrive in the transfer's
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+        """Yield the rest of the blob as a single `PieceMapChunk`, which stands for bytes that arrive in the transfer's
         file.
         """
         yield self.rest
@@ -436,7 +436,9 @@ class _Download:
             raise self._error(self.rest.failure or "it was given up")
 
     async def aclose(self) -> None:
-        """Do nothing, because pieces may keep arriving after the body is closed. `Gaps.stop` ends their downloads."""
+        """Do nothing, because pieces may keep arriving after the body is closed. `PieceMap.stop` ends their
+        downloads.
+        """
 
 
 def _read_piece_head(response: PeerResponse, requested: _Requested) -> tuple[_Download, int, int]:
@@ -456,11 +458,13 @@ def _read_piece_head(response: PeerResponse, requested: _Requested) -> tuple[_Do
     raise UnavailableError("the peer sent a piece that was not requested")
 
 
-async def put_into(gaps: Gaps, position: int, answer: Body, gather_s: float = GATHER_S) -> AsyncGenerator[int, None]:
+async def put_into(
+    gaps: PieceMap, position: int, answer: Body, gather_s: float = GATHER_S
+) -> AsyncGenerator[int, None]:
     """Write a body to the file from `position` on, and yield the length of each write. Raises `OSError`."""
     async with aclosing(answer.pieces()) as parts:
         async for part in parts:
-            if not isinstance(part, SocketPiece):
+            if not isinstance(part, SocketChunk):
                 async with aclosing(read_piece(part)) as chunks:
                     async for chunk in chunks:
                         async with gaps.writing:

@@ -32,15 +32,15 @@ if TYPE_CHECKING:
 OBJECTS_MAX: Final = 256
 """The maximum number of blobs for which this node remembers how often it sent each piece."""
 STREAMS_MAX: Final = 4
-"""The maximum number of members that may request a stream of one blob within `LATELY_S`.
+"""The maximum number of members that may request a stream of one blob within `RECENT_S`.
 
 Further members are told to use pieces. For few members, streams cost less CPU.
 """
-LATELY_S: Final = 15.0
+RECENT_S: Final = 15.0
 """How long a member's request for a blob counts towards `STREAMS_MAX`."""
 
 
-class Supply:
+class Availability:
     """Finds the pieces that this node has of a blob.
 
     - `pieces` returns the pieces of a blob that this node is downloading, or None.
@@ -92,7 +92,7 @@ class PieceUploader:
         app: ASGIApp,
         *,
         blobs: ASGIApp,
-        supply: Supply,
+        supply: Availability,
         pace: Pace,
         contacts: Contacts,
         near: Callable[[str], bool],
@@ -168,7 +168,7 @@ class PieceUploader:
         if (digest := requested_blob(scope)) is None:
             return False
         now = asyncio.get_running_loop().time()
-        self._asked_at = {key: at for key, at in self._asked_at.items() if now - at < LATELY_S}
+        self._asked_at = {key: at for key, at in self._asked_at.items() if now - at < RECENT_S}
         self._asked_at[digest, reader] = now
         requesters = [key for key in self._asked_at if key[0] == digest]
         if len(requesters) > STREAMS_MAX + 1:  # more entries would not change the result

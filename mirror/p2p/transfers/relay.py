@@ -23,7 +23,7 @@ from mirror.core.errors import LeftBehindError
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Content, Request, Source
     from mirror.p2p.transfers.spool import SpoolFile
     from mirror.p2p.transfers.transfer import Transfer
@@ -103,7 +103,7 @@ class Relay:
         rest = range(position, self._size)
         return replace(self._transfer.content, positions=rest, body=self._transfer.take_over(rest))
 
-    def pieces(self) -> AsyncGenerator[Piece, None]:
+    def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the holder's bytes."""
         return self._relayed.body.pieces()
 

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
-from mirror.core.content.chunks import FilePiece
+from mirror.core.content.chunks import FileChunk
 from mirror.core.content.socket_to_file import finished
 from mirror.core.threads import in_thread, in_thread_or_here
 
@@ -79,11 +79,11 @@ class RuntimeCopy:
         """Whether the byte at `position` can be served."""
         return any(position in file.matched for file in self._files)
 
-    async def piece(self, start: int, stop: int) -> FilePiece | None:
+    async def piece(self, start: int, stop: int) -> FileChunk | None:
         """Return the bytes from `start` on, at most up to `stop`, or None if the copy lacks the first of them."""
         for file in self._files:
             if start in (matched := file.matched) and await finished(in_thread_or_here(file.is_intact)):
-                return FilePiece(file.descriptor, start, min(stop, matched.stop) - start, file.has_size)
+                return FileChunk(file.descriptor, start, min(stop, matched.stop) - start, file.has_size)
         return None
 
     async def aclose(self) -> None:

@@ -14,13 +14,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mirror.compat import released
-from mirror.core.content.gaps import Gaps
+from mirror.core.content.gaps import PieceMap
 from mirror.core.content.resuming import ResumingBody, resuming
 from mirror.core.content.source import MemoryBody
 from mirror.core.content.verification import (
     IN_MEMORY_BYTES_MAX,
     VERIFY_FIRST_BYTES_MAX,
-    hashed_on_its_way,
+    is_hashed_in_transit,
     open_verified,
 )
 from mirror.core.errors import CorruptError, NotFoundError, NotYetError, OverQuotaError, SourceError, UnavailableError
@@ -292,11 +292,11 @@ class Transfers:
             copy = None
             if file is not None:
                 cleanup.push_async_callback(file.abort)
-                gaps = opening.gaps = Gaps(file, whole.size or 0)
+                gaps = opening.gaps = PieceMap(file, whole.size or 0)
                 cleanup.push_async_callback(partial(gaps.stop, for_good=True))
             content = await source.open(replace(whole, gaps=gaps))
             content.only_reader &= instead_of is None and not content.partial
-            needs_hash = verify or hashed_on_its_way(whole, content.descriptor.size)
+            needs_hash = verify or is_hashed_in_transit(whole, content.descriptor.size)
             try:
                 if gaps is not None and (content.positions or range(0)).stop != gaps.pieces.size:
                     await cleanup.aclose()
@@ -406,7 +406,7 @@ class Transfers:
         --pieces`).
         """
         size = request.size
-        if size is None or size < PIECES_FROM_BYTES or hashed_on_its_way(request, size) or not self._pieces():
+        if size is None or size < PIECES_FROM_BYTES or is_hashed_in_transit(request, size) or not self._pieces():
             return None
         if file := await self._store.ingest(request, size):
             return file
@@ -442,7 +442,7 @@ class Transfers:
                 self._corrupt(key[2], givers, relays)
 
 
-class Shared:
+class SharedSource:
     """A source that opens each object from `source` once, for all requests. Requests that cannot share a transfer use
     `alone`.
     """
@@ -502,7 +502,7 @@ class _Opening:
     def __init__(self) -> None:
         self.over = asyncio.Event()
         self.failure = ""
-        self.gaps: Gaps | None = None
+        self.gaps: PieceMap | None = None
 
 
 async def _verified_in_memory(content: Content, request: Request, *, verify: bool) -> Content | None:

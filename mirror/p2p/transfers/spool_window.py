@@ -12,7 +12,7 @@ one waits is *left behind*, and must continue from another source. A sole reader
 
 A reader counts as moving each time its connection accepts more bytes, which happens about every 300 kB. So it needs
 about 150 kB/s. Without zero copy, progress is visible only after each chunk
-(`mirror.p2p.transfers.transfer.WINDOW_PIECE_BYTES`), so a reader needs 350 kB/s.
+(`mirror.p2p.transfers.transfer.WINDOW_CHUNK_BYTES`), so a reader needs 350 kB/s.
 """
 
 from __future__ import annotations

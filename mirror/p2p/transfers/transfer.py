@@ -27,10 +27,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.content.chunks import FilePiece
+from mirror.core.content.chunks import FileChunk
 from mirror.core.content.socket_to_file import GATHER_S
 from mirror.core.content.source import Content, MemoryBody
-from mirror.core.content.verification import hashed_on_its_way
+from mirror.core.content.verification import is_hashed_in_transit
 from mirror.core.errors import LeftBehindError, NoSourceLeftError, PieceEndedError, UnavailableError
 from mirror.core.notifier import Notifier
 from mirror.core.oci import ByteRange
@@ -42,8 +42,8 @@ from mirror.p2p.transfers.writer import Writer
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
-    from mirror.core.content.chunks import Piece
-    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.chunks import Chunk
+    from mirror.core.content.gaps import PieceMap
     from mirror.core.content.source import Body, Request
     from mirror.p2p.transfers.runtime_copy import RuntimeCopy
     from mirror.p2p.transfers.spool_window import Reader
@@ -95,7 +95,7 @@ VERIFIED_S: Final = 5.0
 """How long a local client waits for a small blob to arrive completely and be verified. After that the blob is streamed,
 because the runtime would otherwise time out and start again at the registry.
 """
-WINDOW_PIECE_BYTES: Final = 1024 * 1024
+WINDOW_CHUNK_BYTES: Final = 1024 * 1024
 """The maximum size of a chunk from a window that waits for its readers. It is small because the window can free a
 chunk's space only after the reader has sent the whole chunk.
 """
@@ -123,7 +123,7 @@ class Transfer:
         content: Content,
         file: Ingest,
         changed: Callable[[Transfer], None],
-        gaps: Gaps | None = None,
+        gaps: PieceMap | None = None,
         rounds: object = None,
         *,
         copy: RuntimeCopy | None = None,
@@ -159,7 +159,7 @@ class Transfer:
         self._keeps_all = self.is_backed or self._window is None
         self._waited_at = float("-inf")
         assert gaps is None or self._window is None, "pieces come anywhere in the file"
-        self.piece_bytes_max = PIECE_BYTES_MAX if self._keeps_all else WINDOW_PIECE_BYTES
+        self.piece_bytes_max = PIECE_BYTES_MAX if self._keeps_all else WINDOW_CHUNK_BYTES
         self._changed = changed
         self._linger_timer: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
@@ -189,7 +189,7 @@ class Transfer:
             return None
         body = TransferBody(self, positions, gathers=verified and self._keeps_all)
         try:
-            if verified and hashed_on_its_way(request, self.size):
+            if verified and is_hashed_in_transit(request, self.size):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(VERIFIED_S):
                         await self.reach(self.size - 1)
@@ -251,14 +251,14 @@ class Transfer:
     def _has_dropped(self, position: int) -> bool:
         return position < self._start and not (self._copy and self._copy.has(position))
 
-    async def piece(self, reader: Reader, stop: int) -> FilePiece:
+    async def piece(self, reader: Reader, stop: int) -> FileChunk:
         """Return a reader's next chunk, which ends at `stop` or earlier. Raises `LeftBehindError` if its bytes are
         gone.
         """
         start = reader.position
         stop = min(stop, self.readable, start + self.piece_bytes_max)
         if start >= self._start and not reader.left_behind:
-            return FilePiece(self.descriptor, start, stop - start, partial(self._is_kept, reader, start))
+            return FileChunk(self.descriptor, start, stop - start, partial(self._is_kept, reader, start))
         if self._copy is None or reader.left_behind:
             raise LeftBehindError("this reader held up the others for too long")
         reader.moves += 1
@@ -529,7 +529,7 @@ class TransferBody(_ReaderBody):
         self._start = positions.start
         self.gathers = gathers
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield chunks as the file grows.
 
         Raises `UnavailableError` if the transfer ends early, and `LeftBehindError` if the window has dropped the next
@@ -560,17 +560,17 @@ class _PieceBody(_ReaderBody):
     Its bytes are never dropped, because a file with a piece map is never a window.
     """
 
-    def __init__(self, transfer: Transfer, gaps: Gaps, positions: range) -> None:
+    def __init__(self, transfer: Transfer, gaps: PieceMap, positions: range) -> None:
         super().__init__(transfer, positions)
         self._gaps = gaps
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes as they arrive. Raises `UnavailableError` if the piece stops arriving."""
         gaps, piece = self._gaps, self.position // self._gaps.pieces.piece_bytes
         while self.position < self._stop:
             length = min(gaps.has(self.position), self._stop) - self.position
             if length:
-                part = FilePiece(self._transfer.descriptor, self.position, length)
+                part = FileChunk(self._transfer.descriptor, self.position, length)
                 yield part
                 self.position += part.sent
                 if part.sent < length:

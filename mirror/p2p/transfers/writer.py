@@ -6,8 +6,8 @@ a change of source. The body yields three kinds of chunk:
 | chunk | from | the writer |
 |---|---|---|
 | bytes | the registry, or a peer over TLS | collects them while a thread writes the previous ones |
-| `SocketPiece` | a peer | splices the bytes from the connection into the file |
-| `GapsPiece` | many peers | counts the bytes up to the first missing piece as written |
+| `SocketChunk` | a peer | splices the bytes from the connection into the file |
+| `PieceMapChunk` | many peers | counts the bytes up to the first missing piece as written |
 
 In the last case `mirror.p2p.pieces.downloader` writes the pieces into the file.
 """
@@ -19,14 +19,14 @@ from contextlib import aclosing
 from itertools import chain
 from typing import TYPE_CHECKING, Final, Protocol
 
-from mirror.core.content.chunks import GapsPiece, SocketPiece, read_piece
-from mirror.core.content.socket_to_file import BATCH_BYTES, NoRoomError, finished, readable, worth_waking
+from mirror.core.content.chunks import PieceMapChunk, SocketChunk, read_piece
+from mirror.core.content.socket_to_file import BATCH_BYTES, WriteError, finished, readable, worth_waking
 from mirror.core.errors import UnavailableError
 from mirror.core.notifier import Notifier
 from mirror.core.threads import NoThreadError
 
 if TYPE_CHECKING:
-    from mirror.core.content.gaps import Gaps
+    from mirror.core.content.gaps import PieceMap
     from mirror.core.content.source import Content
     from mirror.stores import Ingest
 
@@ -39,7 +39,7 @@ END_S: Final = 1.0
 class Readers(Protocol):
     """The methods that a writer needs from its transfer."""
 
-    gaps: Gaps | None
+    gaps: PieceMap | None
 
     async def wait_for_space(self, length: int) -> None:
         """Wait until `length` more bytes may be written. Raises `UnavailableError`."""
@@ -63,7 +63,7 @@ class Writer:
         self._size = content.descriptor.size
         self._file = file
         self._readers = readers
-        self._queue: list[bytes | SocketPiece | GapsPiece] = []
+        self._queue: list[bytes | SocketChunk | PieceMapChunk] = []
         self._queued_bytes = 0
         self._changed = Notifier()
 
@@ -95,9 +95,9 @@ class Writer:
         gaps = self._readers.gaps
         async with aclosing(self._content.body.pieces()) as pieces:
             async for piece in pieces:
-                if gaps is not None and not (gaps.in_order or isinstance(piece, GapsPiece)):
+                if gaps is not None and not (gaps.in_order or isinstance(piece, PieceMapChunk)):
                     await gaps.stop()
-                if isinstance(piece, SocketPiece | GapsPiece):
+                if isinstance(piece, SocketChunk | PieceMapChunk):
                     self._queue.append(piece)
                     self._changed.notify()
                     while self._queue:
@@ -114,7 +114,7 @@ class Writer:
     async def _write_next(self) -> None:
         piece = self._queue[0]
         if not isinstance(piece, bytes):
-            await (self._follow(piece) if isinstance(piece, GapsPiece) else self._splice(piece))
+            await (self._follow(piece) if isinstance(piece, PieceMapChunk) else self._splice(piece))
             self._queue.clear()
             return
         chunks, length = [each for each in self._queue if isinstance(each, bytes)], self._queued_bytes
@@ -126,7 +126,7 @@ class Writer:
             raise UnavailableError("the disk took no more")
         self._readers.grown()
 
-    async def _follow(self, piece: GapsPiece) -> None:
+    async def _follow(self, piece: PieceMapChunk) -> None:
         """As pieces arrive in the file, count the bytes up to the first gap as written, and record which members sent
         them.
         """
@@ -145,7 +145,7 @@ class Writer:
             else:
                 await gaps.changed()
 
-    async def _splice(self, piece: SocketPiece) -> None:
+    async def _splice(self, piece: SocketChunk) -> None:
         """Move bytes from a connection into the file without copying them through Python.
 
         If the connection fails, set `piece.failure` and return early. Raises `UnavailableError` if the file cannot be
@@ -161,7 +161,7 @@ class Writer:
                     enough = min(wanted, worth_waking(self._file.written, self._size - self._file.written))
                     await readable(piece.socket, enough, piece.silence_s, self._readers.gather_s())
                 length = await finished(self._file.write_from(piece.socket, wanted))
-            except (NoRoomError, NoThreadError) as error:
+            except (WriteError, NoThreadError) as error:
                 raise UnavailableError(f"nothing more can be written: {error}") from None
             except BlockingIOError:
                 length = 0

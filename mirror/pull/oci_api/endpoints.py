@@ -36,7 +36,7 @@ from mirror.core.errors import (
     SourceError,
     UnavailableError,
 )
-from mirror.core.http_server.waiting_limit import Crowd
+from mirror.core.http_server.waiting_limit import WaitingRequests
 from mirror.core.oci import Kind
 from mirror.p2p.peers.headers import READER_HEADER, read_member
 from mirror.pull.oci_api.request import has_already, read_headers, read_listing, read_path, read_registry, read_request
@@ -118,7 +118,7 @@ class Registry:
         self._source = source
         self._observer = observer
         self._itself = itself
-        self._crowd = Crowd()
+        self._crowd = WaitingRequests()
         self._greet = greet
 
     async def version(self, http: HttpRequest) -> Response:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from starlette.responses import Response
 
-from mirror.core.content.chunks import FilePiece, SocketPiece, read_piece
+from mirror.core.content.chunks import FileChunk, SocketChunk, read_piece
 from mirror.core.errors import Code, PieceEndedError, UnavailableError, error_body, without_credentials
 from mirror.core.http_server.asgi_extensions import REASON, SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 from mirror.core.oci import OCTET_STREAM
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from starlette.types import Receive, Scope, Send
 
-    from mirror.core.content.chunks import Piece
+    from mirror.core.content.chunks import Chunk
     from mirror.core.content.source import Content
     from mirror.core.content.trace import Observer, ResponseRecord
     from mirror.core.oci import ByteRange, Descriptor
@@ -81,7 +81,7 @@ class ContentResponse(Response):
             await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
             async with aclosing(content.body.pieces()) as pieces:
                 while (piece := await self._next(pieces)) is not None:
-                    if isinstance(piece, FilePiece | SocketPiece) and _message_type(piece) in self._extensions:
+                    if isinstance(piece, FileChunk | SocketChunk) and _message_type(piece) in self._extensions:
                         await self._send_zero_copy(piece, send)
                     else:
                         await self._send_copy(piece, receive, send)
@@ -127,9 +127,9 @@ class ContentResponse(Response):
             self._answer.source_s += time.monotonic() - began_at
         return item
 
-    async def _send_zero_copy(self, piece: FilePiece | SocketPiece, send: Send) -> None:
+    async def _send_zero_copy(self, piece: FileChunk | SocketChunk, send: Send) -> None:
         message = {"type": _message_type(piece), "count": piece.length, "more_body": True}
-        if isinstance(piece, FilePiece):
+        if isinstance(piece, FileChunk):
             message |= {"file": piece.descriptor, "offset": piece.start, "is_kept": piece.is_kept}
         else:
             message |= {"socket": piece.socket, "silence_s": piece.silence_s}
@@ -146,7 +146,7 @@ class ContentResponse(Response):
             if SPLICE in self._extensions:
                 self._answer.source_s += self._extensions[SPLICE]["source_s"]()
 
-    async def _send_copy(self, piece: Piece, receive: Receive, send: Send) -> None:
+    async def _send_copy(self, piece: Chunk, receive: Receive, send: Send) -> None:
         """Send a chunk through ASGI's plain `send`.
 
         `send` does not report that the client has disconnected, so from the second chunk on a task watches for that.
@@ -177,8 +177,8 @@ class ErrorResponse(Response):
         await send({"type": "http.response.body", "body": self.body})
 
 
-def _message_type(piece: FilePiece | SocketPiece) -> str:
-    return ZERO_COPY_SEND if isinstance(piece, FilePiece) else SPLICE
+def _message_type(piece: FileChunk | SocketChunk) -> str:
+    return ZERO_COPY_SEND if isinstance(piece, FileChunk) else SPLICE
 
 
 async def _disconnected(receive: Receive) -> None:

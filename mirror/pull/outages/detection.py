@@ -22,7 +22,7 @@ from mirror.upstream.client import RedirectError, speaks_plain_http
 from mirror.upstream.connecting import ConnectError, ProxyRefusedError
 from mirror.upstream.endpoints import RuntimeTls
 from mirror.upstream.error_responses import CutOffError, OutageError, TokenServerError, causes, is_caused_by, lacks_ca
-from mirror.upstream.health import LATELY_S, REGISTRIES_MAX, WAIT_S, Condition, Contact, Server
+from mirror.upstream.health import LATELY_S, REGISTRIES_MAX, WAIT_S, Contact, RegistryHealth, Server
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -118,7 +118,7 @@ class Outages:
         pulled_directly: Callable[[str, float | None], bool] = lambda *_: False,
     ) -> None:
         self._registries = registries
-        self.condition = registries.condition if registries else Condition(_now)
+        self.condition = registries.condition if registries else RegistryHealth(_now)
         self.probes = probes or Probes(None)
         self._pulled_directly = pulled_directly
         self._checks: dict[tuple[str, Server], Check] = {}

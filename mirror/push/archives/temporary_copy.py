@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.push.archives.limits import COPY_BYTES, ArchiveError, LimitError
 
 if TYPE_CHECKING:
@@ -99,6 +99,6 @@ class TemporaryCopy:
                 while rest:
                     rest = rest[self._file.write(rest) :]
             except OSError as error:
-                problem = f"cannot copy the archive to {self._directory}: {in_words(error)}"
+                problem = f"cannot copy the archive to {self._directory}: {describe_error(error)}"
                 raise ArchiveError(f"{problem}; set TMPDIR, or {_ADVICE}") from error
             self._length += len(chunk)

@@ -19,7 +19,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from mirror.compat import released
 from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, InvalidReferenceError
 from mirror.stores.containerd.api.content_pb2 import (
@@ -403,4 +403,4 @@ def _translating_errors(fine: grpc.StatusCode | None = None) -> Iterator[None]:
     except grpc.aio.AioRpcError as error:
         if error.code() is fine:
             return
-        raise UnavailableError(f"containerd did not answer ({error.code().name}: {in_words(error)})") from error
+        raise UnavailableError(f"containerd did not answer ({error.code().name}: {describe_error(error)})") from error

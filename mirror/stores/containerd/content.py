@@ -39,7 +39,7 @@ from mirror.stores.blob_files import (
     without_collections,
 )
 from mirror.stores.referring import find_referring
-from mirror.stores.whole_files import is_fault_of_file, is_whole
+from mirror.stores.whole_files import is_fault_of_file, is_intact
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterator
@@ -235,7 +235,7 @@ class ContentDirectory:
         file = self.file(digest)
         try:
             state = await in_thread(_state, file)
-            if await in_thread(is_whole, file, digest):
+            if await in_thread(is_intact, file, digest):
                 self.sizes[digest] = state.size
             else:
                 self.withdraw(digest, "it cannot be read, or has other bytes", state)
@@ -348,7 +348,7 @@ class ContentDirectory:
         file, before = self.file(digest), self._damaged[digest]
         with suppress(OSError):
             state = _state(file)
-            if state != before and is_whole(file, digest):
+            if state != before and is_intact(file, digest):
                 del self._damaged[digest]
                 self.sizes[digest] = state.size
                 return True

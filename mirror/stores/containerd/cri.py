@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import grpc
 import grpc.aio
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.api.runtime_pb2 import (
     AuthConfig,
@@ -130,10 +130,10 @@ class Cri:
             await pull(request, timeout=timeout_s, metadata=((LEASE_HEADER, lease),) if lease else ())
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
-                raise UnavailableError(f"the runtime broke off: {in_words(error)}") from error
-            if error.code() is grpc.StatusCode.UNIMPLEMENTED and "unknown service" in in_words(error):
+                raise UnavailableError(f"the runtime broke off: {describe_error(error)}") from error
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED and "unknown service" in describe_error(error):
                 raise NoCriError("containerd runs without its CRI plugin") from error
-            raise PullError(in_words(error), is_missing=error.code() is grpc.StatusCode.NOT_FOUND) from error
+            raise PullError(describe_error(error), is_missing=error.code() is grpc.StatusCode.NOT_FOUND) from error
 
     async def _call(self, method: str, request: Message, answer: type[Reply]) -> Reply:
         try:
@@ -141,7 +141,9 @@ class Cri:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise NoCriError("containerd runs without its CRI plugin") from error
-            raise UnavailableError(f"the runtime did not answer ({error.code().name}: {in_words(error)})") from error
+            raise UnavailableError(
+                f"the runtime did not answer ({error.code().name}: {describe_error(error)})"
+            ) from error
         return reply
 
     def _method(self, method: str, request: Message, answer: type[Message]) -> Any:

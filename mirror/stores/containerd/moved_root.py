@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from mirror.core.oci import Digest
     from mirror.stores import StoreEvent
-    from mirror.stores.containerd.connection import Absence
+    from mirror.stores.containerd.connection import ReconnectBackoff
     from mirror.stores.containerd.content import ContentDirectory
 
 SETTLE_S: Final = 1.0
@@ -41,7 +41,7 @@ class RootWatch:
     the path again whenever content is missing or deleted.
     """
 
-    def __init__(self, socket: Path, content: ContentDirectory, absence: Absence, *, follow: bool) -> None:
+    def __init__(self, socket: Path, content: ContentDirectory, absence: ReconnectBackoff, *, follow: bool) -> None:
         self._socket = socket
         self._content = content
         self._absence = absence
@@ -87,7 +87,7 @@ class RootWatch:
                 )
 
 
-async def ask_directory(socket: Path, absence: Absence) -> Path:
+async def ask_directory(socket: Path, absence: ReconnectBackoff) -> Path:
     """Where containerd stores its content. Waits until containerd answers."""
     while True:
         try:

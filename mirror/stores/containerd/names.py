@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from mirror.stores import StoreEvent
     from mirror.stores.containerd.api.images_pb2 import Image
     from mirror.stores.containerd.client import Containerd
-    from mirror.stores.containerd.connection import Absence
+    from mirror.stores.containerd.connection import ReconnectBackoff
 
 SETTLE_S: Final = 1.0
 """The delay between subscribing to events and a second listing of the image records.
@@ -52,18 +52,20 @@ STEP_RECORDS: Final = 128
 """The number of records to process before yielding to the event loop."""
 
 
-Meanings = dict[TagName, TagRecord]
+TagRecords = dict[TagName, TagRecord]
 
 
 class ImageNames:
     """The tags in some namespaces of a containerd. They are kept up to date while `changes` is iterated."""
 
-    def __init__(self, socket: Path, namespaces: Sequence[str], reconcile_interval_s: float, absence: Absence) -> None:
+    def __init__(
+        self, socket: Path, namespaces: Sequence[str], reconcile_interval_s: float, absence: ReconnectBackoff
+    ) -> None:
         self._socket = socket
         self._namespaces = tuple(namespaces)
         self._reconcile_interval_s = reconcile_interval_s
         self._absence = absence
-        self._known: Meanings = {}
+        self._known: TagRecords = {}
         # for each tag, by the record's name: `docker.io/...` and `index.docker.io/...` are the same tag
         self._records: dict[TagName, dict[str, TagRecord]] = {}
         self._versions: dict[str, int] = {}  # for each record name, a hash of its records in all namespaces
@@ -167,7 +169,7 @@ class ImageNames:
             return []
         records = self._records.pop(tag, {})
         records.pop(name, None)
-        if record := meanings(images).get(tag):
+        if record := tag_records(images).get(tag):
             records[name] = record
         before = {tag: self._known.pop(tag)} if tag in self._known else {}
         after = {tag: max(records.values(), key=lambda each: each.at)} if records else {}
@@ -177,12 +179,12 @@ class ImageNames:
         return changes(before, after)
 
 
-def meanings(images: Iterable[Image]) -> Meanings:
+def tag_records(images: Iterable[Image]) -> TagRecords:
     """Return the digest that each tag in `images` resolves to.
 
     If the records of two namespaces disagree about a tag, the record that was written last takes precedence.
     """
-    known: Meanings = {}
+    known: TagRecords = {}
     for image in images:
         name = _parse(image.name)
         if name is None:

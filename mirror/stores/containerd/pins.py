@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
     from mirror.stores import StoreEvent
     from mirror.stores.containerd.client import Containerd
-    from mirror.stores.containerd.connection import Absence
+    from mirror.stores.containerd.connection import ReconnectBackoff
     from mirror.stores.containerd.content import ContentDirectory
 else:
     __getattr__ = released.names_of(__name__)
@@ -98,7 +98,7 @@ class Pins:
         namespaces: Sequence[str],
         bytes_max: int | Share,
         content: ContentDirectory,
-        absence: Absence,
+        absence: ReconnectBackoff,
         *,
         guard: DiskGuard | None = None,
         image_gc_percent: int = IMAGE_GC_PERCENT,

@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 from google.protobuf.empty_pb2 import Empty
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.api.runtime_pb2 import ImageSpec, PullImageRequest, PullImageResponse, VersionResponse
 
@@ -100,4 +100,4 @@ async def _call(method: Any, request: Any, timeout_s: float) -> Any:
         return await method(request, timeout=timeout_s)
     except grpc.aio.AioRpcError as error:
         unimplemented = error.code() is grpc.StatusCode.UNIMPLEMENTED
-        raise (NoCriError if unimplemented else UnavailableError)(in_words(error)) from error
+        raise (NoCriError if unimplemented else UnavailableError)(describe_error(error)) from error

@@ -15,7 +15,7 @@ from mirror.core.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest
 from mirror.core.threads import in_thread
 from mirror.stores.blob_files import closed_on_failure
 from mirror.stores.containerd import labels
-from mirror.stores.containerd.connection import Absence, connect
+from mirror.stores.containerd.connection import ReconnectBackoff, connect
 from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.ingests import find_ingest
 from mirror.stores.containerd.moved_root import RootWatch, ask_directory
@@ -75,7 +75,7 @@ class ContainerdStore:
     def __init__(self, settings: ContainerdSettings, guard: DiskGuard | None = None) -> None:
         self._guard = guard
         self._settings = settings
-        self._absence = Absence(settings.socket)
+        self._absence = ReconnectBackoff(settings.socket)
         self._names = ImageNames(settings.socket, settings.namespaces, settings.reconcile_interval_s, self._absence)
         self._directory: ContentDirectory | None = None
         self._root: RootWatch | None = None

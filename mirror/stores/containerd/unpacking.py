@@ -24,7 +24,7 @@ import grpc
 import grpc.aio
 from google.protobuf.empty_pb2 import Empty
 
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.api import leases_pb2, types_pb2
 from mirror.stores.containerd.api import unpacking_pb2 as api
@@ -225,7 +225,9 @@ class Unpacker:
         except grpc.aio.AioRpcError as error:
             if error.code() is fine:
                 return answer()
-            raise UnavailableError(f"containerd failed at {method.rpartition('.')[2]}: {in_words(error)}") from error
+            raise UnavailableError(
+                f"containerd failed at {method.rpartition('.')[2]}: {describe_error(error)}"
+            ) from error
         return reply
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     from mirror.stores import StoreEvent
-    from mirror.stores.containerd.connection import Absence
+    from mirror.stores.containerd.connection import ReconnectBackoff
     from mirror.stores.containerd.content import ContentDirectory
 else:  # names of the first release
     __getattr__ = released.names_of(__name__)
@@ -28,7 +28,9 @@ else:  # names of the first release
 class Unpinned:
     """Takes the place of `mirror.stores.containerd.pins.Pins` while pins are off, and has the same methods."""
 
-    def __init__(self, socket: Path, namespaces: Sequence[str], content: ContentDirectory, absence: Absence) -> None:
+    def __init__(
+        self, socket: Path, namespaces: Sequence[str], content: ContentDirectory, absence: ReconnectBackoff
+    ) -> None:
         self._socket = socket
         self._namespaces = tuple(namespaces)
         self._absence = absence

@@ -13,7 +13,7 @@ from tests.waiting import until
 
 
 async def test_images_in_use_are_reported_with_whether_each_was_there_before_its_pod(lab: Lab, monkeypatch) -> None:
-    monkeypatch.setattr(in_use, "LOOK_S_MIN", 0.1)
+    monkeypatch.setattr(in_use, "LIST_INTERVAL_S_MIN", 0.1)
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
     await publish_pause(registry, node.directory / "pause")

@@ -19,7 +19,7 @@ from mirror.core.oci import parse_image_name
 from mirror.prefetch import staging
 from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.in_use import ImagesInUse
-from mirror.prefetch.jobs import Source, Wish
+from mirror.prefetch.jobs import JobRequest, Source
 from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.pullers import PullFailedError
 from mirror.prefetch.runtime_puller import RuntimePuller, lease_name
@@ -250,7 +250,7 @@ async def test_the_disk_of_the_snapshots_is_not_filled_beyond_the_limit(lab: Lab
     async with own_disk_for_snapshots(node, 400) as disk, tmpfs(tmp_path / "content", 100) as content:
         scene.images = RuntimePuller(node.socket, content, OwnClient(registry.url, None), lambda: None)
         async with scene.working():
-            scene.wishes.add(Wish("registry.test/lib/inflating:v1", Source.COMMAND))
+            scene.wishes.add(JobRequest("registry.test/lib/inflating:v1", Source.COMMAND))
             peak = 0.0
             async with asyncio.timeout(WITHIN_S):
                 while not scene.counted.results or await leases(node):
@@ -264,5 +264,5 @@ async def test_the_disk_of_the_snapshots_is_not_filled_beyond_the_limit(lab: Lab
 
             await until(freed, WITHIN_S)
             await run("fallocate", "--length", str(320 * MEGABYTE), disk / "of-containers")
-            scene.wishes.add(Wish(small.name, Source.COMMAND))
+            scene.wishes.add(JobRequest(small.name, Source.COMMAND))
             assert "is 80 % full" in (await scene.ended(small.name)).reason

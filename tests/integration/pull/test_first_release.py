@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.p2p.cluster.keys import USE_GROUP, Use, UseWord
+from mirror.p2p.cluster.keys import USE_GROUP, Use, UseFlag
 from tests.integration.agents import ROUTER_PORT, Agent, all_met, all_see, observer
 from tests.lab import Lab
 from tests.lab.pods import create_container, pod, publish_pause
@@ -52,7 +52,7 @@ async def test_an_agent_of_the_first_release_ignores_but_forwards_the_keys_of_im
         await create_container(today, one, image.name)
         published = {
             Use(image.name, image.root.digest).key,
-            *(each.value for each in UseWord if each is not UseWord.NEW),
+            *(each.value for each in UseFlag if each is not UseFlag.NEW),
         }
 
         async def heard() -> bool:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from mirror.core.content import resuming
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from tests.integration.agents import Agent, start_agents
 from tests.lab import Image, Lab, Login, Node, Registry
 from tests.lab.process import run
@@ -157,7 +157,7 @@ async def test_when_a_leader_is_killed_the_others_resume_from_the_bytes_they_hav
 async def test_when_the_coordinator_is_killed_no_pull_fails_or_waits(herd: Herd) -> None:
     image = await herd.registry.publish("lib/app:v1", [60 * MEGABYTE])
     await herd.slow_down()
-    roster = Roster(Place("n1", ""), [Place(node.name, "") for node in herd.nodes[1:]])
+    roster = Roster(LiveMember("n1", ""), [LiveMember(node.name, "") for node in herd.nodes[1:]])
     coordinator, _, _ = roster.in_cluster(f"{herd.registry.name} {next(iter(image.layers()))}".encode())
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(herd.pull(image))

@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 
 from mirror.ci.downloads import DOWNLOADS_MAX, Downloads
-from mirror.ci.tokens import Authenticated
+from mirror.ci.tokens import AuthenticatedRegistries
 from mirror.core.content.source import read_all
 from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.oci import ByteRange, Digest
-from mirror.p2p.transfers.single_flight import Shared, Transfers
+from mirror.p2p.transfers.single_flight import SharedSource, Transfers
 from mirror.p2p.transfers.spool import Spool
 from tests.fakes import BLOB, DATA, FakePeer, FakeRegistry, FakeStore
 from tests.waiting import until
@@ -24,9 +24,9 @@ BLOBS = [DOCKERS.by_digest(Digest.of(b"%d" % number)) for number in range(DOWNLO
 
 @asynccontextmanager
 async def downloads_from(peer, directory, spool_bytes=10**9, *, is_remote=True, registry=None, login=None):
-    registries = Authenticated(registry or FakeRegistry(), None, lambda _: asyncio.sleep(0, login))
+    registries = AuthenticatedRegistries(registry or FakeRegistry(), None, lambda _: asyncio.sleep(0, login))
     async with Transfers(Spool(directory, spool_bytes), FakeStore(), lambda *_: None) as transfers:
-        pull = Shared(transfers, peer, peer)
+        pull = SharedSource(transfers, peer, peer)
         yield Downloads(pull, FakeStore(), transfers, lambda _: is_remote, peers=peer, registries=registries)
 
 

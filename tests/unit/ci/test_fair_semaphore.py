@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from mirror.ci.fair_semaphore import CLIENT, Turns
+from mirror.ci.fair_semaphore import CLIENT, FairSemaphore
 from tests.simulated_time import run
 
 
@@ -16,7 +16,7 @@ def start_times(requests: list[tuple[str, object]]) -> list[int]:
     """When each (client, key) starts, if one turn runs at a time and takes a second."""
 
     async def scene() -> list[int]:
-        turns, clock = Turns(1, 1), asyncio.get_running_loop().time
+        turns, clock = FairSemaphore(1, 1), asyncio.get_running_loop().time
         began = clock()
 
         async def work(client: str, key: object) -> int:
@@ -40,7 +40,7 @@ def test_a_shared_turn_starts_when_the_first_of_its_clients_is_next() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_the_limits_hold_and_no_turn_is_lost_when_callers_give_up(seed: int) -> None:
     async def scene() -> None:
-        rng, turns, running, seen = random.Random(seed), Turns(3, 2), Counter(), set()
+        rng, turns, running, seen = random.Random(seed), FairSemaphore(3, 2), Counter(), set()
 
         async def work(client: str, patience_s: float) -> None:
             CLIENT.set(client)

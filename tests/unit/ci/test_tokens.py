@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from mirror.ci.tokens import Authenticated
+from mirror.ci.tokens import AuthenticatedRegistries
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.upstream.error_responses import REDIRECTED_HEADER
 from tests.fakes import BLOB
@@ -21,7 +21,7 @@ class Hub:
     def __init__(self, login: str = "paid") -> None:
         self.login, self.logins, self.accounts, self.failures = login, [], {}, {}
         self.challenge = (("WWW-Authenticate", 'Bearer realm="https://auth.test/token"'),)
-        self.source = Authenticated(self, self.token, lambda _: asyncio.sleep(0, self.login))
+        self.source = AuthenticatedRegistries(self, self.token, lambda _: asyncio.sleep(0, self.login))
 
     async def token(self, _registry, _challenge, login):
         self.logins.append(login)

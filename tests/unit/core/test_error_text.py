@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from gossip.errors import EpochFileError
-from mirror.core.error_text import in_words
+from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.runtime import open_runtime
 from tests.ports import free_port
@@ -34,7 +34,7 @@ async def failure(url: str) -> str:
         with pytest.raises((aiohttp.ClientError, TimeoutError)) as raised:
             async with session.get(url):
                 pass
-    return in_words(raised.value)
+    return describe_error(raised.value)
 
 
 async def test_a_refused_connection_and_an_unknown_host_have_plain_messages() -> None:
@@ -72,19 +72,19 @@ def test_a_file_error_names_the_file_and_the_cause(tmp_path: Path) -> None:
     for path, expected in ((tmp_path / "none", "No such file or directory"), (tmp_path, "Is a directory")):
         with pytest.raises(OSError, match="Errno") as raised:
             path.read_bytes()
-        assert in_words(raised.value) == f"{path}: {expected}"
+        assert describe_error(raised.value) == f"{path}: {expected}"
 
 
 def test_other_errors_keep_their_own_message_without_internals() -> None:
-    assert in_words(ValueError("a URL with a blank")) == "a URL with a blank"
-    assert in_words(ValueError()) == "ValueError"
-    assert in_words(EpochFileError(2, "cannot read the epoch file")) == "cannot read the epoch file"
-    assert in_words(OSError("it is no host name")) == "it is no host name"
+    assert describe_error(ValueError("a URL with a blank")) == "a URL with a blank"
+    assert describe_error(ValueError()) == "ValueError"
+    assert describe_error(EpochFileError(2, "cannot read the epoch file")) == "cannot read the epoch file"
+    assert describe_error(OSError("it is no host name")) == "it is no host name"
     both = OSError("Multiple exceptions: [Errno 101] Connect call failed ('::1', 9), [Errno 111] Connect call failed")
-    assert in_words(both) == "the connection was refused"
+    assert describe_error(both) == "the connection was refused"
     untrusted = ssl.SSLCertVerificationError(1, "[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed (_ssl.c:1)")
     untrusted.verify_message = "self-signed certificate"
-    assert in_words(untrusted) == "the certificate is not trusted: self-signed certificate"
+    assert describe_error(untrusted) == "the certificate is not trusted: self-signed certificate"
 
 
 async def test_a_missing_containerd_socket_has_a_plain_message(tmp_path: Path) -> None:

@@ -12,11 +12,11 @@ from mirror.config.settings.settings import Settings
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import ClusterUses
-from mirror.p2p.cluster.keys import Use, UseWord, content_key
+from mirror.p2p.cluster.keys import Use, UseFlag, content_key
 from mirror.prefetch import automatic, copies
 from mirror.prefetch import new_node as joining
 from mirror.prefetch.automatic import Automatic
-from mirror.prefetch.jobs import Source, State, Wishes
+from mirror.prefetch.jobs import JobQueue, Source, State
 from tests.unit.prefetch.shared_cluster import SharedCluster
 from tests.waiting import until
 
@@ -44,7 +44,7 @@ class Stage:
         for each in self.others:
             each.tell({APP, SECRET})
         self.node = self.cluster.add("new")
-        self.wishes = Wishes(lambda: asyncio.get_running_loop().time())
+        self.wishes = JobQueue(lambda: asyncio.get_running_loop().time())
         self.settings = Settings(name="new", **settings)
         images = FakeImages()
         self.automatic = Automatic(
@@ -71,9 +71,9 @@ class Stage:
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
-    monkeypatch.setattr(automatic, "LOOK_S", 0.001)
+    monkeypatch.setattr(automatic, "POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(automatic, "COPIES_S", 0.001)
-    monkeypatch.setattr(copies, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(copies, "SHORTAGE_DELAY_S", 0.01)
     monkeypatch.setattr(joining, "ALONE_S", 0.01)
 
 
@@ -108,9 +108,9 @@ async def test_a_node_advertises_its_images_only_while_a_member_needs_them():
         stage.automatic.used(frozenset({APP}))
         await until(lambda: stage.automatic.joined)
         assert not stage.node.keys
-        stage.others[0].say(UseWord.WANTED)
+        stage.others[0].say(UseFlag.WANTED)
         await until(lambda: APP.key in stage.node.keys)
-        assert UseWord.TOLD.value in stage.node.keys
+        assert UseFlag.TOLD.value in stage.node.keys
         stage.others[0].say()
         await until(lambda: not stage.node.keys)
 

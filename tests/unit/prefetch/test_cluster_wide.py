@@ -12,8 +12,8 @@ from gossip.wire.messages import QUESTION_BYTES_MAX
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.prefetch import cluster_wide as rollout_module
 from mirror.prefetch.cluster_wide import KEEPS_OLD_BUILD, LACKS_NEW_BUILD, TOO_OLD, Rollout, Rollouts
-from mirror.prefetch.jobs import WISHES_MAX, Source, State, Wish, Wishes
-from mirror.prefetch.messages import WORD, answer_members, read_reports, write_question
+from mirror.prefetch.jobs import JOBS_MAX, JobQueue, JobRequest, Source, State
+from mirror.prefetch.messages import REQUEST_PREFIX, answer_members, read_reports, write_question
 from tests.waiting import until
 
 IMAGE = "registry.test/lib/app:v1"
@@ -27,7 +27,7 @@ class Nodes:
     """Other nodes, which respond as agents do. The function `work` advances their jobs between two requests."""
 
     def __init__(self, *names):
-        self.wishes = {name: Wishes(lambda: 0.0) for name in names}
+        self.wishes = {name: JobQueue(lambda: 0.0) for name in names}
         self.pushed = {name: {} for name in (*names, "leader")}
         self.silent = set()
         self.most = 0
@@ -129,7 +129,7 @@ async def test_a_node_whose_agent_restarts_gets_the_job_again():
             wishes.ends(image, seconds=1)
         else:
             restarted.append(name)
-            nodes.wishes[name] = Wishes(lambda: 0.0)
+            nodes.wishes[name] = JobQueue(lambda: 0.0)
 
     assert await led(nodes, nodes.rollout(), do) == {"a": ("done", "")}
     assert restarted
@@ -155,27 +155,27 @@ async def test_a_running_prefetch_stays_listed_while_later_ones_finish():
 
 
 def test_a_full_queue_is_reported_as_a_failure():
-    wishes = Wishes(lambda: 0.0)
-    for number in range(WISHES_MAX):
-        wishes.add(Wish(f"registry.test/app:{number}", Source.JOIN))
+    wishes = JobQueue(lambda: 0.0)
+    for number in range(JOBS_MAX):
+        wishes.add(JobRequest(f"registry.test/app:{number}", Source.JOIN))
     answer = answer_members(wishes, lambda *_: b"")("leader", write_question([IMAGE], wish=True))
     assert [(each.state, "64" in each.reason) for each in read_reports(answer)] == [(State.FAILED, True)]
 
 
 def test_the_largest_response_fits_into_a_gossip_message():
-    wishes = Wishes(lambda: 0.0)
-    for number in range(WISHES_MAX):
+    wishes = JobQueue(lambda: 0.0)
+    for number in range(JOBS_MAX):
         for source in (Source.JOIN, Source.CONFIGURED):
             image = f"{'r' * 60}.test/{'n' * 250}:{'t' * 120}{source.name[0]}{number}"
-            wishes.add(Wish(image, source))
+            wishes.add(JobRequest(image, source))
             wishes.fails(image, "\x00\U0001f40c" * 10_000)
     answer = answer_members(wishes, lambda *_: b"")("leader", write_question([], wish=False))
     assert len(answer) < QUESTION_BYTES_MAX
-    assert len(read_reports(answer)) == WISHES_MAX
+    assert len(read_reports(answer)) == JOBS_MAX
 
 
 def test_other_requests_go_to_the_next_handler():
-    answer = answer_members(Wishes(lambda: 0.0), lambda who, what: who.encode() + what)
+    answer = answer_members(JobQueue(lambda: 0.0), lambda who, what: who.encode() + what)
     assert answer("a", b'["claim"]') == b'a["claim"]'
 
 
@@ -183,9 +183,9 @@ def test_other_requests_go_to_the_next_handler():
     "question", [b"", b"1", b"[]", b"{}", b'{"images": 1}', b'{"images": ["A B"]}', b'{"images": ["a"], "wish": 1']
 )
 def test_a_malformed_request_is_rejected_and_adds_no_job(question):
-    wishes = Wishes(lambda: 0.0)
+    wishes = JobQueue(lambda: 0.0)
     with pytest.raises(ValueError):  # noqa: PT011 (any is what gossip expects)
-        answer_members(wishes, lambda *_: b"")("leader", WORD + question)
+        answer_members(wishes, lambda *_: b"")("leader", REQUEST_PREFIX + question)
     assert not wishes.all()
 
 
@@ -202,7 +202,7 @@ async def test_a_node_is_done_with_a_pushed_tag_only_if_it_pulled_the_last_push(
     nodes = Nodes("informed", "delayed", "cut off", "pulling", "old")
     for name, pushed in nodes.pushed.items():
         pushed[IMAGE] = "first" if name in {"delayed", "cut off"} else "second"
-    nodes.wishes["pulling"].add(Wish(IMAGE, Source.COMMAND))
+    nodes.wishes["pulling"].add(JobRequest(IMAGE, Source.COMMAND))
     nodes.wishes["pulling"].pulls(IMAGE)
     pulled, ask = {}, nodes.ask
 

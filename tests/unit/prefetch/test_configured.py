@@ -7,16 +7,16 @@ import time
 
 from mirror.prefetch import configured
 from mirror.prefetch.configured import follow_configuration
-from mirror.prefetch.jobs import State, Wishes
+from mirror.prefetch.jobs import JobQueue, State
 from tests.waiting import until
 
 WITHIN_S = 5.0
 
 
 async def test_jobs_follow_the_configured_list_and_are_added_again_periodically(monkeypatch):
-    for name, seconds in {"START_S": 0, "LOOK_S": 0.01, "AGAIN_S": 0.2}.items():
+    for name, seconds in {"START_S": 0, "POLL_INTERVAL_S": 0.01, "AGAIN_S": 0.2}.items():
         monkeypatch.setattr(configured, name, seconds)
-    wishes, images = Wishes(time.monotonic), ["a", "b"]
+    wishes, images = JobQueue(time.monotonic), ["a", "b"]
     following = asyncio.create_task(follow_configuration(wishes, lambda: images))
 
     async def waiting(*wanted):

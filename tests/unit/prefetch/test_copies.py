@@ -7,19 +7,19 @@ from hypothesis import strategies as st
 
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import ClusterUses
-from mirror.p2p.cluster.keys import UseWord, content_key
-from mirror.p2p.cluster.rendezvous import Place
-from mirror.prefetch.copies import AGAIN_S, PATIENCE_S, TURN_S, TURNS_MAX, Copies, Shortages, Spread
+from mirror.p2p.cluster.keys import UseFlag, content_key
+from mirror.p2p.cluster.rendezvous import LiveMember
+from mirror.prefetch.copies import AGAIN_S, SHORTAGE_DELAY_S, TURN_S, TURNS_MAX, Copies, Shortages, Spread
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 
-places = st.builds(Place, st.uuids().map(str), st.sampled_from(["", "a", "b", "c"]))
+places = st.builds(LiveMember, st.uuids().map(str), st.sampled_from(["", "a", "b", "c"]))
 ROOT, LAYER = Digest.of(b"root"), Digest.of(b"layer")
 IMAGES = {ROOT: {ROOT, LAYER}}
 
 
 @given(st.binary(min_size=1), st.integers(1, 5), st.sets(places, max_size=8), st.sets(places, max_size=8))
 def test_the_chosen_nodes_make_enough_copies_and_no_more(
-    image: bytes, wanted: int, holders: set[Place], others: set[Place]
+    image: bytes, wanted: int, holders: set[LiveMember], others: set[LiveMember]
 ) -> None:
     before = Spread(image, wanted, list(holders), list(others - holders))
     turn = before.in_turn()[: before.lacking()]
@@ -29,35 +29,37 @@ def test_the_chosen_nodes_make_enough_copies_and_no_more(
     assert len(after) <= max(len(holders) + 1, wanted)
 
 
-@given(st.binary(min_size=1), st.permutations([Place(str(each), "ab"[each % 2]) for each in range(9)]))
-def test_all_nodes_compute_the_same_order_of_candidates(image: bytes, others: list[Place]) -> None:
+@given(st.binary(min_size=1), st.permutations([LiveMember(str(each), "ab"[each % 2]) for each in range(9)]))
+def test_all_nodes_compute_the_same_order_of_candidates(image: bytes, others: list[LiveMember]) -> None:
     assert Spread(image, 2, [], others).in_turn() == Spread(image, 2, [], sorted(others, key=str)).in_turn()
 
 
 def test_zones_without_a_copy_come_first() -> None:
-    others = [Place("here", "a"), Place("there", "b"), Place("also", "b"), Place("far", "c")]
-    order = Spread(b"image", 3, [Place("holder", "a")], others).in_turn()
+    others = [LiveMember("here", "a"), LiveMember("there", "b"), LiveMember("also", "b"), LiveMember("far", "c")]
+    order = Spread(b"image", 3, [LiveMember("holder", "a")], others).in_turn()
     assert {order[0], order[1]} in ({"there", "far"}, {"also", "far"})
-    assert Spread(b"image", 2, [Place("x", "a"), Place("y", "a")], others).lacking() == 1, "they are in one zone"
-    assert Spread(b"image", 1, [Place("x", "a")], others).lacking() == 0
+    assert Spread(b"image", 2, [LiveMember("x", "a"), LiveMember("y", "a")], others).lacking() == 1, (
+        "they are in one zone"
+    )
+    assert Spread(b"image", 1, [LiveMember("x", "a")], others).lacking() == 0
 
 
 def test_the_first_node_acts_after_two_minutes_of_shortage_and_others_join_later() -> None:
     shortages = Shortages()
-    spread = Spread(b"image", 1, [], [Place("one", ""), Place("two", "")])
+    spread = Spread(b"image", 1, [], [LiveMember("one", ""), LiveMember("two", "")])
     first, second = spread.in_turn()
     assert not any(shortages.is_turn(name, spread, 100) for name in (first, second))
-    assert not shortages.is_turn(first, spread, 99 + PATIENCE_S)
-    assert shortages.is_turn(first, spread, 100 + PATIENCE_S)
-    assert not shortages.is_turn(second, spread, 100 + PATIENCE_S)
-    assert shortages.is_turn(second, spread, 100 + PATIENCE_S + TURN_S)
-    assert not shortages.is_turn(first, Spread(b"image", 1, [Place("three", "")], []), 200 + PATIENCE_S)
-    assert not shortages.is_turn(first, spread, 300 + PATIENCE_S), "it begins anew"
+    assert not shortages.is_turn(first, spread, 99 + SHORTAGE_DELAY_S)
+    assert shortages.is_turn(first, spread, 100 + SHORTAGE_DELAY_S)
+    assert not shortages.is_turn(second, spread, 100 + SHORTAGE_DELAY_S)
+    assert shortages.is_turn(second, spread, 100 + SHORTAGE_DELAY_S + TURN_S)
+    assert not shortages.is_turn(first, Spread(b"image", 1, [LiveMember("three", "")], []), 200 + SHORTAGE_DELAY_S)
+    assert not shortages.is_turn(first, spread, 300 + SHORTAGE_DELAY_S), "it begins anew"
 
 
 def test_a_limited_number_of_nodes_try_an_image_that_none_can_fetch() -> None:
     shortages = Shortages()
-    spread = Spread(b"image", 2, [], [Place(f"node-{number}", "") for number in range(100)])
+    spread = Spread(b"image", 2, [], [LiveMember(f"node-{number}", "") for number in range(100)])
     shortages.is_turn("node-0", spread, 0)
     acting = [each.name for each in spread.others if shortages.is_turn(each.name, spread, 30 * 24 * 3600)]
     assert len(acting) == 2 * TURNS_MAX
@@ -72,7 +74,7 @@ def copying_node(cluster: SharedCluster, name: str, *content: Digest) -> tuple[S
     node = cluster.add(name)
     node.add_all(content_key(each) for each in content)
     uses = ClusterUses(node)  # type: ignore[arg-type]
-    uses.say(UseWord.COPIES)
+    uses.say(UseFlag.COPIES)
     return node, Copies(node, uses)  # type: ignore[arg-type]
 
 
@@ -81,21 +83,21 @@ def test_a_manifest_without_its_layers_is_not_a_copy() -> None:
     copying_node(cluster, "discards", ROOT)
     _, copies = copying_node(cluster, "empty")
     assert to_fetch_now(copies, 0) == []
-    cluster.nodes["discards"].remove(UseWord.COPIES.value)
-    assert to_fetch_now(copies, PATIENCE_S) == [ROOT]
+    cluster.nodes["discards"].remove(UseFlag.COPIES.value)
+    assert to_fetch_now(copies, SHORTAGE_DELAY_S) == [ROOT]
     copying_node(cluster, "whole", ROOT, LAYER)
-    assert to_fetch_now(copies, PATIENCE_S) == []
+    assert to_fetch_now(copies, SHORTAGE_DELAY_S) == []
 
 
 def test_a_deleted_image_is_not_fetched_again_for_half_a_day() -> None:
     cluster = SharedCluster()
     node, copies = copying_node(cluster, "only", ROOT, LAYER)
     to_fetch_now(copies, 0)
-    node.keys = {UseWord.COPIES.value}
-    for at in (1.0, PATIENCE_S + 10, AGAIN_S):
+    node.keys = {UseFlag.COPIES.value}
+    for at in (1.0, SHORTAGE_DELAY_S + 10, AGAIN_S):
         assert to_fetch_now(copies, at) == []
     assert to_fetch_now(copies, AGAIN_S + 10) == []
-    assert to_fetch_now(copies, AGAIN_S + 10 + PATIENCE_S) == [ROOT]
+    assert to_fetch_now(copies, AGAIN_S + 10 + SHORTAGE_DELAY_S) == [ROOT]
 
 
 def test_a_runtime_that_discards_layers_makes_no_copies() -> None:

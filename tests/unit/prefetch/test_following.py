@@ -16,12 +16,12 @@ from mirror.p2p.cluster import image_updates as updates
 from mirror.p2p.cluster.image_updates import ClusterUpdates, Update
 from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.keys import content_key
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination.messages import Part
 from mirror.prefetch import following
 from mirror.prefetch import predictions as guesses
-from mirror.prefetch.following import Following
-from mirror.prefetch.jobs import Wishes
+from mirror.prefetch.following import RolloutFollower
+from mirror.prefetch.jobs import JobQueue
 from mirror.prefetch.leaders import Leaders
 from tests.simulation.rollout_day import image
 from tests.unit.prefetch.shared_cluster import SharedCluster
@@ -30,8 +30,8 @@ from tests.unit.prefetch.shared_cluster import SharedCluster
 class Machine:
     def __init__(self, cluster, clock, *running, patterns="true", platform="linux/amd64"):
         self.node = cluster.add(f"node-{len(cluster.nodes)}", **{PLATFORM: platform})
-        self.uses, self.wishes, self.counted = ClusterUses(self.node), Wishes(clock), []
-        self.following = Following(
+        self.uses, self.wishes, self.counted = ClusterUses(self.node), JobQueue(clock), []
+        self.following = RolloutFollower(
             self.node,
             self.uses,
             self.wishes,
@@ -198,7 +198,7 @@ class Herd:
 
     def __init__(self):
         self.part, self.questions = None, 0
-        roster = Roster(Place("me", ""), [Place("leader", ""), Place("other", "")])
+        roster = Roster(LiveMember("me", ""), [LiveMember("leader", ""), LiveMember("other", "")])
         self.leaders = Leaders(lambda: roster, lambda *_: Part(leaders=("leader",)), self.part_of, spool_bytes_max=400)
 
     async def part_of(self, name, _registry, _digest):
@@ -208,7 +208,7 @@ class Herd:
 
 @pytest.mark.parametrize("end", ["holder", "leader", "timeout"])
 async def test_a_blob_is_asked_for_only_when_some_node_can_serve_it(machine, clock, monkeypatch, end):
-    monkeypatch.setattr(following, "HOLDER_LOOK_S", 0)
+    monkeypatch.setattr(following, "HOLDER_POLL_S", 0)
     first, second, herd = machine(OLD), machine(OLD), Herd()
     request = Request(parse_image_name(NEW.image)[0], Kind.BLOB, Digest.of(b"layer"))
     await second.following.await_holder(request, herd.leaders)  # without a rollout there is nothing to wait for

@@ -10,7 +10,7 @@ import pytest
 
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.keys import Use
-from mirror.prefetch.in_use import LOOK_S_MIN, SETTLE_S, ImagesInUse, found_here, uses
+from mirror.prefetch.in_use import LIST_INTERVAL_S_MIN, SETTLE_S, ImagesInUse, images_were_present, uses
 from mirror.stores.containerd.api.images_pb2 import Image
 from mirror.stores.containerd.cri import Container
 from tests.simulated_time import run
@@ -49,13 +49,17 @@ def test_a_container_without_a_valid_image_record_is_ignored() -> None:
 
 def test_an_image_was_already_there_if_it_is_older_than_the_pod() -> None:
     known = records(IMAGE_ID, at=5)
-    assert found_here([container()], {"pod": 6 * 10**9}, known) == [True]
-    assert found_here([container()], {"pod": 4 * 10**9}, known) == [False]
-    assert found_here([container(restarts=1)], {"pod": 4 * 10**9}, known) == [], "a restart does not wait for the image"
-    assert found_here([container()], {}, known) == []
+    assert images_were_present([container()], {"pod": 6 * 10**9}, known) == [True]
+    assert images_were_present([container()], {"pod": 4 * 10**9}, known) == [False]
+    assert images_were_present([container(restarts=1)], {"pod": 4 * 10**9}, known) == [], (
+        "a restart does not wait for the image"
+    )
+    assert images_were_present([container()], {}, known) == []
 
 
-@pytest.mark.parametrize("announced_s", [LOOK_S_MIN - 0.1, LOOK_S_MIN + 0.1, LOOK_S_MIN + SETTLE_S - 0.1])
+@pytest.mark.parametrize(
+    "announced_s", [LIST_INTERVAL_S_MIN - 0.1, LIST_INTERVAL_S_MIN + 0.1, LIST_INTERVAL_S_MIN + SETTLE_S - 0.1]
+)
 def test_containers_are_listed_again_after_every_event_has_settled(announced_s: float) -> None:
     looks = []
 
@@ -63,7 +67,7 @@ def test_containers_are_listed_again_after_every_event_has_settled(announced_s: 
         yield "an earlier container"
         await asyncio.sleep(announced_s)
         yield "this container"
-        await asyncio.sleep(2 * LOOK_S_MIN)
+        await asyncio.sleep(2 * LIST_INTERVAL_S_MIN)
 
     async def look():
         looks.append(asyncio.get_running_loop().time())

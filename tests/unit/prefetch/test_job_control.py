@@ -13,14 +13,14 @@ from mirror.prefetch import pods as pods_module
 from mirror.prefetch import worker as worker_module
 from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl
-from mirror.prefetch.jobs import Source, State, Wish
+from mirror.prefetch.jobs import JobRequest, Source, State
 from mirror.prefetch.pods import RESUME_S, Lookups, PodPulls
 from mirror.pull.oci_api.endpoints import ANSWER_S_MAX
 from tests.unit.prefetch.test_pods import answer
 from tests.unit.prefetch.worker_scene import DIGEST, IMAGE, PINNED, Scene, Staged
 from tests.waiting import until
 
-ROLLOUT = Wish(PINNED, Source.ROLLOUT)
+ROLLOUT = JobRequest(PINNED, Source.ROLLOUT)
 
 
 class TwoLayers(Staged):

@@ -10,7 +10,7 @@ from gossip.state.or_set import Epoch
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.keys import Use
-from mirror.prefetch.new_node import ALONE_S, TELLING_S, Hearing, alike, most_used
+from mirror.prefetch.new_node import ADVERTISING_S_MAX, ALONE_S, StartupWait, most_used, similar_members
 
 OLD, NEW = Digest.of(b"old"), Digest.of(b"new")
 
@@ -53,14 +53,14 @@ def test_established_nodes_of_the_same_zone_and_platform_are_preferred() -> None
         member("arm", platform="linux/arm64"),
         member("new"),
     )
-    assert alike(me, [near, far, arm, new], [new]) == [near]
-    assert alike(me, [far, arm], []) == [far], "the first node of a zone uses other zones"
-    assert alike(me, [new, far], [new, far]) == [new], "new nodes are used if all nodes are new"
-    assert alike(me, [arm], []) == []
+    assert similar_members(me, [near, far, arm, new], [new]) == [near]
+    assert similar_members(me, [far, arm], []) == [far], "the first node of a zone uses other zones"
+    assert similar_members(me, [new, far], [new, far]) == [new], "new nodes are used if all nodes are new"
+    assert similar_members(me, [arm], []) == []
 
 
 def test_a_new_node_decides_once_the_others_have_advertised_their_images() -> None:
-    hearing = Hearing(100.0)
+    hearing = StartupWait(100.0)
     assert not hearing.is_over(101, [], [], behind=False)
     old_agent = member("old", platform="")
     assert not hearing.is_over(102, [*NODES, old_agent], NODES, behind=True)
@@ -68,10 +68,10 @@ def test_a_new_node_decides_once_the_others_have_advertised_their_images() -> No
     assert hearing.is_over(103, [*NODES, old_agent], NODES, behind=False), (
         "an agent of an earlier release is not waited for"
     )
-    assert hearing.is_over(102 + TELLING_S, NODES, [], behind=True), "it does not wait for ever"
+    assert hearing.is_over(102 + ADVERTISING_S_MAX, NODES, [], behind=True), "it does not wait for ever"
 
 
 def test_the_first_node_of_a_cluster_has_nothing_to_wait_for() -> None:
-    hearing = Hearing(100.0)
+    hearing = StartupWait(100.0)
     assert not hearing.is_over(99 + ALONE_S, [], [], behind=False)
     assert hearing.is_over(100 + ALONE_S, [], [], behind=False)

@@ -11,7 +11,7 @@ from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.p2p.cluster.image_updates import Update
 from mirror.p2p.cluster.keys import Use, content_key
 from mirror.prefetch import update_checks as vetting
-from mirror.prefetch.update_checks import Vetting
+from mirror.prefetch.update_checks import UpdateChecker
 from tests.simulation.rollout_day import image
 from tests.unit.prefetch.shared_cluster import SharedCluster
 from tests.waiting import until
@@ -21,7 +21,7 @@ OLD, BY_TAG, BY_DIGEST = image("app:1.0"), image("app:1.1"), image("app@", 2)
 
 @pytest.fixture
 async def node(monkeypatch):
-    monkeypatch.setattr(vetting, "LOOK_S", 0.001)
+    monkeypatch.setattr(vetting, "POLL_INTERVAL_S", 0.001)
     node = SimpleNamespace(member=SharedCluster().add("first"), announced=[], asked=[], refusal=None)
 
     async def check_exists(_repository, _reference, authorization):
@@ -29,7 +29,7 @@ async def node(monkeypatch):
         if node.refusal:
             raise node.refusal
 
-    node.vetting = Vetting(node.member, SimpleNamespace(check_exists=check_exists))
+    node.vetting = UpdateChecker(node.member, SimpleNamespace(check_exists=check_exists))
     running = asyncio.create_task(node.vetting.run(node.announced.append))
     yield node
     running.cancel()
@@ -47,7 +47,7 @@ async def test_a_pull_is_announced_only_when_the_runtime_has_stored_its_manifest
 
 
 async def test_an_image_that_a_verifier_rejects_is_never_announced(node, monkeypatch, caplog):
-    monkeypatch.setattr(vetting, "VETTING_S_MAX", 0.01)
+    monkeypatch.setattr(vetting, "CHECK_S_MAX", 0.01)
     with caplog.at_level("INFO"):
         for _ in range(3 * vetting.PENDING_MAX):
             node.vetting.submit(Update(OLD.digest, BY_TAG, confirmed=False), None)

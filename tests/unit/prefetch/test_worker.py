@@ -13,7 +13,7 @@ from mirror.core.errors import UnavailableError
 from mirror.core.oci import Kind, parse_image_name
 from mirror.prefetch import worker as worker_module
 from mirror.prefetch.arrivals import Arrived
-from mirror.prefetch.jobs import Source, State, Wish
+from mirror.prefetch.jobs import JobRequest, Source, State
 from mirror.prefetch.pullers import PullFailedError
 from tests.unit.prefetch.test_pods import answer
 from tests.unit.prefetch.worker_scene import DIGEST, IMAGE, PINNED, Scene
@@ -22,16 +22,16 @@ from tests.waiting import until
 
 @pytest.fixture
 def scene(tmp_path, monkeypatch):
-    monkeypatch.setattr(worker_module, "LOOK_S", 0.02)
+    monkeypatch.setattr(worker_module, "PROGRESS_POLL_S", 0.02)
     monkeypatch.setattr(worker_module, "AGAIN_S", 0.02)
     return Scene(tmp_path)
 
 
 async def test_a_missing_image_is_pulled_and_a_present_one_is_not(scene):
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         assert (await scene.ended()).state is State.DONE
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         assert (await scene.ended()).state is State.PRESENT
         await until(lambda: scene.images.dropped)
     assert len(scene.images.begun) == 1
@@ -41,7 +41,7 @@ async def test_a_missing_image_is_pulled_and_a_present_one_is_not(scene):
 async def test_a_pull_yields_to_a_pod_and_resumes_after_the_quiet_period(scene):
     scene.images.gate.clear()
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         await until(lambda: scene.images.begun)
         layer = answer(*parse_image_name("registry.test/other:v1"))
         scene.pods.answered(layer)
@@ -59,7 +59,7 @@ async def test_a_pull_yields_to_a_pod_and_resumes_after_the_quiet_period(scene):
 async def test_a_full_disk_fails_the_job_before_the_pull_starts(scene):
     scene.limits.prefetch_disk_percent_max = 0
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         status = await scene.ended()
     assert status.state is State.FAILED
     assert "prefetch_disk_percent_max is 0" in status.reason
@@ -71,7 +71,7 @@ async def test_an_image_that_would_fill_the_disk_is_given_up_when_its_size_is_kn
     scene.images.gate.clear()
     scene.arrived = Arrived(0, 10**18)
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         status = await scene.ended()
     assert "would be" in status.reason
     assert scene.images.cancelled == 1
@@ -80,8 +80,8 @@ async def test_an_image_that_would_fill_the_disk_is_given_up_when_its_size_is_kn
 async def test_a_refused_image_fails_with_the_reason_and_the_next_job_runs(scene):
     scene.images.failing = [PullFailedError("the registry refuses it")]
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
-        scene.wishes.add(Wish("registry.test/b:1", Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
+        scene.wishes.add(JobRequest("registry.test/b:1", Source.CONFIGURED))
         assert (await scene.ended("registry.test/b:1")).state is State.DONE
         assert scene.wishes.get(IMAGE).reason == "the registry refuses it"
 
@@ -89,19 +89,19 @@ async def test_a_refused_image_fails_with_the_reason_and_the_next_job_runs(scene
 async def test_an_unavailable_runtime_is_retried_a_limited_number_of_times(scene):
     scene.images.failing = [UnavailableError("it is away")] * 3
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         assert (await scene.ended()).state is State.DONE
         scene.images.there.clear()
         scene.images.failing = [UnavailableError("it is away")] * 100
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         assert (await scene.ended()).reason == "it is away"
 
 
 async def test_an_unexpected_exception_fails_one_job_and_not_the_agent(scene, caplog):
     scene.images.failing = [KeyError("oddity")]
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
-        scene.wishes.add(Wish("registry.test/b:1", Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
+        scene.wishes.add(JobRequest("registry.test/b:1", Source.CONFIGURED))
         assert (await scene.ended("registry.test/b:1")).state is State.DONE
     assert "KeyError" in scene.wishes.get(IMAGE).reason
     assert "oddity" in caplog.text
@@ -110,7 +110,7 @@ async def test_an_unexpected_exception_fails_one_job_and_not_the_agent(scene, ca
 async def test_nothing_is_pulled_while_mirroring_is_off(scene):
     scene.mirroring = False
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         await until(lambda: scene.wishes.get(IMAGE).reason)
         assert not scene.images.begun
         scene.mirroring = True
@@ -119,14 +119,14 @@ async def test_nothing_is_pulled_while_mirroring_is_off(scene):
 
 async def test_a_deleted_image_is_fetched_again_only_for_a_command(scene):
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         await scene.ended()
         scene.images.there.clear()
-        scene.wishes.add(Wish(IMAGE, Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         status = await scene.ended()
         assert "deleted" in status.reason
         assert scene.wishes.next_in_s() > worker_module.DELETED_S - 60
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         assert (await scene.ended()).state is State.DONE
 
 
@@ -134,7 +134,7 @@ async def test_a_deleted_image_is_fetched_again_only_for_a_command(scene):
 async def test_automatic_jobs_pull_only_public_images(scene, source):
     scene.private = True
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, source))
+        scene.wishes.add(JobRequest(IMAGE, source))
         assert "not public" in (await scene.ended()).reason
     assert not scene.images.begun
 
@@ -147,7 +147,7 @@ async def test_credentials_are_read_for_each_pull(scene, tmp_path, caplog):
             scene.limits.prefetch_auth_file.write_text(json.dumps({"auths": {"registry.test": login}}))
             scene.images.there.clear()
             with caplog.at_level(logging.DEBUG):
-                scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+                scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
                 await scene.ended()
     assert [login.password for _, login in scene.images.begun] == ["first", "second"]
     assert "first" not in caplog.text
@@ -156,7 +156,7 @@ async def test_credentials_are_read_for_each_pull(scene, tmp_path, caplog):
 async def test_stopping_the_worker_cancels_the_pull(scene):
     scene.images.gate.clear()
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         await until(lambda: scene.images.begun)
     assert scene.images.cancelled == 1
 
@@ -164,10 +164,10 @@ async def test_stopping_the_worker_cancels_the_pull(scene):
 @pytest.mark.parametrize(
     ("wish", "private", "staged"),
     [
-        (Wish(PINNED, Source.ROLLOUT), False, True),
-        (Wish(PINNED, Source.COPIES), True, True),
-        (Wish(IMAGE, Source.JOIN, DIGEST), True, True),
-        (Wish(IMAGE, Source.JOIN, DIGEST), False, False),
+        (JobRequest(PINNED, Source.ROLLOUT), False, True),
+        (JobRequest(PINNED, Source.COPIES), True, True),
+        (JobRequest(IMAGE, Source.JOIN, DIGEST), True, True),
+        (JobRequest(IMAGE, Source.JOIN, DIGEST), False, False),
     ],
 )
 async def test_predicted_and_private_images_are_staged_without_credentials(scene, tmp_path, wish, private, staged):
@@ -182,7 +182,7 @@ async def test_predicted_and_private_images_are_staged_without_credentials(scene
 async def test_nothing_of_a_protected_registry_is_staged(scene):
     scene.protected = True
     async with scene.working():
-        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        scene.wishes.add(JobRequest(PINNED, Source.ROLLOUT))
         assert "protected" in (await scene.ended(PINNED)).reason
     assert not scene.staged.begun
 
@@ -192,7 +192,7 @@ async def test_an_unresponsive_registry_is_waited_for_once_and_its_images_are_st
     scene.registry_away = True
     async with scene.working():
         for number in range(5):
-            scene.wishes.add(Wish(f"registry.test/app{number}:v1", Source.JOIN, DIGEST))
+            scene.wishes.add(JobRequest(f"registry.test/app{number}:v1", Source.JOIN, DIGEST))
         await until(lambda: scene.wishes.is_settled(Source.JOIN))
     assert (len(scene.staged.there), scene.asked) == (5, 1)
 
@@ -200,7 +200,7 @@ async def test_an_unresponsive_registry_is_waited_for_once_and_its_images_are_st
 async def test_staged_images_are_released_when_the_disk_fills(scene, monkeypatch):
     monkeypatch.setattr(worker_module, "EXPIRE_S", 0.01)
     async with scene.working():
-        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        scene.wishes.add(JobRequest(PINNED, Source.ROLLOUT))
         await scene.ended(PINNED)
         await asyncio.sleep(0.05)
         assert scene.staged.there
@@ -210,9 +210,9 @@ async def test_staged_images_are_released_when_the_disk_fills(scene, monkeypatch
 
 async def test_staging_ends_when_a_pod_pulls_the_same_image_by_its_tag(scene):
     scene.staged.gate.clear()
-    scene.pods.named = lambda *_: scene.wishes.withdraw(Wish(PINNED, Source.ROLLOUT))
+    scene.pods.named = lambda *_: scene.wishes.withdraw(JobRequest(PINNED, Source.ROLLOUT))
     async with scene.working():
-        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        scene.wishes.add(JobRequest(PINNED, Source.ROLLOUT))
         await until(lambda: scene.staged.begun)
         repository, tag = parse_image_name(IMAGE)
         scene.pods.resolved(Request(repository, Kind.MANIFEST, tag, user_agent="crane/v0.20"), DIGEST)
@@ -228,10 +228,10 @@ async def test_a_very_slow_download_lets_other_jobs_go_first(scene, monkeypatch,
     scene.images.gate.clear()
     scene.arrived = arrived
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         await asyncio.sleep(0.15)
         assert not scene.images.cancelled, "nothing waits"
-        scene.wishes.add(Wish(PINNED, Source.ROLLOUT))
+        scene.wishes.add(JobRequest(PINNED, Source.ROLLOUT))
         await (scene.ended(PINNED) if crawls else asyncio.sleep(0.15))
         assert bool(scene.staged.there) == crawls
         scene.images.gate.set()
@@ -242,8 +242,8 @@ async def test_an_image_that_no_source_has_now_does_not_hold_up_the_next(scene, 
     monkeypatch.setattr(worker_module, "AGAIN_S", 60.0)
     scene.images.failing = [UnavailableError("no source gives it now")]
     async with scene.working():
-        scene.wishes.add(Wish(IMAGE, Source.COMMAND))
-        scene.wishes.add(Wish("registry.test/b:1", Source.CONFIGURED))
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
+        scene.wishes.add(JobRequest("registry.test/b:1", Source.CONFIGURED))
         assert (await scene.ended("registry.test/b:1")).state is State.DONE
         assert scene.wishes.get(IMAGE).state is State.WAITING
 
@@ -253,6 +253,6 @@ async def test_a_command_pulls_a_pushed_tag_again_because_a_new_build_may_have_m
     image = "skvaller.internal/app:dev"
     scene.images.there.add(image)
     async with scene.working():
-        scene.wishes.add(Wish(image, source))
+        scene.wishes.add(JobRequest(image, source))
         await scene.ended(image)
     assert len(scene.images.begun) == pulls

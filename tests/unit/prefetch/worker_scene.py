@@ -11,9 +11,9 @@ from pathlib import Path
 from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest
-from mirror.prefetch.jobs import Wishes
+from mirror.prefetch.jobs import JobQueue
 from mirror.prefetch.pods import PodPulls
-from mirror.prefetch.worker import Surroundings, Worker
+from mirror.prefetch.worker import Worker, WorkerDependencies
 from tests.waiting import until
 
 IMAGE = "registry.test/lib/app:v1"
@@ -86,7 +86,7 @@ class Counted:
 
 class Scene:
     def __init__(self, tmp_path):
-        self.wishes = Wishes(time.monotonic)
+        self.wishes = JobQueue(time.monotonic)
         self.images = Images(tmp_path)
         self.staged = Staged(tmp_path)
         self.registry_away = self.protected = False
@@ -127,7 +127,7 @@ class Scene:
 
     @asynccontextmanager
     async def working(self):
-        dependencies = Surroundings(
+        dependencies = WorkerDependencies(
             self.pods,
             self,
             lambda: self.limits,

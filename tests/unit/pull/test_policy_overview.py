@@ -6,14 +6,14 @@ from pathlib import Path
 
 from mirror.p2p.cluster.protection import Protection
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
-from mirror.pull.policy_overview import rules_in_force
+from mirror.pull.policy_overview import effective_rules
 from mirror.upstream.endpoints import FOR_ALL, Endpoint, ExistingHosts, Registries
 
 
 def test_the_effective_rules_are_listed_for_each_registry() -> None:
     own = {"registry.corp": RegistryPolicy(authorize=Authorize.UPSTREAM), "open.corp": RegistryPolicy()}
     policy = Policy(own, others=Protection.of([("open.corp", True), ("quay.io", True)]))
-    rules = {each["registry"]: each for each in rules_in_force(policy, {"docker.io": ["X-Api-Key"]})}
+    rules = {each["registry"]: each for each in effective_rules(policy, {"docker.io": ["X-Api-Key"]})}
     assert {name: (each["authorize"], each["protected_by_others"]) for name, each in rules.items()} == {
         "*": ("open", False),
         "docker.io": ("open", False),

@@ -17,7 +17,7 @@ import pytest
 from mirror.core.content.chunks import read_piece
 from mirror.core.content.resuming import RESUMES_MAX
 from mirror.core.content.source import Content, Request, read_all
-from mirror.core.content.trace import RequestTrace, What
+from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import CorruptError, NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository
@@ -402,7 +402,7 @@ async def test_with_verify_always_nodes_share_transfers_except_for_a_suspect_blo
     for digest, leads in ((DIGEST, True), (doubted, False)):
         request = replace(BLOB.by_digest(digest), trace=RequestTrace())
         await read(await relaying.verifying_pull.open(request))
-        assert (What.LED in [step.what for step in request.trace.steps]) == leads
+        assert (StepKind.LED in [step.what for step in request.trace.steps]) == leads
 
 
 async def test_with_verify_always_a_range_is_served_from_an_object_that_is_hashed_whole(relaying: Node) -> None:

@@ -10,7 +10,7 @@ import pytest
 from mirror.core.content.source import Content, Request
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
-from mirror.p2p.cluster.keys import Known
+from mirror.p2p.cluster.keys import TagStatus
 from mirror.pull.authorization import Authorization
 from mirror.pull.policy import TAG_MOMENT_S, Authorize, Deleted, Policy, RegistryPolicy, Unreachable
 from mirror.pull.policy import Tags as Rule
@@ -93,7 +93,7 @@ class Stage:
             kept=self.kept.append,
         )
 
-    def knows(self, known: Known) -> None:
+    def knows(self, known: TagStatus) -> None:
         self.heard.tags[Tag("v1")] = known
 
 
@@ -107,14 +107,14 @@ async def meaning(tags: Tags, request: Request = V1) -> Digest:
 
 
 async def test_the_registry_resolves_a_tag_however_fresh_the_clusters_answer_is(stage: Stage) -> None:
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     assert await meaning(stage.tags()) == NEW
     assert stage.heard.tags[Tag("v1")].verified == NEW, "the answer is published"
     assert stage.heard.remembered == [NEW], "the store records it"
 
 
 async def test_the_registrys_refusal_is_relayed_even_for_a_known_tag(stage: Stage) -> None:
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     stage.upstream.failure = RefusedError(401)
     with pytest.raises(RefusedError):
         await meaning(stage.tags())
@@ -124,9 +124,9 @@ async def test_a_tag_resolves_to_its_last_known_image_while_the_registry_is_down
     stage.upstream.failure = UnavailableError("down")
     with pytest.raises(UnavailableError):
         await meaning(stage.tags())
-    stage.knows(Known(stored=OLD))
+    stage.knows(TagStatus(stored=OLD))
     assert await meaning(stage.tags()) == OLD
-    stage.knows(Known(NEW, 1, stored=OLD))
+    stage.knows(TagStatus(NEW, 1, stored=OLD))
     assert await meaning(stage.tags()) == NEW, "the registry's answer outranks a stored image"
 
 
@@ -135,7 +135,7 @@ async def test_an_answer_that_another_node_gets_during_the_wait_is_used(stage: S
     stage.upstream.going_on.clear()
     asking = asyncio.create_task(meaning(stage.tags()))
     await asyncio.sleep(0.01)
-    stage.knows(Known(NEW, 1))
+    stage.knows(TagStatus(NEW, 1))
     stage.upstream.going_on.set()
     assert await asking == NEW
 
@@ -144,7 +144,7 @@ def test_an_answer_that_comes_after_the_wait_is_kept_for_the_next_pull() -> None
     async def scene() -> None:
         stage = Stage()
         stage.upstream.going_on.clear()
-        stage.knows(Known(OLD, 1))
+        stage.knows(TagStatus(OLD, 1))
         assert await meaning(stage.tags()) == OLD
         stage.upstream.going_on.set()
         await asyncio.sleep(0.01)
@@ -172,7 +172,7 @@ def test_a_pull_does_not_join_a_request_that_hangs() -> None:
 def test_time_without_cpu_does_not_count_towards_the_wait() -> None:
     async def scene() -> None:
         stage, loop = Stage(), asyncio.get_running_loop()
-        stage.knows(Known(OLD, 1))
+        stage.knows(TagStatus(OLD, 1))
         stage.upstream.going_on.clear()
         resolving = asyncio.create_task(meaning(stage.tags()))
         for _ in range(22):  # the request takes this many loop iterations, and each is a second late
@@ -189,7 +189,7 @@ async def test_only_its_own_registry_resolves_a_tag_of_a_loopback_name(stage: St
     request = Request(Repository(registry, "app"), Kind.MANIFEST, Tag("v1"))
     for rules, mirrored in ({}, False), ({"*": RegistryPolicy()}, False), ({registry: RegistryPolicy()}, True):
         assert Policy(rules).mirrors(request.repository, request.reference) is mirrored
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     assert await meaning(stage.tags(), request) == NEW
     stage.upstream.failure = UnavailableError("refused")
     with pytest.raises(UnavailableError):
@@ -214,7 +214,7 @@ def test_a_pull_of_an_unknown_tag_waits_as_long_as_the_request_takes() -> None:
 
 async def test_with_cluster_the_registry_is_not_asked_until_the_ttl_is_over(stage: Stage) -> None:
     tags = stage.tags(tags=Rule.CLUSTER, tag_ttl_s=60)
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     for after in (0, 30, 59):
         stage.now = NOW + after
         assert await meaning(tags) == OLD
@@ -227,7 +227,7 @@ async def test_a_shared_answer_is_dated_when_the_registry_sent_it(stage: Stage) 
     tags = stage.tags(tags=Rule.CLUSTER, tag_ttl_s=60)
     stage.together.age_s = 4.0
     assert await meaning(tags) == NEW
-    assert stage.heard.tags[Tag("v1")] == Known(NEW, int(NOW) - 4)
+    assert stage.heard.tags[Tag("v1")] == TagStatus(NEW, int(NOW) - 4)
     stage.now = NOW + 57
     assert await meaning(tags) == NEW
     assert len(stage.upstream.asked) == 2, "the answer is a minute old"
@@ -235,7 +235,7 @@ async def test_a_shared_answer_is_dated_when_the_registry_sent_it(stage: Stage) 
 
 @pytest.mark.parametrize(("rule", "age_max_s"), [(Rule.UPSTREAM, TAG_MOMENT_S), (Rule.CLUSTER, 60.0)])
 async def test_the_policy_limits_the_age_of_a_shared_answer(stage: Stage, rule: Rule, age_max_s: float) -> None:
-    stage.knows(Known(OLD, 1, invalidated_at=7))
+    stage.knows(TagStatus(OLD, 1, invalidated_at=7))
     await meaning(stage.tags(tags=rule, tag_ttl_s=60))
     assert stage.together.asked == [(age_max_s, 7)], "and not from before the invalidation"
 
@@ -246,23 +246,23 @@ async def test_each_node_asks_a_protected_registry_itself(stage: Stage) -> None:
 
 
 async def test_with_cluster_a_stored_image_does_not_count_as_a_fresh_answer(stage: Stage) -> None:
-    stage.knows(Known(stored=OLD))
+    stage.knows(TagStatus(stored=OLD))
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
 
 async def test_with_cluster_an_invalidation_makes_the_next_pull_ask(stage: Stage) -> None:
-    stage.knows(Known(OLD, int(NOW), invalidated_at=int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW), invalidated_at=int(NOW)))
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
 
 async def test_with_cluster_the_registry_is_asked_if_no_node_holds_the_known_image(stage: Stage) -> None:
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     stage.objects.held = {NEW}
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
 
 async def test_an_answer_dated_in_the_future_is_not_fresh(stage: Stage) -> None:
-    stage.knows(Known(OLD, int(NOW) + 3600))
+    stage.knows(TagStatus(OLD, int(NOW) + 3600))
     assert await meaning(stage.tags(tags=Rule.CLUSTER)) == NEW
 
 
@@ -290,7 +290,7 @@ async def test_a_client_after_an_invalidation_does_not_join_an_earlier_request(s
     tags = stage.tags()
     before = asyncio.create_task(meaning(tags))
     await asyncio.sleep(0)
-    stage.knows(Known(invalidated_at=int(NOW)))
+    stage.knows(TagStatus(invalidated_at=int(NOW)))
     after = asyncio.create_task(meaning(tags))
     await asyncio.sleep(0)
     stage.upstream.going_on.set()
@@ -317,10 +317,10 @@ async def test_clients_with_different_credentials_share_no_request(stage: Stage)
 
 
 async def test_only_authorized_clients_get_cached_tags_of_a_protected_registry(stage: Stage) -> None:
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     tags = stage.tags(tags=Rule.CLUSTER, authorize=Authorize.UPSTREAM)
     assert await meaning(tags) == NEW, "the first request goes to the registry"
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     assert await meaning(tags) == OLD
     assert len(stage.upstream.asked) == 1
 
@@ -329,7 +329,7 @@ async def test_only_authorized_clients_get_cached_tags_of_a_protected_registry(s
 async def test_unauthorized_clients_get_a_protected_tag_in_an_outage_only_with_unreachable_open(
     stage: Stage, unreachable: Unreachable
 ) -> None:
-    stage.knows(Known(OLD, int(NOW)))
+    stage.knows(TagStatus(OLD, int(NOW)))
     stage.upstream.failure = UnavailableError("down")
     tags = stage.tags(authorize=Authorize.UPSTREAM, unreachable=unreachable)
     if unreachable is Unreachable.OPEN:
@@ -342,16 +342,16 @@ async def test_unauthorized_clients_get_a_protected_tag_in_an_outage_only_with_u
 @pytest.mark.parametrize(
     ("status", "rules", "known", "logged"),
     [
-        (404, {}, Known(OLD, 1), 'set deleted = "keep" in [registries."registry.test"]'),
-        (404, KEEP | {"authorize": Authorize.UPSTREAM}, Known(OLD, 1), "protected registry"),
-        (404, KEEP, Known(OLD, 1, recalled=True), "the tag was invalidated"),
-        (404, KEEP, Known(Digest.of(b"held by nobody"), 1), ""),
-        (401, KEEP, Known(OLD, 1), ""),
-        (403, KEEP, Known(OLD, 1), ""),
+        (404, {}, TagStatus(OLD, 1), 'set deleted = "keep" in [registries."registry.test"]'),
+        (404, KEEP | {"authorize": Authorize.UPSTREAM}, TagStatus(OLD, 1), "protected registry"),
+        (404, KEEP, TagStatus(OLD, 1, recalled=True), "the tag was invalidated"),
+        (404, KEEP, TagStatus(Digest.of(b"held by nobody"), 1), ""),
+        (401, KEEP, TagStatus(OLD, 1), ""),
+        (403, KEEP, TagStatus(OLD, 1), ""),
     ],
 )
 async def test_a_refusal_is_relayed_unless_the_rule_keeps_a_deleted_tag(
-    stage: Stage, caplog: pytest.LogCaptureFixture, status: int, rules: dict[str, object], known: Known, logged: str
+    stage: Stage, caplog: pytest.LogCaptureFixture, status: int, rules: dict[str, object], known: TagStatus, logged: str
 ) -> None:
     stage.knows(known)
     stage.upstream.failure = RefusedError(status)
@@ -364,7 +364,7 @@ async def test_a_refusal_is_relayed_unless_the_rule_keeps_a_deleted_tag(
 async def test_a_deleted_tag_that_is_kept_is_served_logged_and_counted(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stage.knows(Known(OLD, 1))
+    stage.knows(TagStatus(OLD, 1))
     stage.upstream.failure = RefusedError(404)
     assert await meaning(stage.tags(**KEEP)) == OLD
     assert f"1 node holds {OLD}" in caplog.text

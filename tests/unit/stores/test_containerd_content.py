@@ -356,7 +356,7 @@ async def test_an_object_that_arrives_during_its_inspection_is_not_taken_for_dam
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     digest = Digest.of(b"late")
-    is_whole = content.is_whole
+    is_whole = content.is_intact
 
     def slow_look(file: Path, wanted: Digest) -> bool:
         try:
@@ -364,7 +364,7 @@ async def test_an_object_that_arrives_during_its_inspection_is_not_taken_for_dam
         finally:
             add(tmp_path, b"late")
 
-    monkeypatch.setattr(content, "is_whole", slow_look)
+    monkeypatch.setattr(content, "is_intact", slow_look)
     directory = ContentDirectory(tmp_path, 60)
     with pytest.raises(NotFoundError):
         await directory.open(digest)

@@ -7,7 +7,7 @@ import pytest
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.stores import TagRemoved, TagSet
 from mirror.stores.containerd.api.images_pb2 import Image
-from mirror.stores.containerd.names import meanings, read_sources
+from mirror.stores.containerd.names import read_sources, tag_records
 from mirror.stores.tags import TagRecord, changes
 
 OLD, NEW = Digest.of(b"old"), Digest.of(b"new")
@@ -28,7 +28,7 @@ def record(name: str, digest: Digest | str = OLD, at: int = 1) -> Image:
     ],
 )
 def test_a_record_with_a_tag_is_a_name(name: str, repository: Repository, tag: str) -> None:
-    assert meanings([record(name, at=7)]) == {(repository, Tag(tag)): TagRecord(OLD, 7)}
+    assert tag_records([record(name, at=7)]) == {(repository, Tag(tag)): TagRecord(OLD, 7)}
 
 
 @pytest.mark.parametrize(
@@ -44,17 +44,17 @@ def test_a_record_with_a_tag_is_a_name(name: str, repository: Repository, tag: s
     ],
 )
 def test_a_record_without_a_registry_and_a_tag_is_ignored(name: str) -> None:
-    assert meanings([record(name)]) == {}
+    assert tag_records([record(name)]) == {}
 
 
 @pytest.mark.parametrize("digest", ["", "sha256:short", "md5:00000000000000000000000000000000"])
 def test_a_record_with_an_invalid_digest_is_ignored(digest: str) -> None:
-    assert meanings([record("docker.io/library/nginx:1.27", digest)]) == {}
+    assert tag_records([record("docker.io/library/nginx:1.27", digest)]) == {}
 
 
 def test_of_two_namespaces_that_disagree_the_last_one_written_wins() -> None:
     older, newer = record("docker.io/library/nginx:1", OLD, 1), record("docker.io/library/nginx:1", NEW, 2)
-    assert meanings([older, newer]) == meanings([newer, older]) == {(NGINX, Tag("1")): TagRecord(NEW, 2)}
+    assert tag_records([older, newer]) == tag_records([newer, older]) == {(NGINX, Tag("1")): TagRecord(NEW, 2)}
 
 
 def test_a_tag_is_reported_when_it_is_created_moved_and_deleted() -> None:
@@ -71,8 +71,8 @@ def test_a_tag_that_was_pulled_again_is_reported_with_its_new_time() -> None:
 
 
 def test_a_tag_that_one_of_two_namespaces_loses_is_still_there() -> None:
-    both = meanings([record("docker.io/library/nginx:1"), record("docker.io/library/nginx:1")])
-    one = meanings([record("docker.io/library/nginx:1")])
+    both = tag_records([record("docker.io/library/nginx:1"), record("docker.io/library/nginx:1")])
+    one = tag_records([record("docker.io/library/nginx:1")])
     assert changes(both, one) == []
 
 

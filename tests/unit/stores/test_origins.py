@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mirror.core.oci import Repository
-from mirror.stores.origins import ATTRIBUTE, ORIGINS_BYTES_MAX, note_origins, read_origins
+from mirror.stores.origins import ATTRIBUTE, ORIGINS_BYTES_MAX, read_origins, record_origins
 from tests.attributes import require_attributes
 
 ONE, TWO = Repository("docker.io", "library/nginx"), Repository("10.0.0.1:5000", "lib/app")
@@ -24,15 +24,15 @@ def file(tmp_path: Path) -> Path:
 
 def test_recorded_origins_are_read_back(file: Path) -> None:
     assert read_origins(file) == frozenset()
-    note_origins(file, [ONE, TWO])
+    record_origins(file, [ONE, TWO])
     assert read_origins(file) == {ONE, TWO}
-    note_origins(file, [TWO])
+    record_origins(file, [TWO])
     assert read_origins(file) == {TWO}
 
 
 def test_origins_beyond_the_size_limit_are_omitted(file: Path) -> None:
     many = {Repository("docker.io", f"library/{number:050}") for number in range(100)}
-    note_origins(file, many)
+    record_origins(file, many)
     assert read_origins(file) < many
     assert 0 < len(os.getxattr(file, ATTRIBUTE)) <= ORIGINS_BYTES_MAX
 
@@ -43,5 +43,5 @@ def test_invalid_lines_in_the_attribute_are_skipped(file: Path) -> None:
 
 
 def test_a_missing_file_has_no_origins(tmp_path: Path) -> None:
-    note_origins(tmp_path / "nowhere", [ONE])
+    record_origins(tmp_path / "nowhere", [ONE])
     assert read_origins(tmp_path / "nowhere") == frozenset()

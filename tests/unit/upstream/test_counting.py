@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mirror.core.content.source import Request, read_all
-from mirror.core.content.trace import What
+from mirror.core.content.trace import StepKind
 from mirror.core.errors import SourceError
 from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, Registries
@@ -20,13 +20,13 @@ REPOSITORY = Repository("registry.test", "lib/app")
 @pytest.mark.parametrize(
     ("status", "noted"),
     [
-        ("404 Not Found", What.ABSENT),
-        ("401 Unauthorized", What.REFUSED),
-        ("429 Too Many Requests", What.OVER_QUOTA),
-        ("500 Internal Server Error", What.UNAVAILABLE),
+        ("404 Not Found", StepKind.ABSENT),
+        ("401 Unauthorized", StepKind.REFUSED),
+        ("429 Too Many Requests", StepKind.OVER_QUOTA),
+        ("500 Internal Server Error", StepKind.UNAVAILABLE),
     ],
 )
-async def test_a_refusal_is_noted_for_every_kind_of_request(status: str, noted: What) -> None:
+async def test_a_refusal_is_noted_for_every_kind_of_request(status: str, noted: StepKind) -> None:
     async with (
         scripted(answering(status, ["Content-Length: 0"])) as server,
         Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from mirror.upstream import dns as names
-from mirror.upstream.dns import Names
+from mirror.upstream.dns import DnsCache
 from tests.simulated_time import run
 
 
@@ -32,7 +32,7 @@ class Servers:
         monkeypatch.setattr(names, "resolve", resolve)
 
 
-async def ask(known: Names) -> str:
+async def ask(known: DnsCache) -> str:
     (result,) = await known.look_up("registry.test", 443, socket.AF_INET)
     return result["host"]
 
@@ -56,13 +56,13 @@ def note_waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 async def test_fresh_addresses_are_served_from_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    servers, known = Servers(monkeypatch), Names()
+    servers, known = Servers(monkeypatch), DnsCache()
     assert [await ask(known) for _ in range(3)] == ["192.0.2.1"] * 3
     assert servers.asked == 1
 
 
 async def test_a_name_that_does_not_exist_is_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    servers, known = Servers(monkeypatch), Names()
+    servers, known = Servers(monkeypatch), DnsCache()
     servers.address = OSError("no such name")
     for _ in range(2):
         with pytest.raises(OSError, match="no such name"):
@@ -72,7 +72,7 @@ async def test_a_name_that_does_not_exist_is_not_cached(monkeypatch: pytest.Monk
 
 @pytest.mark.usefixtures("forgetful")
 async def test_unresponsive_name_servers_are_waited_for_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    servers, known = Servers(monkeypatch), Names()
+    servers, known = Servers(monkeypatch), DnsCache()
     servers.address = None
     waited = note_waits(monkeypatch)
     for _ in range(3):
@@ -89,7 +89,7 @@ async def test_unresponsive_name_servers_are_waited_for_once(monkeypatch: pytest
 async def test_the_last_known_address_is_used_while_name_servers_are_unresponsive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    servers, known = Servers(monkeypatch), Names()
+    servers, known = Servers(monkeypatch), DnsCache()
     assert await ask(known) == "192.0.2.1"
     servers.address = None
     waited = note_waits(monkeypatch)
@@ -100,7 +100,7 @@ async def test_the_last_known_address_is_used_while_name_servers_are_unresponsiv
 
 async def test_the_least_recently_used_names_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(names, "NAMES_MAX", 2)
-    servers, known = Servers(monkeypatch), Names()
+    servers, known = Servers(monkeypatch), DnsCache()
     for port in (1, 2, 3, 3, 2, 1):
         await known.look_up("registry.test", port, socket.AF_INET)
     assert servers.asked == 4
@@ -111,14 +111,14 @@ def test_a_slow_name_server_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> No
         servers = Servers(monkeypatch)
         servers.address = None
         asyncio.get_running_loop().call_later(0.7, servers.answer.set)
-        return await ask(Names())
+        return await ask(DnsCache())
 
     assert run(main()) == "192.0.2.2"
 
 
 async def test_a_request_is_not_cancelled_with_the_lookup_of_a_dropped_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(names, "NAMES_MAX", 1)
-    servers, known = Servers(monkeypatch), Names()
+    servers, known = Servers(monkeypatch), DnsCache()
     servers.address = None
     waiting = asyncio.create_task(ask(known))
     while not servers.asked:

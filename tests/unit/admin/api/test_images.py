@@ -17,7 +17,7 @@ from mirror.admin.api.images import TRIES_MAX, Images
 from mirror.core.content.platforms import HERE
 from mirror.core.oci import DOCKER_LIST, OCI_MANIFEST, Digest, Tag, parse_image_name
 from mirror.p2p.cluster.index import Cluster
-from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
 from mirror.stores.oci_layout import OciLayout
 from tests.page.thousand import EPOCH, learn
 
@@ -39,7 +39,7 @@ def tagged(name: str, digest: Digest) -> list[bytes]:
     """The index keys of a node that has an image."""
     repository, tag = parse_image_name(name)
     assert isinstance(tag, Tag)
-    return sorted([TagElement(TagFact.STORED, 1, digest, tag_group(repository, tag)).key, content_key(digest)])
+    return sorted([TagKey(TagFact.STORED, 1, digest, tag_group(repository, tag)).key, content_key(digest)])
 
 
 def node_with(*others: tuple[str, str, list[bytes]]) -> Node:

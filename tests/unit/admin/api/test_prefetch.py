@@ -12,7 +12,7 @@ from gossip import Config, Node
 from mirror.admin.api.prefetch import Prefetching, choose, prefetch_routes, read_parallelism
 from mirror.p2p.cluster.index import JOBS
 from mirror.prefetch.cluster_wide import Rollouts
-from mirror.prefetch.jobs import Source, Wish, Wishes
+from mirror.prefetch.jobs import JobQueue, JobRequest, Source
 from tests.serving import serving
 from tests.unit.prefetch.test_cluster_wide import member
 
@@ -21,7 +21,7 @@ IMAGE = "registry.test/lib/app:v1"
 
 @pytest.fixture
 def wishes():
-    return Wishes(lambda: 0.0)
+    return JobQueue(lambda: 0.0)
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ async def test_an_invalid_request_is_refused_with_the_reason(client, query, said
 
 
 async def test_this_nodes_prefetch_jobs_are_listed(client, wishes):
-    wishes.add(Wish(IMAGE, Source.CONFIGURED))
+    wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
     shown = await get(client)
     assert [(each["image"], each["state"], each["sources"]) for each in shown["here"]] == [
         (IMAGE, "waiting", ["configured"])

@@ -9,7 +9,7 @@ from starlette.datastructures import QueryParams
 
 from gossip import Config, Node
 from mirror.admin.api import savings as module
-from mirror.admin.api.savings import RENEWED_MAX, Savings, answer_given
+from mirror.admin.api.savings import RENEWED_MAX, Savings, answer_served
 from mirror.core.observability.metrics import Metrics
 from tests.page.thousand import learn
 
@@ -50,7 +50,7 @@ async def test_the_cluster_total_is_the_sum_of_the_valid_reports() -> None:
         "saved_pulls": 18,
     }
     assert (savings_view["told"], savings_view["nodes"]) == (4, 5)
-    assert await answer_given(metrics)(QueryParams()) == {
+    assert await answer_served(metrics)(QueryParams()) == {
         "bytes": 0,
         "upstream_bytes": 30,
         "pulls": 0,
@@ -59,7 +59,7 @@ async def test_the_cluster_total_is_the_sum_of_the_valid_reports() -> None:
 
 
 async def test_a_large_cluster_is_polled_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TURN_S", 0.0)
+    monkeypatch.setattr(module, "POLL_INTERVAL_S_MIN", 0.0)
     names = [f"node-{number:03}" for number in range(3 * RENEWED_MAX)]
     asked: list[str] = []
 

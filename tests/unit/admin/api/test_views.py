@@ -23,12 +23,12 @@ from mirror.cli import main
 from mirror.commands.status import status_lines
 from mirror.config.settings.settings import load
 from mirror.core.content.source import Content, MemoryBody, Request
-from mirror.core.content.trace import What
+from mirror.core.content.trace import StepKind
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Repository, Tag
 from mirror.p2p.cluster.index import Cluster
-from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
 from mirror.p2p.transfers.single_flight import Transfers
 from mirror.p2p.transfers.spool import Spool
 from mirror.pull.oci_api.endpoints import create_registry
@@ -48,7 +48,7 @@ class PeerSource:
         return Descriptor(OCTET_STREAM, DIGEST, len(DATA))
 
     async def open(self, request: Request) -> Content:
-        request.trace.note(What.ABSENT, "store")
+        request.trace.note(StepKind.ABSENT, "store")
         descriptor = Descriptor(OCTET_STREAM, DIGEST, len(DATA))
         return Content(descriptor, range(len(DATA)), MemoryBody(DATA), "peer", "node-b")
 
@@ -95,7 +95,7 @@ def hold(node: Node, tag: str, data: bytes = DATA, repository: str = NGINX) -> N
     digest = Digest.of(data)
     node.add(content_key(digest))
     group = tag_group(Repository.parse(*repository.split("/", 1)), Tag.parse(tag))
-    node.add(TagElement(TagFact.STORED, int(time.time()), digest, group).key)
+    node.add(TagKey(TagFact.STORED, int(time.time()), digest, group).key)
 
 
 async def run(*arguments: str, capsys: pytest.CaptureFixture[str]) -> tuple[int, str, str]:
@@ -163,7 +163,7 @@ async def test_settings_are_shown_with_their_meaning_and_without_secrets(tmp_pat
 async def test_the_feed_starts_with_every_view_and_then_sends_only_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events_module, "TURN_S", 0.05)
+    monkeypatch.setattr(events_module, "POLL_INTERVAL_S", 0.05)
     names: list[str] = []
     async with shown(tmp_path) as agent, aiohttp.ClientSession() as session, asyncio.timeout(10):
         async with session.get(f"{agent.url}{PREFIX}/events") as response:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from mirror.admin.doctor import Finding, Level, NodeFacts, Places, diagnose, gather
+from mirror.admin.doctor import DoctorPaths, Finding, Level, NodeFacts, diagnose, gather
 from mirror.admin.doctor.docker import DockerFacts
 from mirror.admin.doctor.facts import PROBE_REGISTRY, HostsFile, PodmanMirror, Probe, Reach, Runtime
 from mirror.cli import main
@@ -657,7 +657,7 @@ async def test_gather_probes_the_ports_and_clocks_of_members(tmp_path: Path) -> 
             agent(members=[member | {"router_port": free_port()}], containerd_socket=str(tmp_path))
         ).encode()
         async with scripted(answering("200 OK", [f"Content-Length: {len(said)}"], said)) as local:
-            facts = await gather(Places(local.url, tmp_path / "certs.d", tmp_path / "config.toml"))
+            facts = await gather(DoctorPaths(local.url, tmp_path / "certs.d", tmp_path / "config.toml"))
     assert [(reach.use, reach.error == "") for reach in facts.reach] == [
         ("peer", True),
         ("publish", True),
@@ -673,7 +673,7 @@ async def test_gather_probes_only_seeds_that_are_addresses_of_other_agents(tmp_p
     me = {"address": HOST, "router_port": one}
     said = json.dumps(agent(members=[], seeds=seeds, me=me, containerd_socket=str(tmp_path))).encode()
     async with scripted(answering("200 OK", [f"Content-Length: {len(said)}"], said)) as local:
-        facts = await gather(Places(local.url, tmp_path / "certs.d", tmp_path / "config.toml"))
+        facts = await gather(DoctorPaths(local.url, tmp_path / "certs.d", tmp_path / "config.toml"))
     assert {(seed.address, seed.port) for seed in facts.seeds} - {("::1", other)} == {
         (HOST, other),
         ("nowhere.invalid", 1),
@@ -691,7 +691,7 @@ async def test_an_invalid_response_gives_no_clock_offset(tmp_path: Path, answer:
         ports = {"peer_port": port, "publish_port": port, "router_port": port}
         said = json.dumps(agent(members=[{"name": "b", "address": HOST, "zone": ""} | ports])).encode()
         async with scripted(answering("200 OK", [f"Content-Length: {len(said)}"], said)) as local:
-            facts = await gather(Places(local.url, tmp_path, tmp_path / "config.toml", tmp_path / "socket"))
+            facts = await gather(DoctorPaths(local.url, tmp_path, tmp_path / "config.toml", tmp_path / "socket"))
     assert not facts.clock_offsets_s
 
 
@@ -716,7 +716,7 @@ async def test_gather_reads_hosts_files_and_records_their_errors(
     (tmp_path / "_default").mkdir()
     if text is not None:
         (tmp_path / "_default/hosts.toml").write_text(text)
-    facts = await gather(Places(f"http://{HOST}:{free_port()}", tmp_path, tmp_path / "c", tmp_path / "socket"))
+    facts = await gather(DoctorPaths(f"http://{HOST}:{free_port()}", tmp_path, tmp_path / "c", tmp_path / "socket"))
     assert facts.hosts is not None
     assert right(facts.hosts[0])
 
@@ -735,7 +735,7 @@ async def test_podman_may_use_the_mirror_by_path_or_by_port(tmp_path: Path) -> N
     async with scripted(answering("200 OK", [f"Content-Length: {len(said)}"], said)) as local:
         ports = (RegistryPort("docker.io", 29996),)
         configure(RegistriesConf(file, local.url, ["docker.io", "quay.io"], ports=ports))
-        facts = await gather(Places(local.url, tmp_path, tmp_path / "c", tmp_path / "socket", file))
+        facts = await gather(DoctorPaths(local.url, tmp_path, tmp_path / "c", tmp_path / "socket", file))
     findings = [finding for finding in diagnose(facts) if finding.check == "podman"]
     assert [(finding.level, finding.what) for finding in findings] == [
         (Level.OK, "podman asks the mirror for docker.io, quay.io.")
@@ -748,7 +748,7 @@ async def test_podman_is_reported_if_a_later_file_overrides_the_registry(tmp_pat
     async with scripted(answering("200 OK", [f"Content-Length: {len(said)}"], said)) as local:
         configure(RegistriesConf(file, local.url, ["docker.io", "quay.io"]))
         put(tmp_path, "registries.conf.d/zzz.conf", '[[registry]]\nlocation = "docker.io"\ninsecure = true\n')
-        facts = await gather(Places(local.url, tmp_path, tmp_path / "c", tmp_path / "socket", file))
+        facts = await gather(DoctorPaths(local.url, tmp_path, tmp_path / "c", tmp_path / "socket", file))
     good, outdated, outranked = (finding for finding in diagnose(facts) if finding.check == "podman")
     assert good.what == "podman asks the mirror for quay.io."
     assert f"--mirror {local.url} --mode prepend --registry docker.io --registry quay.io" in outdated.remedy
@@ -761,7 +761,7 @@ async def test_podman_is_reported_if_a_later_file_overrides_the_registry(tmp_pat
 async def test_a_drop_in_that_cannot_be_read_is_no_finding(tmp_path: Path, text: str) -> None:
     (tmp_path / "r.conf.d").mkdir()
     (tmp_path / "r.conf.d" / DROP_IN).write_text(text)
-    facts = await gather(Places(URL, tmp_path, tmp_path / "c", tmp_path / "socket", tmp_path / "r.conf"))
+    facts = await gather(DoctorPaths(URL, tmp_path, tmp_path / "c", tmp_path / "socket", tmp_path / "r.conf"))
     assert facts.podman == ()
     assert facts.podman_review is None
 

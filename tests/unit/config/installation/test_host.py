@@ -11,10 +11,10 @@ from mirror.config.installation import host as place
 
 def test_a_program_that_the_service_cannot_see_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "skvaller"
-    assert "does not exist" in place.trouble_with(program)
+    assert "does not exist" in place.why_unusable(program)
     program.touch()
     monkeypatch.setattr(place, "HIDDEN", (tmp_path,))
-    assert f"is below {tmp_path}" in place.trouble_with(program)
+    assert f"is below {tmp_path}" in place.why_unusable(program)
 
 
 def test_a_program_that_others_can_change_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,7 +26,7 @@ def test_a_program_that_others_can_change_is_refused(tmp_path: Path, monkeypatch
     monkeypatch.setattr(place.sys, "executable", str(program))
     monkeypatch.setattr(place.sys, "prefix", str(program))
     monkeypatch.setattr(place.sys, "base_prefix", str(program))
-    assert place.trouble_with(program) == f"users other than root can change {program}"
+    assert place.why_unusable(program) == f"users other than root can change {program}"
 
 
 def test_the_address_is_the_one_that_leads_to_the_seed() -> None:

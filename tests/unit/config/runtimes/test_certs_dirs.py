@@ -10,7 +10,7 @@ import pytest
 
 from mirror.config.runtimes.atomic_files import Action
 from mirror.config.runtimes.certs_dirs import in_force, split
-from mirror.config.runtimes.combined_dir import place
+from mirror.config.runtimes.combined_dir import combined_path
 from mirror.config.runtimes.containerd import ConfigureOptions, cleanup, configure
 from tests.unit.config.runtimes.test_containerd import MIRROR, put, tree
 
@@ -96,14 +96,14 @@ def test_cleanup_restores_the_directories(tmp_path: Path, existing: tuple[str, .
 
 def test_no_combined_directory_is_created_without_the_transfer_service(both: Path) -> None:
     configure(ConfigureOptions(both))
-    assert place(split(both)).exists()
+    assert combined_path(split(both)).exists()
     configure(ConfigureOptions(both, transfer_service=False))
-    assert not place(split(both)).exists()
+    assert not combined_path(split(both)).exists()
 
 
 @pytest.mark.parametrize("link", [True, False])
 def test_the_operators_combined_directory_is_used_and_kept(both: Path, link: bool) -> None:
-    combined = place(split(both))
+    combined = combined_path(split(both))
     combined.parent.mkdir(parents=True)
     if link:
         combined.symlink_to(os.path.relpath(split(both)[0], combined.parent))
@@ -125,5 +125,5 @@ def test_the_links_follow_the_directories(both: Path) -> None:
     file.parent.rmdir()
     put(first, "new.example/hosts.toml", PRIVATE)
     configure(ConfigureOptions(both))
-    links = {each.name for each in place(split(both)).iterdir() if each.is_symlink()}
+    links = {each.name for each in combined_path(split(both)).iterdir() if each.is_symlink()}
     assert links == {"new.example", "_default"} == set(in_force(split(both)))

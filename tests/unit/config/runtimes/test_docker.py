@@ -15,7 +15,7 @@ from mirror.config.runtimes import containerd, docker
 from mirror.config.runtimes.atomic_files import Action, FileTextError, rehearsal
 from mirror.config.runtimes.docker_config import DockerConfig, parse_daemon_json, read_config
 from mirror.config.runtimes.docker_engine import Docker, DockerError, Engine
-from mirror.config.runtimes.existing_hosts import take_over
+from mirror.config.runtimes.existing_hosts import read_existing_hosts
 from mirror.config.settings.toml_lines import parse_toml
 from mirror.core.errors import UnavailableError
 
@@ -63,7 +63,7 @@ def test_certificates_stay_in_use_for_docker_and_the_agent(tmp_path: Path) -> No
     before = tree(tmp_path)
     docker.configure(DockerConfig(), MIRROR, root=tmp_path)
     assert list(hosts(tmp_path, directory.name)["host"]) == [MIRROR, "https://corp.test:5000"]
-    itself = take_over(tmp_path, 29990)[directory.name].itself
+    itself = read_existing_hosts(tmp_path, 29990)[directory.name].itself
     assert (itself.url, itself.ca_files) == ("https://corp.test:5000", (directory / "ca.crt",))
     assert itself.client_certificates == ((directory / "me.cert", directory / "me.key"),)
     docker.cleanup(tmp_path)
@@ -74,7 +74,7 @@ def test_other_mirrors_of_docker_hub_come_after_the_agent_which_never_asks_itsel
     config = DockerConfig(mirrors=("http://127.0.0.1:29996", "https://cache.test"))
     docker.configure(config, MIRROR, [29996], root=tmp_path)
     assert list(hosts(tmp_path, "docker.io")["host"]) == [MIRROR, "https://cache.test"]
-    assert [each.url for each in take_over(tmp_path, 29990)["docker.io"].mirrors] == ["https://cache.test"]
+    assert [each.url for each in read_existing_hosts(tmp_path, 29990)["docker.io"].mirrors] == ["https://cache.test"]
 
 
 def test_with_an_insecure_network_only_named_registries_use_the_mirror(tmp_path: Path) -> None:

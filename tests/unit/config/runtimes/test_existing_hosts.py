@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mirror.config.runtimes.containerd import ConfigureOptions, configure
-from mirror.config.runtimes.existing_hosts import read_hosts, take_over
+from mirror.config.runtimes.existing_hosts import read_existing_hosts, read_hosts
 from mirror.core.content.source import Request
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Kind, Repository, parse_reference
@@ -153,7 +153,7 @@ def test_on_k3s_hosts_without_a_server_key_replace_the_registry(
     file.parent.mkdir(parents=True)
     file.write_text(text)
     configure(ConfigureOptions(tmp_path / root, f"http://127.0.0.1:{PORT}"))
-    endpoints = Registries({}, take_over(tmp_path / root, PORT)).endpoints("registry.corp")
+    endpoints = Registries({}, read_existing_hosts(tmp_path / root, PORT)).endpoints("registry.corp")
     assert [each.url for each in endpoints if each.gives] == asked
 
 
@@ -234,7 +234,7 @@ def test_thousands_of_registries_and_several_directories_are_taken_over(tmp_path
         (tmp_path / "a" / f"r{number}.corp" / "hosts.toml").write_text(f'server = "http://r{number}.corp"')
     (tmp_path / "b" / "later.corp").mkdir(parents=True)
     (tmp_path / "b" / "later.corp" / "hosts.toml").write_text('\ufeffserver = "http://later.corp"\r\n')
-    taken = take_over(Path(f"{tmp_path}/a:{tmp_path}/b"), PORT)
+    taken = read_existing_hosts(Path(f"{tmp_path}/a:{tmp_path}/b"), PORT)
     assert len(taken) == 1501
     assert taken["later.corp"].itself == Endpoint("http://later.corp")
 
@@ -249,7 +249,7 @@ def test_after_configure_the_agent_asks_the_hosts_that_were_there_before(tmp_pat
         (tmp_path / name).mkdir()
         (tmp_path / name / "hosts.toml").write_text(text)
     configure(ConfigureOptions(tmp_path, f"http://127.0.0.1:{PORT}"))
-    registries = Registries({"set.corp": (Endpoint("https://set"),)}, take_over(tmp_path, PORT))
+    registries = Registries({"set.corp": (Endpoint("https://set"),)}, read_existing_hosts(tmp_path, PORT))
     cache = Endpoint(CACHE)
     assert registries.endpoints("registry.corp") == (Endpoint(CACHE, resolves=False), Endpoint("https://10.1.2.3"))
     assert registries.endpoints("other.corp:5000") == (Endpoint("http://other.corp:5000"),)
@@ -286,7 +286,7 @@ def test_unreadable_files_are_logged_and_ignored(
     file = tmp_path / "registry.corp" / "hosts.toml"
     file.parent.mkdir()
     file.write_bytes(text if isinstance(text, bytes) else text.encode())
-    assert take_over(tmp_path, PORT) == {}
+    assert read_existing_hosts(tmp_path, PORT) == {}
     assert str(file) in caplog.text
 
 
@@ -301,8 +301,8 @@ def test_an_invalid_value_in_one_file_does_not_affect_the_others(key: str, value
     }.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "hosts.toml").write_text(text)
-    assert take_over(tmp_path, PORT)["good.corp"] == ExistingHosts((Endpoint(CACHE),))
+    assert read_existing_hosts(tmp_path, PORT)["good.corp"] == ExistingHosts((Endpoint(CACHE),))
 
 
 def test_without_the_directory_nothing_is_taken_over(tmp_path: Path) -> None:
-    assert take_over(tmp_path / "nowhere", PORT) == {}
+    assert read_existing_hosts(tmp_path / "nowhere", PORT) == {}

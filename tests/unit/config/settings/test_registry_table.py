@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from mirror.config.settings.registry_table import RegistrySettings, TableError, read_tables, read_words
 from mirror.config.settings.settings import load
-from mirror.config.settings.spelling import other_names
+from mirror.config.settings.spelling import docker_hub_warnings
 from mirror.config.settings.toml_lines import line_of
 from mirror.core.oci import Repository, Tag
 from mirror.core.options import SettingsError
@@ -264,7 +264,7 @@ def test_a_project_named_like_another_registry_is_treated_as_a_project() -> None
 
 
 def test_rules_for_docker_hubs_api_host_cause_a_warning() -> None:
-    (remark,) = other_names(["registry-1.docker.io", "quay.io", "docker.io"])
+    (remark,) = docker_hub_warnings(["registry-1.docker.io", "quay.io", "docker.io"])
     assert "registry-1.docker.io" in remark
     assert 'write [registries."docker.io"]' in remark
 

@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 
 from mirror.cli import main
-from mirror.config.settings.registry_table import PLACE_KEYS, POLICY_KEYS
+from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
 from mirror.config.settings.schema import settings_schema
 from mirror.config.settings.settings import Settings, load
 from mirror.core.options import SettingsError
@@ -113,7 +113,7 @@ def test_the_schema_describes_every_setting_and_every_registry_key() -> None:
     properties = settings_schema()["properties"]
     assert set(properties) == {setting.name for setting in fields(Settings)}
     table = properties["registries"]["additionalProperties"]["properties"]
-    assert set(table) == {*POLICY_KEYS, *PLACE_KEYS}
+    assert set(table) == {*POLICY_KEYS, *LOCATION_KEYS}
     for each in (*properties.values(), *table.values()):
         assert each["description"].endswith(".")
 

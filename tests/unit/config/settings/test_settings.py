@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from mirror.config.settings.settings import Settings, load, unread
+from mirror.config.settings.settings import Settings, environment_warnings, load
 from mirror.core.options import SettingsError
 from mirror.pull.policy import Authorize, RegistryPolicy, Tags
 from mirror.upstream.endpoints import Endpoint, Registries
@@ -213,7 +213,7 @@ def test_the_variables_of_a_kubernetes_service_are_ignored() -> None:
         "SKVALLER_PORT": "tcp://10.96.0.8:80",
     }
     assert load({}, environment, None).metrics_port == 29994
-    assert unread(environment) == []
+    assert environment_warnings(environment) == []
 
 
 @pytest.mark.parametrize(
@@ -227,7 +227,7 @@ def test_the_variables_of_a_kubernetes_service_are_ignored() -> None:
     ],
 )
 def test_a_misspelt_variable_causes_a_warning_with_the_nearest_name(variable: str, meant: str) -> None:
-    (remark,) = unread({variable: "x", "SKVALLER_CONFIG": "/x", "SKVALLER_NAME": "a", "PATH": "/bin"})
+    (remark,) = environment_warnings({variable: "x", "SKVALLER_CONFIG": "/x", "SKVALLER_NAME": "a", "PATH": "/bin"})
     assert variable in remark
     assert f"did you mean {meant}?" in remark
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from mirror.core.content.incoming_file import IncomingFile
-from mirror.core.content.socket_to_file import NoRoomError
+from mirror.core.content.socket_to_file import WriteError
 from mirror.core.oci import Digest
 
 DATA = random.Random(3).randbytes(200_000)
@@ -69,11 +69,11 @@ def test_no_write_is_accepted_after_one_has_failed(
         return write(descriptor, data[:30], position)
 
     monkeypatch.setattr(os, "pwrite", failing)
-    with pytest.raises(NoRoomError if isinstance(failure, OSError) else type(failure)):
+    with pytest.raises(WriteError if isinstance(failure, OSError) else type(failure)):
         file.write([DATA[100:200]])
     monkeypatch.setattr(os, "pwrite", write)
     assert file.written == 100
-    with pytest.raises(NoRoomError):
+    with pytest.raises(WriteError):
         file.write([DATA[100:200]])
     assert os.pread(reader, 100, 0) == DATA[:100]
     os.close(reader)

@@ -22,7 +22,7 @@ from mirror.core.content.socket_to_file import (
     BATCH_BYTES,
     BATCH_S,
     PAUSE_S,
-    NoRoomError,
+    WriteError,
     finished,
     readable,
     receive,
@@ -139,7 +139,7 @@ def test_a_full_disk_is_not_blamed_on_the_source() -> None:
         for fill in fills:
             theirs.sendall(b"x")
             asyncio.run(readable(ours, 1, 5))
-            with pytest.raises(NoRoomError):
+            with pytest.raises(WriteError):
                 fill()
 
 

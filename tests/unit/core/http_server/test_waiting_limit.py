@@ -8,7 +8,7 @@ import pytest
 
 from mirror.core.errors import UnavailableError
 from mirror.core.http_server import waiting_limit as crowd_module
-from mirror.core.http_server.waiting_limit import Crowd
+from mirror.core.http_server.waiting_limit import WaitingRequests
 
 
 async def wait_in(seconds, waiting, crowd, registry):
@@ -22,7 +22,7 @@ async def test_the_oldest_request_for_the_registry_with_the_most_waiters_is_evic
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(crowd_module, "WAITING_MAX", 4)
-    crowd, going_on = Crowd(), asyncio.Event()
+    crowd, going_on = WaitingRequests(), asyncio.Event()
 
     async def wait() -> str:
         await going_on.wait()
@@ -43,7 +43,7 @@ async def test_the_oldest_request_for_the_registry_with_the_most_waiters_is_evic
 
 
 async def test_a_request_that_times_out_or_is_cancelled_stops_being_counted() -> None:
-    crowd = Crowd()
+    crowd = WaitingRequests()
     with pytest.raises(TimeoutError):
         await wait_in(0.01, asyncio.sleep(60), crowd, "slow")
     task = asyncio.create_task(wait_in(60, asyncio.sleep(60), crowd, "slow"))
@@ -56,7 +56,7 @@ async def test_a_request_that_times_out_or_is_cancelled_stops_being_counted() ->
 
 async def test_a_request_is_served_while_the_oldest_one_is_timing_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crowd_module, "WAITING_MAX", 1)
-    crowd, closing, closed = Crowd(), asyncio.Event(), asyncio.Event()
+    crowd, closing, closed = WaitingRequests(), asyncio.Event(), asyncio.Event()
 
     async def hang() -> None:
         try:

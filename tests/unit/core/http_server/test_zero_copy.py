@@ -22,7 +22,7 @@ import pytest
 from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from mirror.core.content.chunks import FilePiece
+from mirror.core.content.chunks import FileChunk
 from mirror.core.http_server import listener as http_server
 from mirror.core.http_server import sendfile, zero_copy
 from mirror.core.http_server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
@@ -317,7 +317,7 @@ async def test_a_network_error_is_blamed_on_the_file_only_while_the_client_is_co
                 connection.recv(1)
         monkeypatch.setattr(os, "sendfile", fail)
         with pytest.raises((ClientGoneError, OSError)) as raised:
-            sendfile.Sender(connection)._send_part(FilePiece(-1, 0, 1), 0, 1)
+            sendfile.Sender(connection)._send_part(FileChunk(-1, 0, 1), 0, 1)
     assert isinstance(raised.value, ClientGoneError) == (fails == "connection")
 
 

@@ -13,9 +13,9 @@ from dataclasses import replace
 import aiohttp
 import pytest
 
-from mirror.core.content.chunks import Piece
+from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Body, Content, MemoryBody, Request
-from mirror.core.content.trace import Step, What
+from mirror.core.content.trace import Step, StepKind
 from mirror.core.observability import journal as journal_module
 from mirror.core.observability.journal import Entry, Journal
 from mirror.core.observability.logs import WARNINGS_MAX, WINDOW_S, JsonFormatter, RateLimit
@@ -38,7 +38,7 @@ class PausedBody:
     async def aclose(self) -> None:
         return
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         yield DATA[:1000]
         await self.may_end.wait()
         yield DATA[1000:]
@@ -54,8 +54,8 @@ class PeerSource:
         return Descriptor(OCTET_STREAM, DIGEST, len(DATA))
 
     async def open(self, request: Request) -> Content:
-        request.trace.note(What.ABSENT, "store")
-        request.trace.note(What.STALE, "peer", "node-b")
+        request.trace.note(StepKind.ABSENT, "store")
+        request.trace.note(StepKind.STALE, "peer", "node-b")
         return Content(Descriptor(OCTET_STREAM, DIGEST, len(DATA)), range(len(DATA)), self.body, "peer", "node-c")
 
 
@@ -149,11 +149,11 @@ async def test_the_journal_drops_its_oldest_entries_at_the_limit(monkeypatch: py
     [
         ({"source": "store"}, "8.0 MB from the local store in 2.00 s, 4.0 MB/s"),
         (
-            {"source": "upstream", "steps": (str(Step(What.LED, "upstream")),)},
+            {"source": "upstream", "steps": (str(Step(StepKind.LED, "upstream")),)},
             "8.0 MB from the registry in 2.00 s, 4.0 MB/s",
         ),
         (
-            {"source": "peer_in_flight", "holder": "n2", "steps": (str(Step(What.FOLLOWED, "peer", "n2")),)},
+            {"source": "peer_in_flight", "holder": "n2", "steps": (str(Step(StepKind.FOLLOWED, "peer", "n2")),)},
             "8.0 MB from n2 in 2.00 s, 4.0 MB/s",
         ),
         ({"source": "store", "face": "peer", "reader": "n3"}, "8.0 MB sent to n3 in 2.00 s, 4.0 MB/s"),

@@ -6,16 +6,16 @@ import asyncio
 import io
 import logging
 
-from mirror.core.observability.logs import LATE_MAX, LATE_S, AnswerRecord, HumanFormatter, LateHandler
+from mirror.core.observability.logs import LATE_MAX, LATE_S, BatchingHandler, HumanFormatter, ResponseLogRecord
 
 
-def answer(text: str) -> AnswerRecord:
-    return AnswerRecord("mirror.journal", logging.INFO, text)
+def answer(text: str) -> ResponseLogRecord:
+    return ResponseLogRecord("mirror.journal", logging.INFO, text)
 
 
-def handler() -> tuple[LateHandler, io.StringIO]:
+def handler() -> tuple[BatchingHandler, io.StringIO]:
     stream = io.StringIO()
-    late = LateHandler(stream)
+    late = BatchingHandler(stream)
     late.setFormatter(HumanFormatter("%(levelname)s %(name)s %(message)s"))
     return late, stream
 

@@ -13,19 +13,19 @@ import pytest
 from starlette.middleware import Middleware
 
 from mirror.admin.doctor.facts import PROBE_REGISTRY
-from mirror.core.content.chunks import Piece
+from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Content, MemoryBody, Request
-from mirror.core.content.trace import MISSES, STEPS_MAX, RequestTrace, Step, What
+from mirror.core.content.trace import MISSES, STEPS_MAX, RequestTrace, Step, StepKind
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.observability.metrics import REGISTRIES_MAX, Metrics
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest
 from mirror.core.registry_state import State
 from mirror.p2p.peers.headers import ID_HEADER
-from mirror.p2p.peers.upload_slots import Surroundings, UploadSlots
+from mirror.p2p.peers.upload_slots import SlotDependencies, UploadSlots
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
-from mirror.upstream.health import Condition
+from mirror.upstream.health import RegistryHealth
 from tests.serving import serving
 
 DATA = random.Random(3).randbytes(2_000_000)
@@ -47,7 +47,7 @@ class FakeSource:
 
     async def open(self, request: Request) -> Content:
         self.seen.append(request)
-        request.trace.note(What.ABSENT, "store")
+        request.trace.note(StepKind.ABSENT, "store")
         if self.failure:
             raise self.failure
         descriptor = Descriptor(self.media_type, DIGEST, len(DATA))
@@ -109,8 +109,8 @@ async def test_every_step_is_counted_even_if_the_trace_is_full() -> None:
     metrics = Metrics()
     trace = RequestTrace.of(None, metrics.face("client").noted)
     for _ in range(STEPS_MAX + 5):
-        trace.note(What.RESUMED, "peer", "node-b")
-    for what in What:
+        trace.note(StepKind.RESUMED, "peer", "node-b")
+    for what in StepKind:
         trace.note(what, "upstream")
     assert len(trace.steps) == STEPS_MAX
     assert samples(metrics, "skvaller_resumes_total") == {("peer",): STEPS_MAX + 5, ("upstream",): 1}
@@ -119,16 +119,16 @@ async def test_every_step_is_counted_even_if_the_trace_is_full() -> None:
     assert samples(metrics, "skvaller_herd_total") == {("led",): 1, ("followed",): 1, ("escaped",): 1}
 
 
-@pytest.mark.parametrize("what", What)
-def test_every_kind_of_step_has_a_message(what: What) -> None:
+@pytest.mark.parametrize("what", StepKind)
+def test_every_kind_of_step_has_a_message(what: StepKind) -> None:
     assert all(str(Step(what, source)) for source in ("store", "peer", "upstream"))
 
 
 def test_a_steps_message_depends_on_its_source() -> None:
-    assert str(Step(What.STALE, "peer", "node-b")) == "node-b no longer has it"
-    assert str(Step(What.ABSENT, "store")) == "not in the store"
-    assert str(Step(What.LED, "peer")) == "this node led its zone"
-    assert str(Step(What.LED, "upstream")) == "this node fetched it for others"
+    assert str(Step(StepKind.STALE, "peer", "node-b")) == "node-b no longer has it"
+    assert str(Step(StepKind.ABSENT, "store")) == "not in the store"
+    assert str(Step(StepKind.LED, "peer")) == "this node led its zone"
+    assert str(Step(StepKind.LED, "upstream")) == "this node fetched it for others"
 
 
 @pytest.mark.parametrize("header", ["a b", "x" * 65, "ä", '"', "a,b"])
@@ -154,7 +154,7 @@ class CheckingBody:
     async def aclose(self) -> None:
         return
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         assert samples(self.metrics, "skvaller_uploads") == {(): 1}
         yield DATA
 
@@ -175,7 +175,7 @@ async def test_the_upload_gauge_counts_a_slot_only_while_it_is_in_use() -> None:
         UploadSlots,
         observer=metrics.face("peer"),
         slots=2,
-        surroundings=Surroundings(lambda _: [], lambda _: [], lambda _: True, lambda: False),
+        surroundings=SlotDependencies(lambda _: [], lambda _: [], lambda _: True, lambda: False),
     )
     app = create_registry(source, metrics.face("peer"), [slots])
     async with serving(app) as url, aiohttp.ClientSession() as session, session.get(url + path()) as response:
@@ -216,7 +216,7 @@ async def test_the_doctors_test_pull_is_no_error() -> None:
 
 
 def test_the_states_of_many_registries_are_few_series_without_duplicates() -> None:
-    metrics, condition = Metrics(), Condition(lambda: 0)
+    metrics, condition = Metrics(), RegistryHealth(lambda: 0)
     metrics.watch_registries(condition.states)
     for name in (PROBE_REGISTRY, *(f"r{number}.test" for number in range(REGISTRIES_MAX + 3))):
         condition.report(name, State.DOWN, "no such host")

@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from mirror.p2p.cluster.advertisement_limit import Advertised
+from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
 
 
-def published(advertised: Advertised, known: set[bytes]) -> set[bytes]:
+def published(advertised: AdvertisedKeys, known: set[bytes]) -> set[bytes]:
     """Apply the pending changes to `known` and return it. Asserts that no change is redundant."""
     withdrawn, added = map(set, advertised.changes())
     assert withdrawn <= known
@@ -20,7 +20,7 @@ def published(advertised: Advertised, known: set[bytes]) -> set[bytes]:
 
 
 def test_the_newest_objects_are_advertised_and_older_ones_return_when_they_fit() -> None:
-    advertised, known = Advertised(2), set[bytes]()
+    advertised, known = AdvertisedKeys(2), set[bytes]()
     for key in (b"1", b"2", b"3", b"4"):
         advertised.add(key)
     assert published(advertised, known) == {b"3", b"4"}
@@ -32,7 +32,7 @@ def test_the_newest_objects_are_advertised_and_older_ones_return_when_they_fit()
 
 
 def test_a_tag_and_its_manifest_displace_untagged_objects() -> None:
-    advertised, known = Advertised(3), set[bytes]()
+    advertised, known = AdvertisedKeys(3), set[bytes]()
     for key in (b"manifest", b"2", b"3", b"4"):
         advertised.add(key)
     assert published(advertised, known) == {b"2", b"3", b"4"}
@@ -45,7 +45,7 @@ def test_a_tag_and_its_manifest_displace_untagged_objects() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_no_sequence_of_changes_omits_a_tag_in_favour_of_another_object(seed: int) -> None:
     chance, limit = Random(seed), 8
-    advertised, known = Advertised(limit), set[bytes]()
+    advertised, known = AdvertisedKeys(limit), set[bytes]()
     content: set[bytes] = set()
     tags: dict[bytes, bytes] = {}
     for _ in range(200):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import USES_MAX, ClusterUses
-from mirror.p2p.cluster.keys import Use, UseWord
+from mirror.p2p.cluster.keys import Use, UseFlag
 from tests.unit.prefetch.shared_cluster import SharedCluster
 
 APP, WEB = (Use(f"registry.test/lib/{name}:v1", Digest.of(name.encode())) for name in ("app", "web"))
@@ -24,19 +24,19 @@ def test_members_see_the_users_of_an_image_until_they_withdraw_it() -> None:
     one.tell(None)
     other.tell(set())
     assert looking.used() == {}
-    assert [each.name for each in looking.who(UseWord.TOLD)] == ["other"], "it uses nothing, and says so"
+    assert [each.name for each in looking.who(UseFlag.TOLD)] == ["other"], "it uses nothing, and says so"
 
 
 def test_images_in_use_are_wanted_while_any_member_sets_the_flag() -> None:
     cluster = SharedCluster()
     one, other = (ClusterUses(cluster.add(name)) for name in ("one", "other"))
     assert not one.wanted
-    other.say(UseWord.WANTED)
+    other.say(UseFlag.WANTED)
     assert one.wanted
     assert other.wanted
-    other.say(UseWord.COPIES)
+    other.say(UseFlag.COPIES)
     assert not one.wanted
-    assert [each.name for each in one.who(UseWord.COPIES)] == ["other"]
+    assert [each.name for each in one.who(UseFlag.COPIES)] == ["other"]
 
 
 def test_a_node_advertises_a_limited_number_of_images() -> None:

@@ -12,9 +12,9 @@ from gossip import Member
 from gossip.counters import Counters
 from gossip.state.or_set import Epoch
 from mirror.core.oci import Digest, Repository, Tag
-from mirror.p2p.cluster.advertisement_limit import Advertised
+from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
 from mirror.p2p.cluster.index import STEP_EVENTS, Cluster
-from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, group_of, tag_group
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
 from mirror.p2p.coordination.leases import GRACE_S, RENEW_S
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
 
@@ -65,7 +65,7 @@ def node() -> FakeNode:
 
 
 def stored(digest: Digest, at: int) -> bytes:
-    return TagElement(TagFact.STORED, at, digest, tag_group(REPOSITORY, TAG)).key
+    return TagKey(TagFact.STORED, at, digest, tag_group(REPOSITORY, TAG)).key
 
 
 def cluster(node: FakeNode) -> Cluster:
@@ -104,7 +104,7 @@ async def test_a_long_listing_does_not_block_the_event_loop(node: FakeNode) -> N
 async def test_a_store_over_the_limit_advertises_its_tags_and_counts_the_omitted_keys(
     node: FakeNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mirror.p2p.cluster.index.Advertised", lambda: Advertised(4))
+    monkeypatch.setattr("mirror.p2p.cluster.index.AdvertisedKeys", lambda: AdvertisedKeys(4))
     digests = [Digest.of(b"%d" % number) for number in range(6)]
     listing = [*map(ContentAdded, digests), TagSet(REPOSITORY, TAG, digests[0], 5)]
     await cluster(node).advertise(OneListing(*listing))  # type: ignore[arg-type]
@@ -124,7 +124,7 @@ async def test_a_moved_tag_has_only_one_key(node: FakeNode) -> None:
 def test_the_newest_key_of_a_tag_determines_its_last_known_digest(node: FakeNode) -> None:
     for digest, at in ((OLD, 2), (NEW, 10), (OLD, 9)):
         node.keys.add(stored(digest, at))
-    node.keys.add(TagElement(TagFact.STORED, 99, OLD, tag_group(REPOSITORY, Tag("v2"))).key)
+    node.keys.add(TagKey(TagFact.STORED, 99, OLD, tag_group(REPOSITORY, Tag("v2"))).key)
     assert cluster(node).last_known(REPOSITORY, TAG) == NEW
     assert cluster(node).last_known(REPOSITORY, Tag("v3")) is None
 

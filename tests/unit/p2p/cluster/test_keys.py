@@ -9,11 +9,11 @@ from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster.keys import (
     SWITCH_GROUP,
     USE_GROUP,
-    SwitchElement,
-    TagElement,
+    SwitchKey,
     TagFact,
+    TagKey,
     Use,
-    UseWord,
+    UseFlag,
     content_key,
     group_of,
     tag_group,
@@ -32,8 +32,8 @@ def test_parsing_arbitrary_bytes_raises_nothing(key: bytes, word: bytes) -> None
 
 @given(st.integers(0, 2**63), st.sampled_from([OLD, NEW]), st.sampled_from(TagFact))
 def test_a_tag_key_round_trips(at: int, digest: Digest, word: TagFact) -> None:
-    element = TagElement(word, at, None if word is TagFact.INVALIDATED else digest, tag_group(REPOSITORY, TAG))
-    assert TagElement.parse(element.key) == element
+    element = TagKey(word, at, None if word is TagFact.INVALIDATED else digest, tag_group(REPOSITORY, TAG))
+    assert TagKey.parse(element.key) == element
     assert group_of(element.key) == b"registry.test:5000/lib/app:v1"
 
 
@@ -44,10 +44,10 @@ def test_a_content_key_has_33_bytes_and_no_group() -> None:
 
 @given(st.integers(0, 2**63), st.booleans())
 def test_a_switch_key_round_trips(at: int, mirroring: bool) -> None:
-    element = SwitchElement(at, mirroring)
-    assert SwitchElement.parse(element.key) == element
+    element = SwitchKey(at, mirroring)
+    assert SwitchKey.parse(element.key) == element
     assert group_of(element.key) == SWITCH_GROUP
-    assert TagElement.parse(element.key) is None
+    assert TagKey.parse(element.key) is None
 
 
 @given(st.sampled_from(["registry.test:5000/lib/app:v1", "docker.io/library/nginx:latest", "r.io/a/b"]))
@@ -56,10 +56,10 @@ def test_a_use_key_round_trips(name: str) -> None:
         use = Use(name if name.count(":") else f"{name}@{digest}", digest)
         assert Use.parse(use.key) == use
         assert group_of(use.key) == USE_GROUP
-        assert TagElement.parse(use.key) is None
+        assert TagKey.parse(use.key) is None
 
 
 def test_use_flags_are_in_the_use_group_but_do_not_parse_as_uses() -> None:
-    for word in UseWord:
+    for word in UseFlag:
         assert group_of(word.value) == USE_GROUP
         assert Use.parse(word.value) is None

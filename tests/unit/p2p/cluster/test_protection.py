@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.p2p.cluster.keys import PROTECTION_GROUP, TagElement, group_of
+from mirror.p2p.cluster.keys import PROTECTION_GROUP, TagKey, group_of
 from mirror.p2p.cluster.protection import RULES_BYTES_MAX, Protection, find_rule
 from mirror.p2p.cluster.protection_exchange import ProtectionExchange
 from tests.unit.p2p.cluster.test_tags import FakeNode
@@ -100,4 +100,4 @@ def test_a_member_with_the_same_rules_gets_no_new_rules_and_no_warning(caplog: p
 def test_a_protection_key_has_its_own_group_and_is_not_a_tag_key() -> None:
     key = PROTECTION_GROUP + str(CORP).encode()
     assert group_of(key) == PROTECTION_GROUP
-    assert TagElement.parse(key) is None
+    assert TagKey.parse(key) is None

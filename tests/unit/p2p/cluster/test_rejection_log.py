@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mirror.p2p.cluster import rejection_log as refusals
-from mirror.p2p.cluster.rejection_log import REASONS_MAX, REPEAT_S, TIMES_MIN, Refusals
+from mirror.p2p.cluster.rejection_log import REASONS_MAX, REPEAT_S, TIMES_MIN, RejectionLog
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_a_repeated_rejection_is_logged_once_per_interval(clock: list[float], caplog: pytest.LogCaptureFixture) -> None:
-    refused = Refusals()
+    refused = RejectionLog()
     for _ in range(TIMES_MIN - 1):
         refused.note("a: another secret")
     assert (caplog.messages, refused.recent()) == ([], [])
@@ -33,7 +33,7 @@ def test_a_repeated_rejection_is_logged_once_per_interval(clock: list[float], ca
 
 @pytest.mark.usefixtures("clock")
 def test_the_number_of_tracked_reasons_is_limited() -> None:
-    refused = Refusals()
+    refused = RejectionLog()
     for _ in range(TIMES_MIN):
         for number in range(10 * REASONS_MAX):
             refused.note(f"10.0.0.{number}")

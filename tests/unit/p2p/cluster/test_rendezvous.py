@@ -8,23 +8,25 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mirror.p2p.cluster.rendezvous import RANKS, Place, Roster
+from mirror.p2p.cluster.rendezvous import RANKS, LiveMember, Roster
 
 KEYS = [f"registry.test sha256:{number:064x}".encode() for number in range(2000)]
-places = st.lists(st.builds(Place, st.text(max_size=8), st.sampled_from("abc")), min_size=1, max_size=20, unique=True)
+places = st.lists(
+    st.builds(LiveMember, st.text(max_size=8), st.sampled_from("abc")), min_size=1, max_size=20, unique=True
+)
 
 
-def roster(me: Place, members: list[Place]) -> Roster:
+def roster(me: LiveMember, members: list[LiveMember]) -> Roster:
     return Roster(me, [place for place in members if place != me])
 
 
-def nodes(count: int, zones: str = "a") -> list[Place]:
-    return [Place(f"node-{number}", zones[number % len(zones)]) for number in range(count)]
+def nodes(count: int, zones: str = "a") -> list[LiveMember]:
+    return [LiveMember(f"node-{number}", zones[number % len(zones)]) for number in range(count)]
 
 
 @given(places, st.binary(max_size=40), st.randoms())
 def test_all_nodes_choose_the_same_coordinators_whatever_the_order_of_members(
-    members: list[Place], key: bytes, random: object
+    members: list[LiveMember], key: bytes, random: object
 ) -> None:
     known = [roster(me, members[::-1] if number % 2 else members) for number, me in enumerate(members)]
     assert len({tuple(each.in_cluster(key)) for each in known}) == 1
@@ -34,7 +36,7 @@ def test_all_nodes_choose_the_same_coordinators_whatever_the_order_of_members(
 
 
 @given(places, st.binary(max_size=40))
-def test_coordinators_are_members_of_their_zone_each_named_once(members: list[Place], key: bytes) -> None:
+def test_coordinators_are_members_of_their_zone_each_named_once(members: list[LiveMember], key: bytes) -> None:
     here = roster(members[0], members)
     named = here.in_zone(key)
     inside = {place.name for place in members if place.zone == members[0].zone}
@@ -72,7 +74,7 @@ def test_the_objects_of_a_leaving_member_spread_over_the_other_members() -> None
 
 
 def test_a_node_alone_coordinates_everything_itself() -> None:
-    alone = Roster(Place("me", ""), ())
+    alone = Roster(LiveMember("me", ""), ())
     assert alone.in_zone(b"key") == alone.in_cluster(b"key") == ["me"]
     assert (alone.size, alone.zoned) == (1, False)
 

@@ -13,8 +13,8 @@ import pytest
 
 from gossip.state.index import Index
 from mirror.core.oci import Digest, Repository, Tag
-from mirror.p2p.cluster.advertisement_limit import Advertised
-from mirror.p2p.cluster.keys import TagElement, TagFact, content_key, fact_key, group_of, tag_group
+from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, fact_key, group_of, tag_group
 from mirror.p2p.cluster.tag_notes import STEP_ITEMS, TagNotes
 from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.p2p.cluster.tags import ClusterTags
@@ -32,7 +32,7 @@ class Agent:
 
     def __init__(self, directory: Path) -> None:
         index = Index(group_of)
-        self.directory, self.stored, self.advertised = directory, {}, Advertised()
+        self.directory, self.stored, self.advertised = directory, {}, AdvertisedKeys()
         self.member, self.other = Member(index), Member(index)
         self.pulled = False
         self.tags = ClusterTags(self.member, "linux/amd64")
@@ -84,7 +84,7 @@ def agent(tmp_path: Path) -> Agent:
 
 @pytest.mark.parametrize("name", [b"registry.test/\xff:v1", b"registry.test/app:v1\nanother line"])
 async def test_a_name_from_a_member_that_a_note_cannot_hold_is_ignored(agent: Agent, name: bytes) -> None:
-    agent.other.add(TagElement(TagFact.STORED, NOW, agent.add_image(), name).key)
+    agent.other.add(TagKey(TagFact.STORED, NOW, agent.add_image(), name).key)
     await agent.settle()
     assert agent.stored == {}
 

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mirror.core.oci import Digest
-from mirror.p2p.cluster.keys import Known, fact_key, group_of, parse_fact
-from mirror.p2p.cluster.tag_precedence import Fact, Origin, decide, recall
+from mirror.p2p.cluster.keys import TagStatus, fact_key, group_of, parse_fact
+from mirror.p2p.cluster.tag_precedence import Fact, Origin, decide, pending_invalidation
 
 OLD, NEW, OTHER = Digest.of(b"old"), Digest.of(b"new"), Digest.of(b"other", "sha512")
 AMD, ARM, ARM_32 = ("linux/amd64",), ("linux/arm64",), ("linux/arm/v7",)
@@ -52,11 +52,11 @@ def test_a_tag_resolves_correctly_on_an_arm64_node_in_any_order_of_the_facts(cas
 def test_only_a_later_answer_ends_an_invalidation() -> None:
     facts = [Fact(INVALIDATION, 5, None), Fact(INVALIDATION, FUTURE, None)]
     meanings = [Fact(REGISTRY, 5, OLD), Fact(IMPORT, 6, OLD), Fact(REGISTRY, 6, OLD)]
-    assert [recall(facts, each, NOW) for each in meanings] == [facts[0], facts[0], None]
+    assert [pending_invalidation(facts, each, NOW) for each in meanings] == [facts[0], facts[0], None]
 
 
 def test_a_new_answer_outranks_one_of_the_same_second_or_of_a_clock_that_is_ahead() -> None:
-    known = Known(meaning=Fact(REGISTRY, 130_000, OLD))
+    known = TagStatus(meaning=Fact(REGISTRY, 130_000, OLD))
     assert (known.date_of_answer(NEW, 100.0), known.date_of_answer(NEW, 130.5)) == (131, 131)
     assert known.date_of_answer(OLD, 100.0) == 100.0, "the same answer needs no later date"
     assert known.date_of_answer(NEW, 1.0) == 1.0, "a wrong clock is not followed"

@@ -11,7 +11,7 @@ from gossip import Member
 from gossip.state.or_set import Epoch
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster import tags as cluster_tags_module
-from mirror.p2p.cluster.keys import Known, SwitchElement, TagElement, TagFact, fact_key, group_of, tag_group
+from mirror.p2p.cluster.keys import SwitchKey, TagFact, TagKey, TagStatus, fact_key, group_of, tag_group
 from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.p2p.cluster.tags import VERIFIED_S_MAX, ClusterTags, Verified
 
@@ -57,17 +57,17 @@ def cluster_tags(node: FakeNode) -> ClusterTags:
 
 
 def stored(digest: Digest, at: int) -> bytes:
-    return TagElement(TagFact.STORED, at, digest, tag_group(REPOSITORY, TAG)).key
+    return TagKey(TagFact.STORED, at, digest, tag_group(REPOSITORY, TAG)).key
 
 
 def verified(digest: Digest, at: int) -> bytes:
-    return TagElement(TagFact.VERIFIED, at, digest, tag_group(REPOSITORY, TAG)).key
+    return TagKey(TagFact.VERIFIED, at, digest, tag_group(REPOSITORY, TAG)).key
 
 
 def test_verified_and_stored_digests_are_kept_apart_and_the_newest_of_each_applies(node: FakeNode) -> None:
     node.keys = {verified(OLD, NOW - 50), verified(NEW, NOW - 10), stored(OLD, NOW - 1), stored(NEW, NOW - 2)}
     known = cluster_tags(node).known(REPOSITORY, TAG, NOW)
-    assert known == Known(NEW, NOW - 10, OLD)
+    assert known == TagStatus(NEW, NOW - 10, OLD)
     assert known.last == NEW, "a store that dated its old image anew does not make the cluster stale"
     assert known.fresh(NOW, 11) == NEW
     assert known.fresh(NOW, 10) is None
@@ -173,17 +173,17 @@ def test_every_node_repeats_the_switch_so_that_it_outlives_the_node_that_set_it(
     assert not is_on(other)
     one.tidy(NOW + 1)
     other.tidy(NOW + 1)
-    assert node.keys == {SwitchElement(NOW, mirroring=False).key}, "all nodes repeat the same key"
+    assert node.keys == {SwitchKey(NOW, mirroring=False).key}, "all nodes repeat the same key"
     one.switch(on=True, now=NOW - 30)
     assert is_on(other), "the last change applies, even if its clock is behind"
-    node.keys.discard(SwitchElement(NOW, mirroring=False).key)
+    node.keys.discard(SwitchKey(NOW, mirroring=False).key)
     other.tidy(NOW + 2)
-    assert node.keys == {SwitchElement(NOW + 1, mirroring=True).key}
+    assert node.keys == {SwitchKey(NOW + 1, mirroring=True).key}
 
 
 def test_a_repositorys_tags_are_those_with_a_last_known_digest(node: FakeNode) -> None:
     def stored_as(name: str) -> bytes:
-        return TagElement(TagFact.STORED, NOW, OLD, name.encode()).key
+        return TagKey(TagFact.STORED, NOW, OLD, name.encode()).key
 
     node.keys = {
         verified(NEW, NOW - 10),
@@ -192,7 +192,7 @@ def test_a_repositorys_tags_are_those_with_a_last_known_digest(node: FakeNode) -
         stored_as(f"{REPOSITORY}:not a tag"),
         stored_as(f"{REPOSITORY}er:v3"),
         stored_as("registry.test/lib/app:v4"),
-        TagElement(TagFact.INVALIDATED, NOW, None, f"{REPOSITORY}:v5".encode()).key,
-        TagElement(TagFact.VERIFIED, NOW - VERIFIED_S_MAX - 1, OLD, f"{REPOSITORY}:v6".encode()).key,
+        TagKey(TagFact.INVALIDATED, NOW, None, f"{REPOSITORY}:v5".encode()).key,
+        TagKey(TagFact.VERIFIED, NOW - VERIFIED_S_MAX - 1, OLD, f"{REPOSITORY}:v6".encode()).key,
     }
     assert sorted(tag.name for tag in cluster_tags(node).tags(REPOSITORY, NOW)) == ["v1", "v2"]

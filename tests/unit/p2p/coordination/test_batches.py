@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gossip import UnansweredError
 from gossip.wire.messages import QUESTION_BYTES_MAX
-from mirror.p2p.coordination.batches import PART_BYTES_MAX, QUESTIONS_MAX, WORD, Batches, answer_batches
+from mirror.p2p.coordination.batches import BATCH_PREFIX, PART_BYTES_MAX, QUESTIONS_MAX, Batches, answer_batches
 from tests.simulated_time import run
 
 
@@ -85,4 +85,4 @@ def test_a_cancelled_question_does_not_affect_the_rest_of_its_batch():
 
 def test_a_batch_has_a_limit():
     with pytest.raises(ValueError, match="at most"):
-        answer_batches(answer)("me", WORD + b"\n".join([b"0 0"] * (QUESTIONS_MAX + 1)))
+        answer_batches(answer)("me", BATCH_PREFIX + b"\n".join([b"0 0"] * (QUESTIONS_MAX + 1)))

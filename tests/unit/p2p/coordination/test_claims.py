@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination import Claims, Coordinator
 from mirror.p2p.coordination.claims import YOUNG_S
 from mirror.p2p.coordination.leases import AGAIN_S, DONE_S, RENEW_S, RENEWED_S
@@ -26,7 +26,7 @@ ANSWER_S, LATE_ANSWER_S, SILENT_S = TIMING.answer_s, TIMING.busy_answer_s, TIMIN
 OBJECT = "registry.test sha256:0"
 NAMES = ("ann", "bob", "cyd", "dan")
 CLAIM = Claim(Scope.CLUSTER, OBJECT)
-ROSTER = Roster(Place("ann", ""), [Place(name, "") for name in NAMES[1:]])
+ROSTER = Roster(LiveMember("ann", ""), [LiveMember(name, "") for name in NAMES[1:]])
 RANKS = ROSTER.in_cluster(OBJECT.encode())
 
 

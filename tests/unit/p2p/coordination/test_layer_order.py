@@ -10,7 +10,7 @@ import pytest
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, Repository
 from mirror.p2p.coordination import layer_order as in_step
-from mirror.p2p.coordination.layer_order import LAYERS_MAX, InStep
+from mirror.p2p.coordination.layer_order import LAYERS_MAX, LayerOrder
 from mirror.p2p.coordination.messages import Part
 
 REPOSITORY = Repository("registry.test", "lib/app")
@@ -23,7 +23,7 @@ class Node:
     def __init__(self):
         self.giver, self.chains, self.error = "alice", True, None
         self.coming, self.kept, self.next_door, self.questions = set(), set(), set(), []
-        self.in_step = InStep(self.own_part, self.part_of, slots=4, chains=lambda: self.chains)
+        self.in_step = LayerOrder(self.own_part, self.part_of, slots=4, chains=lambda: self.chains)
         self.in_step.expect(REPOSITORY, LAYERS)
 
     def own_part(self, _registry, digest):

@@ -31,8 +31,8 @@ from mirror.p2p.coordination.leases import (
     SEVERAL,
     STARVED_S,
     STRANDED_S,
+    GrowingQuota,
     Leases,
-    Ration,
 )
 from mirror.p2p.coordination.messages import (
     Claim,
@@ -673,7 +673,7 @@ def test_an_idle_object_is_forgotten() -> None:
 
 
 def test_the_quota_doubles_and_resets_after_a_pause() -> None:
-    ration = Ration(1, 1.0)
+    ration = GrowingQuota(1, 1.0)
     assert [ration.take(0.0), ration.take(0.5)] == [True, False]
     assert [ration.take(1.0), ration.take(1.1), ration.take(1.2)] == [True, True, False]
     assert [ration.take(100.0), ration.take(100.1)] == [True, False]

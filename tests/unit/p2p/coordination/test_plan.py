@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from mirror.core.content.trace import What
+from mirror.core.content.trace import StepKind
 from mirror.core.errors import (
     FullError,
     LeftBehindError,
@@ -21,7 +21,7 @@ from mirror.core.errors import (
 )
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.members import Holder, Target
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination.messages import (
     Closed,
     End,
@@ -71,7 +71,7 @@ BARREN = PeersAnswered(Search(barren={"a-ann"}), error=NotYetError())
 CRASHED = PeersAnswered(Search(lost={"a-ann"}), error=UnavailableError("a-ann crashed"))
 MUCH = SWITCH_BYTES_MIN + 1
 
-ESCAPE = [Note(What.ESCAPED, "upstream"), OpenRegistry()]
+ESCAPE = [Note(StepKind.ESCAPED, "upstream"), OpenRegistry()]
 TO_CLAIMING = [Tick(), NOTHING]
 TO_LEADING = [*TO_CLAIMING, Lead()]
 TO_FETCHING = [*TO_LEADING, RegistryAnswered()]
@@ -104,8 +104,8 @@ class Node:
     now: float = 0.0
 
     def __post_init__(self) -> None:
-        others = [Place("a-ann", "a"), *([Place("b-bob", "b")] if self.zoned else [])]
-        roster = Roster(Place("a-me", "a"), others)
+        others = [LiveMember("a-ann", "a"), *([LiveMember("b-bob", "b")] if self.zoned else [])]
+        roster = Roster(LiveMember("a-me", "a"), others)
         view = View(
             lambda: roster,
             lambda: [member(name) for name in self.holders],
@@ -156,7 +156,7 @@ ROWS = {
     ),
     "in the end the registry is asked anyway": ({}, [Tick(), FULL, TIMING.hold_s, Tick()], State.FALLBACK, ESCAPE),
     "the leader holds the lease": (
-        {}, TO_LEADING, State.LEADING, [Hold(Scope.CLUSTER), Note(What.LED, "upstream"), OpenRegistry()],
+        {}, TO_LEADING, State.LEADING, [Hold(Scope.CLUSTER), Note(StepKind.LED, "upstream"), OpenRegistry()],
     ),
     "an escape holds none": ({}, [*TO_CLAIMING, Lead(escape=True)], State.FALLBACK, ESCAPE),
     "silent coordinators hold nothing up": ({}, [*TO_CLAIMING, TimedOut()], State.FALLBACK, ESCAPE),
@@ -164,7 +164,7 @@ ROWS = {
         {"dead": {"a-ann"}}, TO_FOLLOWING, State.FALLBACK, ESCAPE,
     ),
     "a follower asks the leader": ({}, TO_FOLLOWING, State.FOLLOWING, [AskPeers([member("a-ann")], TIMING.hold_s)]),
-    "and follows": ({}, [*TO_FOLLOWING, OPENED], State.DONE, [Note(What.FOLLOWED, "peer", "a-ann")]),
+    "and follows": ({}, [*TO_FOLLOWING, OPENED], State.DONE, [Note(StepKind.FOLLOWED, "peer", "a-ann")]),
     "or starts another round": ({}, [*TO_FOLLOWING, CRASHED], State.WAITING, [Sleep]),
     "a wait ends with the plan's time": (
         {}, [*TO_CLAIMING, Wait(99.0)], State.WAITING, [Sleep(TIMING.hold_s)],
@@ -177,7 +177,7 @@ ROWS = {
     ),
     "a small object comes with the verdict": ({}, [*TO_CLAIMING, Given(SMALL)], State.DONE, [Serve(SMALL)]),
     "unless its bytes are wrong": (
-        {}, [*TO_CLAIMING, Given(Small("x/y", b"[]"))], State.WAITING, [Note(What.CORRUPT, "peer"), Sleep],
+        {}, [*TO_CLAIMING, Given(Small("x/y", b"[]"))], State.WAITING, [Note(StepKind.CORRUPT, "peer"), Sleep],
     ),
     "or it is private": ({"wanted": {"is_public": False}}, [*TO_CLAIMING, Given(SMALL)], State.FALLBACK, ESCAPE),
     "a short outage is waited out": ({}, [*TO_CLAIMING, Closed(5.0, False)], State.WAITING, [Sleep(5.0)]),
@@ -202,7 +202,7 @@ ROWS = {
         {}, [*TO_LEADING, RegistryAnswered(UnusableError())], State.FAILED, [release(End.LOST), Fail],
     ),
     "a zone gets a leader": (
-        ZONED, TO_LEADING, State.WAITING, [Hold(Scope.ZONE), Note(What.LED, "peer"), Sleep(0.0)],
+        ZONED, TO_LEADING, State.WAITING, [Hold(Scope.ZONE), Note(StepKind.LED, "peer"), Sleep(0.0)],
     ),
     "which looks in other zones": (
         {**ZONED, "holders": ["b-bob"]}, TO_LEADING_ZONE, State.SEEKING, [AskPeers([member("b-bob")], TIMING.hold_s)],
@@ -244,7 +244,7 @@ ROWS = {
         {},
         [*TO_FETCHING, Progress(MUCH, "a-ann"), OPENED],
         State.DONE,
-        [release(End.LOST), Note(What.FOLLOWED, "peer", "a-ann")],
+        [release(End.LOST), Note(StepKind.FOLLOWED, "peer", "a-ann")],
     ),
     "not near the end": ({}, [*TO_FETCHING, Progress(SWITCH_BYTES_MIN, "a-ann")], State.FETCHING, []),
     "not if the first is unreachable": (

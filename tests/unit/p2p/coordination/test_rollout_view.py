@@ -22,9 +22,17 @@ from mirror.core.errors import UnavailableError
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.members import Holder, Target
-from mirror.p2p.cluster.rendezvous import Place, Roster
+from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination.messages import NAMES_MAX, Part, read_part
-from mirror.p2p.coordination.rollout_view import ANSWER_S, ASKED_MAX, AT_ONCE, LOOK_S, ROUNDS_MAX, TURN_S, HerdWatch
+from mirror.p2p.coordination.rollout_view import (
+    ANSWER_S,
+    ASKED_MAX,
+    AT_ONCE,
+    ROUNDS_MAX,
+    SURVEY_INTERVAL_S,
+    SURVEY_S_MAX,
+    HerdWatch,
+)
 from mirror.p2p.peers.mac import PeerMac
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
@@ -51,8 +59,8 @@ class Herd:
     def roster(self) -> Roster:
         return Roster(self._place("me"), [self._place(name) for name in self.parts if name != "me"])
 
-    def _place(self, name: str) -> Place:
-        return Place(name, self.zones.get(name, ""))
+    def _place(self, name: str) -> LiveMember:
+        return LiveMember(name, self.zones.get(name, ""))
 
     def member(self, name: str) -> Holder | None:
         known = name in self.parts and name != "me"
@@ -163,7 +171,7 @@ def test_nodes_that_are_silent_cost_a_bounded_time() -> None:
         gone = {f"gone-{number}": None for number in range(NAMES_MAX)}
         herd = Herd({"me": Part(taking=True, size=SIZE, readers=tuple(gone)), **gone})
         seen = await herd.look()
-        assert asyncio.get_running_loop().time() <= LOOK_S + ANSWER_S
+        assert asyncio.get_running_loop().time() <= SURVEY_S_MAX + ANSWER_S
         assert len(seen["nodes"]) == 1 + NAMES_MAX
 
     play(scene)
@@ -196,7 +204,7 @@ def test_concurrent_viewers_share_one_survey() -> None:
         watch = HerdWatch(herd.own_part, herd, herd)
         await asyncio.gather(*(watch.look(REGISTRY, DIGEST) for _ in range(50)))
         assert herd.asked == ["ann"]
-        await asyncio.sleep(TURN_S)
+        await asyncio.sleep(SURVEY_INTERVAL_S)
         await watch.look(REGISTRY, DIGEST)
         assert herd.asked == ["ann", "ann"]
 
@@ -210,7 +218,7 @@ def test_a_survey_that_is_cancelled_does_not_leave_the_result_for_another_blob()
         await watch.look(REGISTRY, Digest.of(b"another layer"))
         herd.parts["ann"] = None
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(watch.look(REGISTRY, DIGEST), TURN_S + ANSWER_S / 2)
+            await asyncio.wait_for(watch.look(REGISTRY, DIGEST), SURVEY_INTERVAL_S + ANSWER_S / 2)
         assert (await watch.look(REGISTRY, DIGEST))["digest"] == str(DIGEST)
 
     play(scene)

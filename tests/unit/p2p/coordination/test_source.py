@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from mirror.core.content.chunks import Piece, SocketPiece
+from mirror.core.content.chunks import Chunk, SocketChunk
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import read_all
-from mirror.core.content.trace import RequestTrace, What
+from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import (
     OverQuotaError,
     RefusedError,
@@ -39,9 +39,9 @@ LARGE_REQUEST = FakeCluster.REQUEST
 SMALL_REQUEST = LARGE_REQUEST.by_digest(Digest.of(SMALL))
 
 
-async def one_piece(_: FakeConnection) -> AsyncGenerator[Piece, None]:
+async def one_piece(_: FakeConnection) -> AsyncGenerator[Chunk, None]:
     """Yield the whole blob as one chunk that is still arriving. The reader sets how much of it has arrived."""
-    yield SocketPiece(NO_CONNECTION, len(DATA), 1.0)
+    yield SocketChunk(NO_CONNECTION, len(DATA), 1.0)
 
 
 def play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -148,7 +148,7 @@ def test_a_lease_reports_progress_within_a_chunk(monkeypatch: pytest.MonkeyPatch
         content = await cluster.herd("a-1").open(LARGE_REQUEST)
         async with aclosing(content.body.pieces()) as pieces:
             piece = await anext(pieces)
-            assert isinstance(piece, SocketPiece)
+            assert isinstance(piece, SocketChunk)
             for piece.sent in (70, len(DATA)):
                 await asyncio.sleep(RENEW_S + 0.1)
                 told = {word for word in cluster.said if isinstance(word, Renewal) and word.offset == piece.sent}
@@ -285,8 +285,8 @@ def test_holders_in_other_zones_do_not_count_as_copies_in_this_one() -> None:
     async def scene() -> None:
         cluster = await settled([f"{zone}-{number}" for zone in "abc" for number in range(4)])
         cluster.holding = {f"{zone}-{number}" for zone in "ab" for number in range(4)}
-        assert cluster.herd("c-0").is_crowded(LARGE_REQUEST)
-        assert not cluster.herd("a-0").is_crowded(LARGE_REQUEST)
+        assert cluster.herd("c-0").has_few_holders(LARGE_REQUEST)
+        assert not cluster.herd("a-0").has_few_holders(LARGE_REQUEST)
         for name, expected in (("c-0", True), ("a-0", False)):  # as earlier releases asked
             former, digest = cluster.herd(name).crowded, LARGE_REQUEST.digest
             assert former(LARGE_REQUEST) == former(digest) == former(digest=digest) == expected
@@ -324,7 +324,7 @@ def test_no_request_exceeds_the_time_limit_although_its_sources_hang(what: str) 
         began = asyncio.get_running_loop().time()
         assert (await cluster.herd("a-2").open(request)).origin == "upstream"
         assert PATIENCE_S < asyncio.get_running_loop().time() - began <= TIMING.hold_s + 0.2
-        assert [step.what for step in request.trace.steps] == [What.ESCAPED]
+        assert [step.what for step in request.trace.steps] == [StepKind.ESCAPED]
 
     play(scene)
 
@@ -335,7 +335,7 @@ def test_a_node_that_reaches_no_zone_coordinator_asks_those_of_the_cluster() -> 
         cluster.silent = {"a-1"}
         request = replace(LARGE_REQUEST, trace=RequestTrace())
         assert (await cluster.herd("a-1").open(request)).origin == "upstream"
-        assert [step.what for step in request.trace.steps] == [What.LED]
+        assert [step.what for step in request.trace.steps] == [StepKind.LED]
         await asyncio.sleep(2 * FIRST_S)
         assert {word.scope for word in cluster.said} == {Scope.CLUSTER}
 

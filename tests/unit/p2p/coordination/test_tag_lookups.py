@@ -18,7 +18,7 @@ from mirror.p2p.coordination import SharedTags
 from mirror.p2p.coordination.claims import YOUNG_S
 from mirror.p2p.coordination.leases import CONTEST_S, PATIENCE_S, RENEWED_S
 from mirror.p2p.coordination.plan import TIMING
-from mirror.p2p.coordination.tag_lookups import KNOWN_HOLD_S, Meaning
+from mirror.p2p.coordination.tag_lookups import KNOWN_HOLD_S, ResolvedTag
 from mirror.pull.policy import TAG_MOMENT_S
 from tests.fakes import FakeCluster
 from tests.simulated_time import run
@@ -215,7 +215,7 @@ def test_a_shared_answer_has_its_age_and_expires_by_the_policy() -> None:
             assert told.descriptor == MEANT
             assert told.age_s == pytest.approx(age_s, abs=0.01)
         assert len(zone.registry.asked) == 1
-        assert await zone.tags("node03").meaning(V1, TAG_MOMENT_S, 0) == Meaning(MEANT, 0.0)
+        assert await zone.tags("node03").meaning(V1, TAG_MOMENT_S, 0) == ResolvedTag(MEANT, 0.0)
         assert len(zone.registry.asked) == 2
 
     play(Registry(), scene)

@@ -18,8 +18,8 @@ from aiohttp import web
 from gossip.config import SEEDS_MAX
 from mirror.core.options import SettingsError
 from mirror.p2p.discovery import election
-from mirror.p2p.discovery.bootstrap import ASKERS_MAX, Bootstrap
-from mirror.p2p.discovery.http_seeds import PAGE_BYTES_MAX, Page
+from mirror.p2p.discovery.bootstrap import POLLERS_MAX, Bootstrap
+from mirror.p2p.discovery.http_seeds import PAGE_BYTES_MAX, HttpSeeds
 from mirror.p2p.discovery.kubernetes import KubernetesApi
 from mirror.p2p.discovery.lease_seed import LeaseSeed
 from mirror.p2p.discovery.polling import SeedError
@@ -94,7 +94,7 @@ async def api_server(directory: Path) -> AsyncGenerator[Api]:
 )
 async def test_seeds_in_a_list_are_separated_by_commas_and_white_space(body: bytes) -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
-        page = Page(server.url)
+        page = HttpSeeds(server.url)
         await page.ask(0)
     assert page.seeds == ("10.0.0.1:29993", "10.0.0.2:29993", "[fd00::3]:29993", "node.example:1")
 
@@ -111,7 +111,7 @@ async def test_seeds_in_a_list_are_separated_by_commas_and_white_space(body: byt
 )
 async def test_an_invalid_list_is_an_error_and_the_previous_seeds_remain(status: str, body: bytes, why: str) -> None:
     async with scripted(answering(status, [f"Content-Length: {len(body)}"], body)) as server:
-        page = Page(server.url)
+        page = HttpSeeds(server.url)
         page.seeds = ("10.0.0.1:29993",)
         with pytest.raises(SeedError, match=why):
             await page.ask(0)
@@ -125,7 +125,7 @@ async def test_each_request_for_a_page_follows_the_proxy_rules_of_registries(mon
     ):
         monkeypatch.setenv("HTTP_PROXY", proxy.url)
         monkeypatch.setenv("NO_PROXY", "other.test")
-        page = Page("http://seeds.test/")
+        page = HttpSeeds("http://seeds.test/")
         await page.ask(0)
     assert page.seeds == ("10.0.0.1:29993",), "a loopback address is never asked through the proxy"
 
@@ -133,7 +133,7 @@ async def test_each_request_for_a_page_follows_the_proxy_rules_of_registries(mon
 async def test_a_long_list_is_cut_at_the_limit() -> None:
     body = " ".join(f"10.0.{number}.1:29993" for number in range(SEEDS_MAX + 1)).encode()
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
-        page = Page(server.url)
+        page = HttpSeeds(server.url)
         await page.ask(0)
     assert len(page.seeds) == SEEDS_MAX
 
@@ -212,12 +212,12 @@ def test_addresses_and_names_are_left_to_gossip() -> None:
 
 
 @pytest.mark.parametrize(
-    ("before", "asked"), [([], True), (["a"] * (ASKERS_MAX - 1) + ["z"], True), (["a"] * ASKERS_MAX, False)]
+    ("before", "asked"), [([], True), (["a"] * (POLLERS_MAX - 1) + ["z"], True), (["a"] * POLLERS_MAX, False)]
 )
 async def test_only_an_agent_that_is_alone_or_among_the_first_by_name_polls(
     before: list[str], asked: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mirror.p2p.discovery.http_seeds.ASK_S", 0.01)
+    monkeypatch.setattr("mirror.p2p.discovery.http_seeds.POLL_INTERVAL_S", 0.01)
     body = b"10.0.0.2:29993"
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
         seeds = Bootstrap([server.url], "10.0.0.1:29993", {})

@@ -7,18 +7,18 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from mirror.p2p.peers.hedging import HEDGE_S_MAX, HEDGE_S_MIN, OBSERVED, Patience, Race
+from mirror.p2p.peers.hedging import HEDGE_S_MAX, HEDGE_S_MIN, OBSERVED, HedgeDelay, Race
 
 
 def test_the_hedge_delay_is_the_90th_percentile() -> None:
-    patience = Patience()
+    patience = HedgeDelay()
     for number in range(10):
         patience.note(0.1 + number / 100)
     assert patience.wait_s == pytest.approx(0.19)
 
 
 def test_the_hedge_delay_has_bounds_and_forgets_old_responses() -> None:
-    patience = Patience()
+    patience = HedgeDelay()
     assert patience.wait_s == HEDGE_S_MAX
     for _ in range(OBSERVED):
         patience.note(60.0)
@@ -37,7 +37,7 @@ class Answers:
     cancelled: list[str] = field(default_factory=list)
 
     def race(self) -> Race[str, str]:
-        patience = Patience()
+        patience = HedgeDelay()
         patience.note(HEDGE_S_MIN)
         return Race(self._ask, self._let_go, patience)
 

@@ -15,7 +15,7 @@ from mirror.p2p.peers.quarantine import (
     DIGESTS_MAX,
     LISTS_MAX,
     SUSPECT_S,
-    Given,
+    Origins,
     Quarantine,
     TrustedIndex,
 )
@@ -237,9 +237,9 @@ def test_origins_that_relays_name_for_a_settled_object_are_forgotten(scene: Scen
 
 
 def test_a_relay_names_its_origins_before_and_after_its_own_runtime_retries(scene: Scene) -> None:
-    assert scene.given(ONE) == Given()
+    assert scene.given(ONE) == Origins()
     scene.deliver(ONE, "ann", relays=["rae"])
-    given = Given(frozenset(["ann"]), frozenset(["rae"]))
+    given = Origins(frozenset(["ann"]), frozenset(["rae"]))
     assert scene.given(ONE) == given
     assert scene.retry(ONE)
     assert scene.given(ONE) == given
@@ -248,9 +248,9 @@ def test_a_relay_names_its_origins_before_and_after_its_own_runtime_retries(scen
     assert scene.given(ONE) == given
     scene.blame(ONE, ["ann"])
     scene.heard(ContentAdded(ONE))
-    assert scene.given(ONE) == Given(frozenset(["ann"])), "who is to blame is known"
+    assert scene.given(ONE) == Origins(frozenset(["ann"])), "who is to blame is known"
     scene.now += BLAME_S + 1
-    assert scene.given(ONE) == Given()
+    assert scene.given(ONE) == Origins()
 
 
 @pytest.mark.parametrize("left", [False, True])
@@ -261,7 +261,7 @@ def test_a_relay_names_origins_that_were_added_after_its_own_client_left(scene: 
         scene.gave(ONE, (givers, relays), to_end=False, verified=False)
     givers.append("bob")
     relays.append("rae")
-    assert scene.given(ONE) == Given(frozenset(["ann", "bob"]), frozenset(["rae"]))
+    assert scene.given(ONE) == Origins(frozenset(["ann", "bob"]), frozenset(["rae"]))
 
 
 def test_many_responses_for_one_object_keep_all_origins_in_few_lists(scene: Scene) -> None:

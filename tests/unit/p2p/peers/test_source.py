@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from mirror.core.content.source import Content, FirstOf, MemoryBody, Request, read_all
-from mirror.core.content.trace import RequestTrace, What
+from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import FullError, NotFoundError, NotYetError, UnavailableError
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import ByteRange, Descriptor, Digest, Kind, Repository
@@ -125,7 +125,7 @@ async def test_a_second_peer_is_asked_when_the_first_is_slow_to_answer(herd: boo
             content = await (peers.open_from(holders, request, Search()) if herd else peers.open(request))
             assert await read_all(content.body, 1000) == DATA
     assert content.holder == "peer-1"
-    assert request.trace.steps == [(What.HEDGED, "peer", "")], "it was only slow, and is not blamed"
+    assert request.trace.steps == [(StepKind.HEDGED, "peer", "")], "it was only slow, and is not blamed"
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from mirror.config.settings.settings import load
 from mirror.core.content.chunks import read_piece
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import Content, FileBody, Request, read_all
-from mirror.core.content.trace import RequestTrace, What
+from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import UnavailableError
 from mirror.core.http_server import request_limits
 from mirror.core.observability.metrics import Metrics
@@ -222,7 +222,7 @@ async def test_a_slow_peer_is_left_in_the_middle_of_a_body(tmp_path: Path, autho
             content = await peers.open(request)
             assert await read_all(resuming(One(tmp_path / "blob"), request, content).body, len(DATA)) == DATA
         assert 0 < given < len(DATA) / 10
-        assert (What.STALLED, "peer", "slow") in request.trace.steps
+        assert (StepKind.STALLED, "peer", "slow") in request.trace.steps
 
 
 async def test_an_upload_ends_when_the_member_stops_reading(

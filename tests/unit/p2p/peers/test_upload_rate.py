@@ -12,7 +12,7 @@ import pytest
 
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import Digest
-from mirror.p2p.peers.upload_rate import ROUND_S, SAVED_S, TURN_BYTES_MAX, TURN_BYTES_MIN, Paced, UploadRate
+from mirror.p2p.peers.upload_rate import ROUND_S, SAVED_S, TURN_BYTES_MAX, TURN_BYTES_MIN, RateLimitedSource, UploadRate
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.serving import serving
@@ -53,7 +53,7 @@ def test_slices_shrink_so_that_each_upload_sends_one_per_round(bytes_per_s: int)
 async def test_several_uploads_together_keep_to_the_rate_and_share_it_evenly(tmp_path: Path) -> None:
     bytes_per_s = 12 * MEGABYTE
     rate = UploadRate(bytes_per_s)
-    app = create_registry(Paced(store(tmp_path), rate), Metrics().face("peer"))
+    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().face("peer"))
     ended = []
 
     async def fetch(session: aiohttp.ClientSession, base: str) -> bytes:
@@ -74,7 +74,7 @@ async def test_several_uploads_together_keep_to_the_rate_and_share_it_evenly(tmp
 
 async def test_a_range_has_the_same_bytes_when_it_is_sent_in_slices(tmp_path: Path) -> None:
     rate = UploadRate(50 * MEGABYTE)
-    app = create_registry(Paced(store(tmp_path), rate), Metrics().face("peer"))
+    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().face("peer"))
     headers = {"Range": "bytes=1000-1500000"}
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(url(base), headers=headers) as response:
@@ -84,7 +84,7 @@ async def test_a_range_has_the_same_bytes_when_it_is_sent_in_slices(tmp_path: Pa
 
 async def test_a_closed_upload_releases_its_share(tmp_path: Path) -> None:
     rate = UploadRate(MEGABYTE)
-    app = create_registry(Paced(store(tmp_path), rate), Metrics().face("peer"))
+    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().face("peer"))
     async with serving(app) as base:
         async with aiohttp.ClientSession() as session, session.get(url(base)) as response:
             await response.content.read(1)

@@ -13,9 +13,9 @@ import aiohttp
 import pytest
 from starlette.middleware import Middleware
 
-from mirror.core.content.chunks import Piece
+from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Content, Request, read_all
-from mirror.core.content.trace import RequestTrace, What
+from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import UnavailableError
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
@@ -34,7 +34,7 @@ from mirror.p2p.peers.headers import (
 )
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
-from mirror.p2p.peers.upload_slots import ANSWERS_MAX, CHILDREN_MAX, WAIT_S, Surroundings, UploadSlots
+from mirror.p2p.peers.upload_slots import ANSWERS_MAX, CHILDREN_MAX, WAIT_S, SlotDependencies, UploadSlots
 from mirror.pull.oci_api.endpoints import create_registry
 from tests.herds import Listed
 from tests.serving import serving
@@ -57,7 +57,7 @@ class Slow:
     async def open(self, request: Request) -> Content:
         return Content(await self.resolve(request), range(len(DATA)), self, "store")
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         yield DATA[:50]
         await self.may_end.wait()
         yield DATA[50:]
@@ -80,7 +80,7 @@ async def node(
         UploadSlots,
         observer=metrics.face("peer"),
         slots=SLOTS,
-        surroundings=Surroundings(
+        surroundings=SlotDependencies(
             lambda digest: list(alternatives),
             lambda digest: lineage,
             lambda name: not name.startswith("far"),
@@ -297,7 +297,7 @@ async def test_a_full_peer_is_left_for_the_one_that_it_names_and_is_not_blamed()
             content = await peers.open(request)
             assert content.holder == "n5"
             assert await read_all(content.body, 1000) == DATA
-            assert request.trace.steps == [(What.FULL, "peer", "n0")]
+            assert request.trace.steps == [(StepKind.FULL, "peer", "n0")]
             assert peers.alternatives(DIGEST)[0] != "n0", "it is full, as it said, and so comes after the others"
         for response in taken:
             response.close()
@@ -329,7 +329,9 @@ def test_any_member_name_survives_a_header() -> None:
 
 async def test_the_first_reader_of_a_blob_that_is_still_downloading_takes_no_slot() -> None:
     store, metrics = Slow(), Metrics()
-    around = Surroundings(lambda _: [], lambda _: [], lambda _: True, lambda: False, holds=lambda each: each == DIGEST)
+    around = SlotDependencies(
+        lambda _: [], lambda _: [], lambda _: True, lambda: False, holds=lambda each: each == DIGEST
+    )
     app = UploadSlots(create_registry(store, metrics.face("peer")), metrics.face("peer"), 1, around)
     downloading = [Digest.of(b"%d" % number) for number in range(upload_slots.ANSWERS_MAX + 1)]
     async with serving(app) as url, aiohttp.ClientSession() as session:

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from mirror.core.content.chunks import GapsPiece
-from mirror.core.content.gaps import Gaps
+from mirror.core.content.chunks import PieceMapChunk
+from mirror.core.content.gaps import PieceMap
 from mirror.core.content.piece_state import Arrival, Pieces, piece_bytes
-from mirror.core.content.socket_to_file import NoRoomError
+from mirror.core.content.socket_to_file import WriteError
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import NotYetError, UnavailableError
 from mirror.core.observability.metrics import Metrics
@@ -41,7 +41,7 @@ async def taking(directory, script, pace, *, pieces=None, members=None, search=N
     """A layer that comes in pieces from a scripted leader, which is added to `members`."""
     rng, pieces, members = random.Random(1), pieces or Pieces(SIZE), members or Listed()
     file = Spool(directory, 2 * pieces.size).take(BLOB.digest, pieces.size, verify=False, whole=True)
-    gaps = Gaps(file, pieces.size)
+    gaps = PieceMap(file, pieces.size)
     gaps.pieces, gaps.wanted = pieces, True
     async with scripted(script) as server:
         leader = Holder(Target("leader", "1.1"), server.url, "zone", pieces=True)
@@ -60,7 +60,7 @@ async def test_a_piece_that_breaks_off_does_not_make_others_seem_late(tmp_path: 
     async with taking(tmp_path, answering("206 Part", HEAD, bytes(1000)), pace) as (content, gaps):
         pieces = content.body.pieces()
         piece = await anext(pieces)
-        assert isinstance(piece, GapsPiece)
+        assert isinstance(piece, PieceMapChunk)
         while not piece.failure:
             await gaps.changed()
         with pytest.raises(UnavailableError):
@@ -142,7 +142,7 @@ async def test_a_full_disk_ends_the_requests_for_pieces(tmp_path, monkeypatch):
 
     async def no_space(*_):
         await disk_is_full.wait()
-        raise NoRoomError(errno.ENOSPC, "No space left on device")
+        raise WriteError(errno.ENOSPC, "No space left on device")
 
     async def sends_it(heard, writer):
         asked.append(heard)

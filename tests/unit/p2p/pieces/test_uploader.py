@@ -9,14 +9,14 @@ from mirror.core.content.piece_state import Pieces, Wanted
 from mirror.core.oci import Digest, Repository
 from mirror.p2p.pieces.download_policy import Contacts, Pace
 from mirror.p2p.pieces.messages import WantedObject, write_question
-from mirror.p2p.pieces.uploader import PieceUploader, Supply
+from mirror.p2p.pieces.uploader import Availability, PieceUploader
 
 DIGEST, SIZE = Digest.of(b"it"), 10**9
 
 
 def test_the_counts_of_sent_pieces_survive_when_the_blob_is_stored():
     coming, held = Pieces(SIZE), set()
-    supply = Supply(lambda *_: None if held else coming, lambda *_: False, held.__contains__)
+    supply = Availability(lambda *_: None if held else coming, lambda *_: False, held.__contains__)
     coming.add(0)
     for piece in range(3):
         pieces = supply.of("registry.test", DIGEST, SIZE)
@@ -27,7 +27,7 @@ def test_the_counts_of_sent_pieces_survive_when_the_blob_is_stored():
 
 @pytest.mark.parametrize(("status", "told", "next_piece"), [(206, 206, 1), (404, 410, 0), (503, 410, 0)])
 async def test_a_piece_that_the_rules_or_the_store_refuse_is_refused_for_good(status, told, next_piece):
-    supply, wanted, sent = Supply(lambda *_: None, lambda *_: False, lambda _: True), Wanted(0, 0b11), []
+    supply, wanted, sent = Availability(lambda *_: None, lambda *_: False, lambda _: True), Wanted(0, 0b11), []
     contacts = Contacts("me", random.Random(1))
     giver = PieceUploader(None, blobs=Response(b"", status), supply=supply, pace=Pace(), contacts=contacts, near=bool)
     layer = WantedObject(Repository("registry.test", "lib/app"), DIGEST, SIZE, wanted)

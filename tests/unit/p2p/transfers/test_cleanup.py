@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from mirror.core.content.gaps import Gaps
+from mirror.core.content.gaps import PieceMap
 from mirror.core.content.resuming import resuming
 from mirror.core.content.socket_to_file import finished
 from mirror.core.content.source import Content, Request, read_all
@@ -41,7 +41,7 @@ async def test_a_reader_of_a_range_within_one_piece_learns_that_the_stream_has_f
     file = Spool(tmp_path, 2 * SIZE).take(BLOB.digest, SIZE, verify=False)
     body, failed = Stalling(error), asyncio.Event()
     transfer = Transfer(
-        Content(DESCRIPTOR, range(SIZE), body, "upstream"), file, lambda _: failed.set(), Gaps(file, SIZE)
+        Content(DESCRIPTOR, range(SIZE), body, "upstream"), file, lambda _: failed.set(), PieceMap(file, SIZE)
     )
     try:
         await transfer.reach(999)
@@ -56,7 +56,7 @@ async def test_a_reader_of_a_range_within_one_piece_learns_that_the_stream_has_f
 
 
 async def test_a_write_is_finished_even_if_its_task_is_cancelled_twice():
-    """An overdue piece is cancelled by its deadline, and again by `Gaps.stop`. Its socket is closed next."""
+    """An overdue piece is cancelled by its deadline, and again by `PieceMap.stop`. Its socket is closed next."""
     written = asyncio.Event()
     task = asyncio.create_task(finished(written.wait()))
     for _ in range(2):

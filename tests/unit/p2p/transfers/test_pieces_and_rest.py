@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from mirror.compat.retired.rest import open_rest
-from mirror.core.content.chunks import GapsPiece, Piece
-from mirror.core.content.gaps import Gaps
+from mirror.core.content.chunks import Chunk, PieceMapChunk
+from mirror.core.content.gaps import PieceMap
 from mirror.core.content.piece_state import Pieces
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import Content, Request, read_all
@@ -28,7 +28,7 @@ BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA
 class Registry:
     """Serves the object in order. During the request, another piece arrives from a peer."""
 
-    gaps: Gaps
+    gaps: PieceMap
     asked_from: list[int] = field(default_factory=list)
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -48,7 +48,7 @@ class Registry:
 class InOrder:
     position: int
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         for start in range(self.position, len(DATA), EACH // 3):
             await asyncio.sleep(0)
             yield DATA[start : start + EACH // 3]
@@ -57,7 +57,7 @@ class InOrder:
         """Do nothing."""
 
 
-async def put(gaps: Gaps, piece: int) -> None:
+async def put(gaps: PieceMap, piece: int) -> None:
     await gaps.file.put(DATA[piece * EACH : (piece + 1) * EACH], piece * EACH)
     gaps.pieces.add(piece)
     gaps.ring()
@@ -66,7 +66,7 @@ async def put(gaps: Gaps, piece: int) -> None:
 async def test_a_new_leader_requests_only_the_bytes_that_it_still_lacks(tmp_path: Path) -> None:
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
     assert file is not None
-    gaps = Gaps(file, len(DATA))
+    gaps = PieceMap(file, len(DATA))
     gaps.pieces = Pieces(len(DATA), EACH)
     for piece in (0, 1, 2, 5):
         await put(gaps, piece)
@@ -84,12 +84,12 @@ async def test_a_new_leader_requests_only_the_bytes_that_it_still_lacks(tmp_path
 
 async def test_a_transfer_that_resumes_does_not_fetch_the_pieces_that_arrived_during_the_search(tmp_path):
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
-    gaps = Gaps(file, len(DATA))
+    gaps = PieceMap(file, len(DATA))
     gaps.pieces = Pieces(len(DATA), EACH)
 
     class NoPieces(InOrder):
         async def pieces(self):
-            yield GapsPiece(gaps, len(DATA), failure="the leader is gone")
+            yield PieceMapChunk(gaps, len(DATA), failure="the leader is gone")
             raise UnavailableError("the leader is gone")
 
     class Search(Registry):
@@ -109,7 +109,7 @@ async def test_a_transfer_that_resumes_does_not_fetch_the_pieces_that_arrived_du
 async def test_a_node_that_has_all_pieces_by_then_requests_the_last_one(tmp_path: Path) -> None:
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
     assert file is not None
-    gaps = Gaps(file, len(DATA))
+    gaps = PieceMap(file, len(DATA))
     gaps.pieces = Pieces(len(DATA), EACH)
     for piece in range(gaps.pieces.count):
         await put(gaps, piece)
@@ -123,12 +123,12 @@ async def test_a_node_that_has_all_pieces_by_then_requests_the_last_one(tmp_path
 async def test_a_reader_whose_first_piece_comes_last_is_not_sent_to_a_source_of_its_own(tmp_path, monkeypatch):
     monkeypatch.setattr("mirror.p2p.transfers.transfer.QUEUED_S", 0.01)
     file = Spool(tmp_path, 2 * len(DATA)).take(BLOB.digest, len(DATA), verify=False)
-    gaps = Gaps(file, len(DATA))
+    gaps = PieceMap(file, len(DATA))
     gaps.pieces = Pieces(len(DATA), EACH)
 
     class InPieces(InOrder):
         async def pieces(self):
-            yield GapsPiece(gaps, len(DATA))
+            yield PieceMapChunk(gaps, len(DATA))
 
     content = Content(Descriptor(OCTET_STREAM, BLOB.digest, len(DATA)), range(len(DATA)), InPieces(0), "peer")
     transfer = Transfer(content, file, lambda _: None, gaps)

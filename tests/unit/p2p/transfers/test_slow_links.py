@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
-from mirror.core.content.chunks import SocketPiece
+from mirror.core.content.chunks import SocketChunk
 from mirror.core.content.source import Content, read_all
 from mirror.core.errors import UnavailableError
 from mirror.core.observability.metrics import Metrics
@@ -35,7 +35,7 @@ class Peer:
         return Content(Descriptor(OCTET_STREAM, DIGEST, len(DATA)), range(len(DATA)), self, "peer")
 
     async def pieces(self):
-        piece = SocketPiece(self._connection, len(DATA), 10.0)
+        piece = SocketChunk(self._connection, len(DATA), 10.0)
         yield piece
         if piece.sent < piece.length:
             raise UnavailableError(piece.failure)

@@ -19,7 +19,7 @@ from typing import cast
 import aiohttp
 import pytest
 
-from mirror.core.content.chunks import FilePiece, moved, read_piece
+from mirror.core.content.chunks import FileChunk, moved, read_piece
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import Content, FirstOf, Request, read_all
 from mirror.core.errors import (
@@ -36,7 +36,7 @@ from mirror.core.notifier import Notifier
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.p2p.transfers import spool, spool_window, transfer
-from mirror.p2p.transfers.single_flight import InFlight, Shared, Transfers
+from mirror.p2p.transfers.single_flight import InFlight, SharedSource, Transfers
 from mirror.p2p.transfers.spool import PUNCH_BYTES, Spool
 from mirror.p2p.transfers.writer import GATHERED_BYTES_MAX
 from mirror.pull.oci_api.endpoints import create_registry
@@ -118,7 +118,7 @@ async def test_a_small_blob_streams_to_a_peer_but_reaches_the_client_only_when_v
         content = await InFlight(here.transfers).open(SMALL_BLOB)
         async with aclosing(content.body.pieces()) as pieces:
             piece = await anext(pieces)
-            assert isinstance(piece, FilePiece)
+            assert isinstance(piece, FileChunk)
         assert not client.done()
         source.open_until = len(SMALL)
         assert await read_all((await client).body, len(SMALL)) == SMALL
@@ -170,18 +170,18 @@ async def test_a_client_gets_many_bytes_at_a_time_and_a_peer_gets_each_at_once(
         client, peer = [await stack.enter_async_context(aclosing(content.body.pieces())) for content in contents]
         for reader in (client, peer):
             piece = await anext(reader)
-            assert isinstance(piece, FilePiece)
+            assert isinstance(piece, FileChunk)
             piece.sent = piece.length
             assert piece.length == 100_000, "the first bytes come at once"
         more = asyncio.ensure_future(anext(client))
         source.open_until = 200_000
-        assert isinstance(await anext(peer), FilePiece)
+        assert isinstance(await anext(peer), FileChunk)
         if not slow:
             await asyncio.sleep(0.05)
             assert not more.done()
             source.open_until = len(DATA)
         piece = await more
-        assert isinstance(piece, FilePiece)
+        assert isinstance(piece, FileChunk)
         assert piece.length == 100_000 if slow else piece.length >= transfer.CLIENT_BYTES
         source.open_until = len(DATA)
 
@@ -303,7 +303,7 @@ async def test_the_writer_runs_only_a_limited_distance_ahead_of_the_foremost_rea
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", 2_000_000)
-    monkeypatch.setattr(transfer, "WINDOW_PIECE_BYTES", 1_000_000)
+    monkeypatch.setattr(transfer, "WINDOW_CHUNK_BYTES", 1_000_000)
     source = FakeRegistry()
     async with place(tmp_path) as here:
         content = await here.open(source)
@@ -410,12 +410,12 @@ async def test_a_window_holds_a_part_of_a_large_object_and_every_byte_is_right(
 ) -> None:
     monkeypatch.setattr(spool, "WINDOW_BYTES", 4 * PUNCH_BYTES)
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", PUNCH_BYTES)
-    monkeypatch.setattr(transfer, "WINDOW_PIECE_BYTES", 1_000_000)
+    monkeypatch.setattr(transfer, "WINDOW_CHUNK_BYTES", 1_000_000)
     data = random.Random(3).randbytes(80_000_000)
     source = FakeRegistry(data, len(data))
     request = BLOB.by_digest(Digest.of(data))
     async with place(tmp_path, bytes_max=5 * PUNCH_BYTES) as here:
-        app = create_registry(Shared(here.transfers, source, source), Metrics().face("client"))
+        app = create_registry(SharedSource(here.transfers, source, source), Metrics().face("client"))
         async with serving(app) as url, aiohttp.ClientSession() as session:
             hashed, size = request.digest.hasher(), 0
             async with session.get(f"{url}/v2/lib/app/blobs/{request.digest}?ns=registry.test") as response:
@@ -491,7 +491,7 @@ async def test_a_few_large_objects_leave_space_for_others(tmp_path: Path) -> Non
 async def test_no_reader_joins_where_a_window_has_a_hole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spool, "WINDOW_BYTES", 4 * PUNCH_BYTES)
     monkeypatch.setattr(transfer, "AHEAD_BYTES_MAX", PUNCH_BYTES)
-    monkeypatch.setattr(transfer, "WINDOW_PIECE_BYTES", 1_000_000)
+    monkeypatch.setattr(transfer, "WINDOW_CHUNK_BYTES", 1_000_000)
     data = random.Random(4).randbytes(60_000_000)
     source = FakeRegistry(data, len(data))
     request = BLOB.by_digest(Digest.of(data))
@@ -648,7 +648,7 @@ def full_window(*readers: FakeReader) -> Iterator[tuple[set[spool_window.Reader]
 
 def test_a_reader_that_joins_is_not_left_behind_instead_of_a_stalled_one() -> None:
     async def scene() -> None:
-        stalled, newcomer = FakeReader(3 * transfer.WINDOW_PIECE_BYTES), FakeReader(0)
+        stalled, newcomer = FakeReader(3 * transfer.WINDOW_CHUNK_BYTES), FakeReader(0)
         with full_window(FakeReader(FakeFile.room), stalled) as (present, changed):
             await asyncio.sleep(spool_window.HELD_UP_S - 0.1)
             present.add(newcomer)
@@ -663,13 +663,13 @@ def test_a_reader_that_joins_is_not_left_behind_instead_of_a_stalled_one() -> No
 
 def test_a_reader_that_joins_when_another_moves_gets_its_own_timeout() -> None:
     async def scene() -> None:
-        slow, newcomer = FakeReader(3 * transfer.WINDOW_PIECE_BYTES), FakeReader(0)
+        slow, newcomer = FakeReader(3 * transfer.WINDOW_CHUNK_BYTES), FakeReader(0)
         with full_window(FakeReader(FakeFile.room), slow) as (present, changed):
             await asyncio.sleep(spool_window.HELD_UP_S - 0.2)
             present.add(newcomer)
             changed.notify()
             await asyncio.sleep(0.1)
-            slow.take(transfer.WINDOW_PIECE_BYTES)
+            slow.take(transfer.WINDOW_CHUNK_BYTES)
             changed.notify()
             await asyncio.sleep(0.2)
             assert (slow.left_behind, newcomer.left_behind) == (False, False)
@@ -727,7 +727,7 @@ async def test_a_client_that_is_left_behind_sees_right_bytes_and_an_end(
     source = FakeRegistry(LARGE, len(LARGE))
     path = f"/v2/lib/app/blobs/{LARGE_BLOB.digest}?ns=registry.test"
     async with windows(tmp_path, monkeypatch) as here:
-        app = create_registry(Shared(here.transfers, source, source), Metrics().face("client"))
+        app = create_registry(SharedSource(here.transfers, source, source), Metrics().face("client"))
         async with serving(app) as url:
             host, port = url.removeprefix("http://").split(":")
             reader, writer = await asyncio.open_connection(host, int(port))
@@ -812,7 +812,7 @@ async def test_a_thousand_slow_readers_cost_neither_threads_nor_memory(tmp_path:
     request = f"GET /v2/lib/app/blobs/{DIGEST}?ns=registry.test HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
     loop = asyncio.get_running_loop()
     async with place(tmp_path) as here, AsyncExitStack() as stack:
-        app = create_registry(Shared(here.transfers, source, source), Metrics().face("client"))
+        app = create_registry(SharedSource(here.transfers, source, source), Metrics().face("client"))
         url = await stack.enter_async_context(serving(app))
         host, port = url.removeprefix("http://").split(":")
 

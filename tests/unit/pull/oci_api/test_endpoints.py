@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
-from mirror.core.content.chunks import Piece
+from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Content, Request
 from mirror.core.errors import UnavailableError
 from mirror.core.observability.metrics import Metrics
@@ -32,7 +32,7 @@ class Body:
         self.breaks = breaks
         self.closed = asyncio.Event()
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         while True:
             yield b"x" * (SIZE // 2)
             if self.breaks:

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from mirror.commands.top import top_lines
-from mirror.core.content.chunks import FilePiece, Piece, SocketPiece
+from mirror.core.content.chunks import Chunk, FileChunk, SocketChunk
 from mirror.core.content.source import Content, Request
 from mirror.core.observability.journal import Entry, Journal
 from mirror.core.observability.metrics import Metrics
@@ -30,14 +30,14 @@ class SlowBody:
     def __init__(self, kind: str, pause_s: float) -> None:
         self.kind, self.pause_s = kind, pause_s
 
-    async def pieces(self) -> AsyncGenerator[Piece]:
+    async def pieces(self) -> AsyncGenerator[Chunk]:
         half = len(DATA) // 2
         if self.kind == "socket":
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 ours.setblocking(False)
                 feeding = asyncio.create_task(asyncio.to_thread(self.feed, theirs, half))
-                yield SocketPiece(ours, len(DATA), 10)
+                yield SocketChunk(ours, len(DATA), 10)
                 await feeding
             return
         with tempfile.TemporaryFile() as file:
@@ -47,7 +47,7 @@ class SlowBody:
                 if start:
                     await asyncio.sleep(self.pause_s)
                 if self.kind == "file":
-                    yield FilePiece(file.fileno(), start, half, lambda: True)
+                    yield FileChunk(file.fileno(), start, half, lambda: True)
                 else:
                     yield DATA[start : start + half]
 

@@ -11,7 +11,7 @@ import pytest
 from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
-from mirror.p2p.cluster.keys import Known
+from mirror.p2p.cluster.keys import TagStatus
 from mirror.pull.authorization import Authorization
 from mirror.pull.outages.detection import RECHECK_S, Outages
 from mirror.pull.outages.verdict import Result
@@ -20,7 +20,7 @@ from mirror.pull.tag_resolution import Tags
 from mirror.upstream.connecting import ConnectError
 from mirror.upstream.endpoints import RuntimeTls
 from mirror.upstream.error_responses import OutageError
-from mirror.upstream.health import LATELY_S, SHORT_WAIT_S, WAIT_S, Condition
+from mirror.upstream.health import LATELY_S, SHORT_WAIT_S, WAIT_S, RegistryHealth
 from mirror.upstream.urls import Url
 from tests.gating import Alone, Heard
 from tests.simulated_time import run
@@ -70,8 +70,8 @@ class Machine:
 
     def start(self, **rules: object) -> None:
         policy = Policy({REPOSITORY.registry: RegistryPolicy(**rules)})
-        self.condition = Condition(asyncio.get_running_loop().time)
-        self.heard = Heard({Tag("v1"): Known(OLD, 1)})
+        self.condition = RegistryHealth(asyncio.get_running_loop().time)
+        self.heard = Heard({Tag("v1"): TagStatus(OLD, 1)})
         self.outages = Outages(self, self, lambda *_: self.pulled_directly)
         self.authorization = Authorization(self, lambda: policy, clock=lambda: 9.0, key=b"k", outages=self.outages)
         self.tags = Tags(

@@ -8,7 +8,7 @@ import pytest
 
 from mirror.ci.tokens import Tokens
 from mirror.core.errors import RefusedError, UnavailableError
-from mirror.p2p.cluster.keys import Known
+from mirror.p2p.cluster.keys import TagStatus
 from mirror.pull.outages.token_servers import FRESH_S, TEST_INTERVAL_S, TESTS_BURST
 from mirror.pull.policy import Authorize, Refused
 from mirror.upstream.health import HANGS_S, LATELY_S, SHORT_WAIT_S, WAIT_S
@@ -249,7 +249,7 @@ def test_one_lost_request_does_not_make_a_later_delay_an_outage() -> None:
 )
 def test_a_job_agent_needs_the_same_evidence(kind, troubles, answer, authorize) -> None:
     async def scene(world: World):
-        world.heard.tags[V1.reference] = Known(OLD, 1)
+        world.heard.tags[V1.reference] = TagStatus(OLD, 1)
         world.meets(kind, *troubles)
         tokens = Tokens(lambda repository, challenge, _: world.token_for_anybody(repository.registry, challenge))
         try:

@@ -10,7 +10,7 @@ from multidict import CIMultiDict
 
 from mirror.core.errors import RefusedError, SourceError
 from mirror.core.oci import OCI_INDEX
-from mirror.p2p.cluster.keys import Known
+from mirror.p2p.cluster.keys import TagStatus
 from mirror.pull.authorization import Authorization
 from mirror.pull.outages.detection import Outages
 from mirror.pull.outages.probes import PREFIX, PULL_S_MAX
@@ -91,7 +91,7 @@ class World(Upstream):
 
     async def pull(self, *, gets_token: bool = True):
         """Resolve the tag as containerd does. Returns the digest, the status of a refusal, or `LEFT`."""
-        self.heard.tags[V1.reference] = Known(OLD, 1)
+        self.heard.tags[V1.reference] = TagStatus(OLD, 1)
         begun_at = asyncio.get_running_loop().time()
         answer = await self._resolve(V1)
         if answer == 401 and gets_token:
