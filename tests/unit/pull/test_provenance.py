@@ -94,7 +94,7 @@ async def test_an_origin_is_ambiguous_if_two_protected_registries_share_its_host
     assert not await given(store, PUBLIC, policy)
 
 
-async def test_what_came_from_an_open_registry_is_given_in_every_open_name(store: OciLayout) -> None:
+async def test_an_object_from_an_open_registry_is_served_under_every_open_name(store: OciLayout) -> None:
     await came(store, PUBLIC)
     assert await given(store, PUBLIC)
     assert await given(store, EVIL)

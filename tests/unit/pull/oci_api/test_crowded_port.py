@@ -46,7 +46,7 @@ def descriptors() -> Generator[None]:
 
 
 @pytest.mark.usefixtures("descriptors")
-async def test_a_registry_that_hangs_keeps_nobody_from_probes_and_from_what_this_node_has() -> None:
+async def test_a_hanging_registry_blocks_neither_health_probes_nor_local_images() -> None:
     app = create_registry(Node(), Journal().face("client", Metrics("").face("client")))
     app.routes.append(Route("/livez", lambda _: PlainTextResponse("ok")))
     writers = []
