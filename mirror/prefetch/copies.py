@@ -59,7 +59,11 @@ class Copies:
         self._here: set[Digest] = set()
         self._not_before: dict[Digest, float] = {}
         self.needed: set[Digest] = set()
-        """The images on this node that have too few copies on other nodes, as of the last `look`."""
+        """The images that this node should keep, as of the last `look`.
+
+        Other nodes have too few copies of them. Or several copies are wanted and all are in one zone, which is always
+        so in a cluster with a single zone.
+        """
 
     def look(
         self, images: Mapping[Digest, Collection[Digest]], copies: int, now: float

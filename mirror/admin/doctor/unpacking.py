@@ -49,7 +49,7 @@ def check_snapshotter(facts: NodeFacts) -> Iterator[Finding]:
             "snapshotter",
             Level.WARNING,
             f"containerd uses {product}, a snapshotter that downloads layers by itself.",
-            "Those layers bypass the mirror, and this node cannot share them.",
+            "Those layers bypass the mirror, and by default this node cannot share them.",
             'To share layers, turn it off and use snapshotter = "overlayfs". Do not point it at the agent: running '
             "containers would get read errors whenever the agent restarts.",
         )
