@@ -7,11 +7,16 @@ it. A node asks by sending a *claim*. The first node to claim gets the *lease*, 
 coordinator keeps its state only in memory. If it does not answer, the next member in rank is asked. That member knows
 the leader too, because a leader renews its lease at the first three members in rank.
 
-**Zones.** Each zone has its own coordinator and leader. The zones' leaders then claim at the cluster's coordinator, so
-one copy crosses into each zone. A zone's leader that gets no bytes for `leases.STARVED_S` is replaced. A zone's leader
-confirms its lease before it accepts its first bytes, so a replaced leader does not download a second copy. If a leader
-has dropped the start of a blob (`mirror.p2p.transfers.spool_window`), another node leads the nodes that came late. That
-node switches from the registry to a peer once a peer has the whole blob.
+**Zones.** Only one copy of a blob should cross into each zone. So leases have two levels: the nodes of a zone claim at
+the zone's coordinator, and the zone's leader then claims at the cluster's coordinator.
+
+- A zone's leader that has no bytes `leases.STARVED_S` after it got the lease is replaced, once a follower reports that.
+- A replaced leader may still be searching for a source, and would bring a second copy into the zone. So before a zone's
+  leader accepts a peer's response, it asks the zone's coordinator whether it still has the lease.
+
+**Late nodes.** A leader that keeps only a window of a blob (`mirror.p2p.transfers.spool_window`) drops the blob's
+start, so nodes that come late cannot follow it. One of the late nodes becomes a second leader. It downloads from the
+registry, and tries to switch to a peer once a peer has the whole blob.
 
 **Following.** A node streams from another node's transfer, at any offset. A node that already serves enough readers
 refers new ones to those readers (`mirror.p2p.peers.upload_slots`). So the nodes form a chain for each blob, or a tree
@@ -22,20 +27,32 @@ bytes but sends them much more slowly than other peers do.
 **Slow sources.** A stream from a peer moves to a source that proves to be several times as fast, even from a holder to
 the registry. An agent that is short of CPU gives up its lease, and may let its runtime download a blob directly.
 
-**Large zones.** In a zone that is too large for a chain (a *crowd*), the coordinator refers most followers to earlier
-followers, and reports whether the leader makes progress. While the leader does, the coordinator sends none of them to
-the registry. A blob that comes in pieces then counts as queued, and its response to the runtime starts before the first
-piece arrives. A stream has to start within `plan.Timing.progress_hold_s`, before the runtime gives up.
+**Large zones.** A zone that is too large for a chain is called a *crowd*. Its leader cannot answer all followers, and a
+follower may wait long for its turn although nothing has failed. These rules keep such followers away from the registry:
+
+- The coordinator refers most followers to an earlier follower, and not to the leader.
+- The coordinator's answer says whether the leader makes progress. While the leader does, the coordinator sends no
+  follower to the registry, unless that follower reports that it cannot get the blob from the leader.
+- While the leader makes progress, a download in pieces (`mirror.p2p.pieces`) is accepted as *queued*: the agent starts
+  its response to the runtime before the first piece arrives, so that the runtime keeps waiting.
+- A stream cannot be queued. It has to start within `plan.Timing.progress_hold_s`, before the runtime gives up.
 
 **Failover.** When a leader is lost, refused by the registry or stuck, the node that has the most bytes leads, from its
 own offset. Credentials never go to another node. A new leader that needs credentials ends its response, and its runtime
 retries with its own credentials. If two nodes lead at once, one switches to the other.
 
-**Time limits.** A node starts no new search for a source after `plan.Timing.hold_s`, or after `progress_hold_s` while
-the blob is spreading in a large zone. A running request for pieces may continue until `progress_hold_s`. The node then
-goes to the registry without a lease, which is called an *escape*. The coordinator lets a growing number of nodes escape
-some seconds earlier. After a 429, or a 5xx with Retry-After, nodes that claim the blob are told not to ask the registry
-for that time, two minutes at most. A runtime that cannot wait so long is sent to the registry itself.
+**Time limits.** A runtime does not wait forever, so a node that finds no source goes to the registry without a lease.
+That is called an *escape*.
+
+- A node stops searching and escapes after `plan.Timing.hold_s`. While the blob is spreading in a large zone, the limit
+  is the longer `progress_hold_s`.
+- A request for pieces that is running when `hold_s` ends may continue until `progress_hold_s`.
+- All waiting nodes would reach the limit together, and each would download a copy. So the coordinator lets a few nodes
+  escape some seconds earlier (`leases.PATIENCE_S`): first one, and then a growing number.
+
+**Rate limits.** When the registry answers a leader with 429, or with a 5xx and Retry-After, the coordinator tells nodes
+that claim the blob not to ask the registry for the time that the registry named, two minutes at most. If that wait is
+too long for a runtime, its agent fails the request, and the runtime asks the registry itself.
 
 | module | job |
 |---|---|

@@ -250,7 +250,7 @@ class Claims:
             try:
                 verdict = await self._ask_or_report(name, question, self._timing.answer_s)
             except UnansweredError:
-                if self._waits.by_name.get(name) is waiting:
+                if self._waits.by_name.get(name) is waiting:  # an answer meanwhile would have removed this set
                     self._waits.end(name)
                 raise
             self._waits.by_name.pop(name, None)

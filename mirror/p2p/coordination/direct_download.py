@@ -1,20 +1,25 @@
 """Leaves a blob to the runtime when the agent is too short of CPU to download it at full speed.
 
-The agent ends its response, and answers the runtime's next request for the blob with 404. The runtime then continues at
-the registry, at the same offset. That costs another copy from the registry, and no node can follow the runtime's
-download. So the blob's coordinator decides:
+The agent ends its response, and answers containerd's requests for the blob with 404. containerd then continues at the
+registry, at the same offset. Each refused request extends the refusal, which ends after `REFUSED_S` without a request.
+
+The runtime's download costs another copy from the registry, and no node can follow it. So an agent that has a lease, or
+that is downloading from a peer, first asks the blob's coordinator. The coordinator decides as follows:
 
 | when | the download |
 |---|---|
 | another node with little CPU has claimed the blob | stays with the agent, because one copy matters more than speed |
 | another node has just left the blob to its runtime | stays with the agent, for the same reason |
 | the agent leads and has followers | stays until a follower takes the lease (`mirror.p2p.coordination.overtaking`) |
-| a follower has just taken the lease | follows that node, which takes less CPU than the registry |
+| a follower has just taken over the lease | stays with the agent, which follows that node; a peer takes less CPU |
 | otherwise | goes to the runtime |
 
-An agent without the lease needs no permission, because its own download from the registry would cost a copy anyway. So
-when an overloaded agent has waited too long for its peers, it sends the runtime to the registry and does not go there
-itself. Otherwise the agent might respond only after the runtime has given up, and both would download the blob.
+In two cases the agent does not ask, because it would take its own copy from the registry anyway:
+
+- The agent is already downloading from the registry without a lease.
+- The agent is overloaded, has waited too long for its peers, and is about to go to the registry without a lease. It
+  sends the runtime there instead. If the agent went itself, it might respond only after the runtime has given up, and
+  both would download the blob.
 """
 
 from __future__ import annotations
@@ -55,7 +60,9 @@ log = logging.getLogger("mirror.herd")
 class DirectDownloads:
     """The blobs that this agent has left to its runtime.
 
-    Each blob is left only once, so if the runtime cannot reach the registry, its next attempt goes through the agent.
+    A blob is not left a second time while it is remembered (`BLOBS_MAX`). So if the runtime cannot reach the registry,
+    an attempt after the refusal has ended goes through the agent.
+
     `has_registry` says whether the runtime could pull directly from the registry of that name. For images that were
     pushed to the cluster it cannot.
     """
@@ -66,7 +73,7 @@ class DirectDownloads:
         self._refused_until: dict[Digest, float] = {}
 
     def check(self, request: Request) -> None:
-        """Raise `NotFoundError` if the runtime is to download this blob itself."""
+        """Raise `NotFoundError` if containerd is to download this blob itself, and extend the refusal."""
         now = asyncio.get_running_loop().time()
         if now < self._refused_until.get(request.digest, -inf) and request.user_agent.startswith(FALLS_BACK):
             self._refused_until[request.digest] = now + REFUSED_S
@@ -83,7 +90,8 @@ class DirectDownloads:
         name, roster = object_name(request.repository.registry, request.digest), self._claims.roster()
         for scope in Scope if roster.zoned else [Scope.CLUSTER]:
             claim = Claim(scope, name, slow=roster.me.name, trial=True, limited=True)
-            if await self._claims.claim(claim) != Lead():  # an escape means that no coordinator answered
+            # Only a plain `Lead()` is a permission. `Lead(escape=True)` means that no coordinator answered.
+            if await self._claims.claim(claim) != Lead():
                 return False
         self.leave(request)
         return True

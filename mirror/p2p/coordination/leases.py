@@ -4,17 +4,22 @@ No state has to survive: the next coordinator learns the leaders from the renewa
 *lost* the leader if its download broke off or the leader did not respond. The followers then hold a *contest*, in which
 the one with the most bytes gets the lease. An *escape* is a download from the registry without a lease.
 
+A lease ends at the earliest time that this table gives, unless its leader releases it first:
+
 | condition | the lease ends |
 |---|---|
 | always | `RENEWED_S` after its last renewal |
+| gossip does not consider the leader alive | `GONE_S` after its last renewal |
 | a follower has lost the leader | after `DOUBTED_S` without progress |
 | `SEVERAL` followers have lost the leader | `MISSED_S` after its last renewal |
 | a follower reports that the leader has no bytes, and none came | `BARREN_S` after its start (in a zone `STARVED_S`) |
 | a follower reports that the leader has dropped bytes that it needs | the same time after that report |
 | a follower has measured that it would be much faster | at once (`mirror.p2p.coordination.overtaking`) |
 
-A leader drops bytes if it keeps only a window of the blob (`mirror.p2p.transfers.spool_window`). On a coordinator that
-is short of CPU, these limits grow by the allowance for its own lag (`mirror.p2p.peers.health`).
+A leader drops bytes if it keeps only a window of the blob (`mirror.p2p.transfers.spool_window`).
+
+A coordinator that is short of CPU reads renewals late. So it extends these times, except `GONE_S`, by an *allowance*
+for the lag of its own event loop (`mirror.p2p.peers.health`).
 
 A replaced leader may only have been slow. It leads again if it makes progress while its successor has no bytes.
 """
@@ -402,7 +407,7 @@ class _Object:
             self.deposed = None
             self.settle()
         assert self.lease is not None
-        self.lease.renew(offset + 1, now)
+        self.lease.renew(offset + 1, now)  # one byte more, so that the renewal counts as progress
 
     def settle(self) -> None:
         """End the contest, because there is a leader."""
@@ -523,6 +528,7 @@ class Leases:
         if orphaned and (waiting := _contend(member, claim, known, now, held=False)):
             return waiting
         if lease is not None and lease.done_at is None:
+            # Remember the replaced leader so that it can lead again, unless it has dropped bytes that followers need.
             known.deposed = lease if lease.passed_at > now else None
         known.lead(member, claim.offset, now)
         known.settle()

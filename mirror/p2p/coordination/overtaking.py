@@ -2,8 +2,12 @@
 
 A low rate alone does not show where the bottleneck is. It may be the uploader, the registry behind it, or this node's
 own link. So this node first downloads a *sample*, a short range of the blob, from the alternative, while the slow
-download continues over the same link. The download moves only if the sample was `FACTOR` times as fast. It continues
-there at the same offset, and `mirror.p2p.peers.rates` remembers the result.
+download continues over the same link.
+
+The download moves if the sample was `FACTOR` times as fast; the second table has one exception. It continues at the
+alternative from the same offset, and `mirror.p2p.peers.rates` remembers the result.
+
+The alternatives depend on where the uploader gets the blob:
 
 | the uploader | the alternatives, in order | to move, this node |
 |---|---|---|
@@ -19,9 +23,11 @@ Samples cost bytes, so each needs a reason:
 | the uploader is short of CPU, and this node is not | yes | yes; if the uploader leads, any faster sample is enough |
 | the download will take very long | yes | unless it was recently measured and not much faster |
 
-The blob's coordinator lets one node at a time sample the registry, and refers the others to the node that has moved. A
-holder that shares its link among several downloaders is judged by their total rate, because they will soon be holders
-themselves.
+The blob's coordinator lets one node at a time sample the registry. Once that node has taken the lease, the coordinator
+tells later nodes to sample the new leader instead.
+
+A holder may share its link among several downloaders. The registry's rate is compared with their total rate, and not
+with this node's share, because those downloaders will soon be holders themselves.
 
 If this agent's own CPU is the bottleneck, the alternative is the runtime (`mirror.p2p.coordination.direct_download`).
 Pieces have their own rules (`mirror.p2p.pieces`).

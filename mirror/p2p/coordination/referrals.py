@@ -38,6 +38,8 @@ class Referrals:
 
         `failed` lists the nodes that the member could not download from. They are skipped.
         """
+        # The followers form a tree, stored like a heap. Climb from the member's parent to the first usable ancestor.
+        # Position -1 is the leader.
         position = self._position(member) // FAN_OUT - 1
         while position >= 0 and (self._names[position] in failed or self._names[position] in self._leaders):
             position = position // FAN_OUT - 1
@@ -57,5 +59,7 @@ class Referrals:
         if len(self._names) < REMEMBERED_MAX:
             self._names.append(member)
             return len(self._names) - 1
+        # The list is full. Return a position beyond it, so that later members go in turn to the followers that have no
+        # remembered children.
         self._later += 1
         return FAN_OUT * (REMEMBERED_MAX - self._later % (REMEMBERED_MAX - REMEMBERED_MAX // FAN_OUT))

@@ -3,8 +3,9 @@
 - *Up*: there is no evidence against the peer.
 - *Slow*: a download from the peer recently failed or was too slow, or the peer does not answer as a coordinator. It is
   asked last.
-- *Down*: a *probe* (a test connection or test download) failed, or took far longer than another peer's. Until a probe
-  succeeds, the peer is tried only if no other source works.
+- *Down*: a *probe* (a test connection or test download) failed, or took far longer than another peer's. The peer is not
+  asked for content until a probe succeeds. A request that has no other source probes it again early, and accepts a peer
+  that is down only for being slow.
 
 `mirror.p2p.peers.probes` reports the probes, `mirror.p2p.peers.download` reports on downloads, and
 `mirror.p2p.coordination.claims` reports on coordinators. A peer *trickles* if it responds but sends very few bytes.

@@ -1,7 +1,8 @@
 """Hedging: when a peer is late, a second one is asked too, and the first answer wins.
 
-Late means slower than nine of ten recent answers (Dean and Barroso, "The tail at scale", 2013). So about one request in
-ten is sent twice.
+Late means slower than nine of ten recent answers (Dean and Barroso, "The tail at scale", 2013), so that about one
+request in ten is sent twice. The delay is clamped between `Timing.hedge_s_min` and `Timing.hedge_s_max`. Fewer requests
+are therefore hedged on a very fast network, and more on a very slow one.
 """
 
 from __future__ import annotations
@@ -44,13 +45,16 @@ class HedgeDelay:
 
     @property
     def wait_s(self) -> float:
-        """How long to wait before hedging."""
+        """How long to wait before hedging: `usual_s` within the limits, or the upper limit before any response."""
         timing = self._timing
         return min(max(self.usual_s, timing.hedge_s_min), timing.hedge_s_max) if self._took_s else timing.hedge_s_max
 
 
 class Race(Generic[Asked, Given]):
-    """Runs at most two requests at a time, as an async context manager.
+    """Runs competing requests, as an async context manager.
+
+    `start` sets no limit. At most two requests run if the caller starts one only when none is running, or when `next`
+    returns None.
 
     `ask` sends one request, `let_go` releases an unused response, and `patience` computes the hedge delay. On exit,
     unfinished requests are cancelled, and responses that `next` did not return are passed to `let_go`. If the caller is
@@ -88,7 +92,7 @@ class Race(Generic[Asked, Given]):
 
     @property
     def running(self) -> int:
-        """How many requests have no answer yet."""
+        """How many requests were started, and not yet returned by `next`."""
         return len(self._running)
 
     def start(self, asked: Asked) -> None:

@@ -2,7 +2,7 @@
 
 A peer that gossip reports as alive can still be unreachable: its host lost power a moment ago, a firewall blocks its
 port, or small packets arrive and large ones do not. A request only sees that its response is late. A *probe* then tests
-the path, usually by downloading a *sample* of zero bytes (`mirror.p2p.peers.sample`):
+the path, usually by downloading a *sample*, a short body filled with zeros (`mirror.p2p.peers.sample`):
 
 | trigger | probe |
 |---|---|

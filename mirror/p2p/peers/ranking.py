@@ -6,6 +6,7 @@ almost as well as knowing every load (Mitzenmacher, "The power of two choices in
 holder's load is this node's downloads from it, plus the other uploads that it reported recently.
 
 A holder that is not up (`mirror.p2p.peers.health`) is ranked last rather than left out, because it may be the only one.
+`mirror.p2p.peers.source` then skips the holders that are down, and still asks those that are slow.
 """
 
 from __future__ import annotations

@@ -1,15 +1,19 @@
 """Upload slots: how many blobs a node serves to its peers at a time. ASGI middleware of the peer listener.
 
 More uploads would only slow each other down. So a node without a free slot answers 503 at once, and names other nodes
-to ask. It first names its *readers*, the members that are downloading the same blob from it, because they can forward
-the blob while it arrives. The nodes thus form a chain, in which each node sends the blob once. In a large zone they
-form a tree, in which each node sends it twice, unless they exchange pieces (`mirror.p2p.pieces`). The status is never
-429, which runtimes retry at once.
+to ask. The status is never 429, which runtimes retry at once.
+
+The node names its *readers*, the members that are downloading the same blob from it, before other holders. Readers can
+forward the blob while it arrives, so the nodes form a chain, in which each node sends the blob once. In a large zone
+they form a tree, in which each node sends it twice, unless they exchange pieces (`mirror.p2p.pieces`).
+
+These requests are treated differently:
 
 - Manifests are small and need no slot.
-- The first reader of a blob that this node is still downloading needs no slot. That upload mostly waits for bytes, and
-  refusing it would cost a second copy from the registry.
-- A reader that has waited gets an extra slot, so that slow readers cannot starve it.
+- The first reader of a blob that this node is still downloading needs no slot, for up to `FORWARDS_MAX` blobs. That
+  upload mostly waits for bytes, and refusing it would cost a second copy from the registry.
+- A reader earns an *extra slot* for each `WAIT_S` that it has waited, so that slow readers cannot starve it.
+  `ANSWERS_MAX` and `FAR_CHILDREN_MAX` still apply.
 - A member through which this node is downloading the blob gets a 404 at once, because it would wait for its own bytes.
 """
 

@@ -9,6 +9,11 @@ If a body ends early, `mirror.core.content.resuming` looks for another source, a
 
 The *entry* of a download is the member that is asked first, usually the leader. The *origins* of a piece are the
 holders or the registry that its bytes first came from.
+
+In a large rollout a blob may wait long for its first piece, because the uploaders are busy with other pieces. Such a
+blob is *queued*: `open_from` returns its content although no piece has started, so that the request does not fall back
+to the registry. A blob is accepted as queued if the coordinator reported that the leader makes progress, or after
+`CROWDED_OUT_S` while other pieces are moving.
 """
 
 from __future__ import annotations
@@ -51,7 +56,7 @@ if TYPE_CHECKING:
     _Requested = Sequence[tuple["_Download", Wanted]]
 
 FIRST_S: Final = 2.0
-"""How long `open_from` waits for the first piece to start before it reports that no node has a piece yet."""
+"""How long `open_from` waits for the first piece to start. It then queues the blob, or raises `NotYetError`."""
 CROWDED_OUT_S: Final = 4.0
 """How long a request waits before a blob without a first piece is accepted as queued behind other pieces.
 

@@ -32,9 +32,10 @@ if TYPE_CHECKING:
 OBJECTS_MAX: Final = 256
 """The maximum number of blobs for which this node remembers how often it sent each piece."""
 STREAMS_MAX: Final = 4
-"""The maximum number of members that may request a stream of one blob within `RECENT_S`.
+"""How many members may request one blob within `RECENT_S` before it counts as popular.
 
-Further members are told to use pieces. For few members, streams cost less CPU.
+Only requests that accept pieces are counted. Such a request for a popular blob is told to use pieces, if the zone is
+too large for chains and this node takes part in the blob's exchange. For few members, streams cost less CPU.
 """
 RECENT_S: Final = 15.0
 """How long a member's request for a blob counts towards `STREAMS_MAX`."""
@@ -80,7 +81,9 @@ class Availability:
 
 
 class PieceUploader:
-    """Serves requests for pieces, and passes other requests to `app`.
+    """Serves requests for pieces, and passes most other requests to `app`.
+
+    The exception is a request for a popular blob (`STREAMS_MAX`), which gets a 503 that tells it to use pieces.
 
     - `blobs` is the app that serves ranges of blobs.
     - `near` says whether a member is in this node's zone.
@@ -150,7 +153,9 @@ class PieceUploader:
             nonlocal arrived, refused
             begins = message["type"] == "http.response.start"
             if begins:
-                if refused := message["status"] != 206:  # by a rule or the store; a request for the blob says why
+                # Any status but 206 becomes 410, because a 404 or 503 would mean "ask again later". If a rule or the
+                # store refused, the downloader learns why when it requests the blob as a stream.
+                if refused := message["status"] != 206:
                     message["status"] = 410
                 MutableHeaders(scope=message).update(headers)
             await send(message)
