@@ -3,9 +3,14 @@
 containerd's pull would fetch three layers at once. From containerd 2.1 on, those downloads use up the node's three
 download slots (`max_concurrent_downloads`), so pods would have to wait. Layers that the agent writes use no slot.
 
-Layers can be unpacked as they arrive (`mirror.prefetch.layer_unpacking`). containerd identifies an unfinished write by
-a name, its *ref*. The agent uses the same refs as containerd's pulls, so either side can resume a download that the
-other has cancelled.
+containerd identifies an unfinished write by a name, its *ref*. The agent uses the same refs as containerd's pulls, so
+either side can resume a download that the other has cancelled. An open write also locks its ref: a pull that needs the
+same object waits until the write is closed.
+
+Layers can be unpacked as they arrive (`mirror.prefetch.layer_unpacking`). If a pod wants the image meanwhile, its pull
+should wait for the current layer rather than unpack it again. The job makes it wait by *locking the configuration*: it
+opens a write for the image's configuration and sends no bytes. Only an object that containerd lacks can be locked, so
+a job that unpacks writes the configuration last.
 """
 
 from __future__ import annotations
@@ -38,8 +43,8 @@ if TYPE_CHECKING:
     Read = Callable[[int], AsyncGenerator[bytes]]
 
 HASH: Final = "sha256"
-"""The digest algorithm with which containerd hashes what is written. Objects with another algorithm are left to
-containerd's own pull.
+"""The digest algorithm with which containerd hashes what is written. The agent cannot write an object whose digest
+has another algorithm: `_Writer.put` skips it, and `_Writer.put_all` raises ValueError.
 """
 
 EAGER_SNAPSHOTTERS: Final = frozenset(
@@ -101,9 +106,12 @@ async def put_layers(
     - `unpacking` unpacks each layer as it arrives. Without it, objects that another pull is writing are skipped.
 
     Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for an
-    invalid manifest.
+    invalid manifest or an artifact that is not a container image. With `unpacking`, a blob that has no size or does not
+    use `HASH` raises ValueError too.
     """
     # Skip layers that are already unpacked: containerd may have deleted their blobs, and would not fetch them again.
+    # Each snapshotter has its own count of unpacked layers. Snapshotters that the caller names all need the image, so
+    # the lowest count applies. Without names, it is unknown which one will be used, and the highest count applies.
     skipped = max if snapshotters is None else min
     snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
     if not snapshotters or not EAGER_SNAPSHOTTERS.issuperset(snapshotters):
@@ -175,6 +183,7 @@ class _Writer:
             async with aclosing(self._agent.read(blob.digest, start)) as chunks:
                 async for chunk in chunks:
                     yield chunk
+            # All bytes are read, so the next blob may start while containerd commits this one.
             await read_lock.aclose()
 
         async with AsyncExitStack() as read_lock:
@@ -201,7 +210,10 @@ class _Writer:
 
 
 def _is_layer(entry: Described) -> bool:
-    """Whether containerd unpacks this entry. It only downloads entries of `layers` that have another media type."""
+    """Whether containerd unpacks this entry of a manifest.
+
+    An entry of `layers` whose media type is not in `_LAYER_TYPES` is downloaded, but not unpacked.
+    """
     media_type = entry.descriptor.get("mediaType")
     return entry.role == "layer" and (media_type is None or str(media_type).startswith(_LAYER_TYPES))
 

@@ -2,7 +2,7 @@
 
 A download resumes at its offset, so it can stop at any time. The unpacking of a layer cannot resume. When a pod pulls,
 the worker therefore cancels a job only while the job is `idle`, which means that it is not unpacking. Until then the
-worker pauses the job's downloads, and the job starts to unpack no further layer.
+job starts to unpack no further layer. Its downloads are paused too, unless the pod wants the job's own image.
 """
 
 from __future__ import annotations

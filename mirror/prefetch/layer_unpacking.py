@@ -1,12 +1,13 @@
 """Unpacks the layers of an image in order, each as soon as it has arrived, as containerd's own pull does.
 
-A pod that wants the same image should wait for the layer that is being unpacked, rather than unpack it again. The agent
-therefore delays its response to the pod's first request. It does so for at most `mirror.prefetch.pods.HOLD_S_MAX`,
-because containerd gives up on a response after 30 s.
+A pod that wants the same image should wait for the layer that is being unpacked, rather than unpack it again. Two
+mechanisms make its pull wait:
 
-For layers that take longer, the job also opens the image's configuration for writing, which locks the configuration.
-containerd's pull waits for that lock without a time limit, as it would for another pull. containerd releases the lock
-when the job ends or the agent dies.
+- The agent delays its response to the pod's first request. It does so for at most `mirror.prefetch.pods.HOLD_S_MAX`,
+  because containerd gives up on a response after 30 s.
+- A layer can take longer than that, so the job also opens the image's configuration for writing, which locks it.
+  containerd's pull waits for that lock without a time limit, as it would for another pull. The lock is released when
+  the layer is unpacked, the unpacking stalls, the job ends or the agent dies.
 """
 
 from __future__ import annotations

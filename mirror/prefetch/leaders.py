@@ -1,8 +1,8 @@
 """Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.p2p.coordination`).
 
 A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator which
-node leads, and then asks that leader whether bytes are arriving. If they are, this node can safely request the lease,
-because the coordinator will make it a follower of that leader.
+node leads, and then asks that leader whether it is downloading. If it is, this node requests the lease. The
+coordinator then makes it a follower, unless the leader has stopped in the meantime.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from mirror.p2p.coordination.messages import Part
 
 BLOBS_PER_SPOOL: Final = 4
-"""How many blobs of the same size must fit into the leader's spool for this node to read a spooled blob during its
-download. Runtimes pull three blobs at a time, so a larger blob may not be kept whole.
+"""A blob that the leader keeps only in its spool counts as too large if its size exceeds `spool_bytes_max` divided by
+this number. Runtimes usually pull three blobs at a time, so the spool may be unable to keep such a blob whole.
 """
 
 
@@ -29,12 +29,12 @@ class Download(Enum):
     """The state of a blob's download on its leader."""
 
     NONE = auto()
-    """No leader is known, or it has no bytes yet."""
+    """No leader is known, or none reports a download."""
     SHARED = auto()
-    """Bytes are arriving, and other nodes can read them."""
+    """The leader is downloading the blob, and other nodes can read it meanwhile."""
     TOO_LARGE = auto()
-    """The blob is so large that the leader may drop its start (`mirror.p2p.transfers.spool_window`). A late reader
-    would then need the registry, and a slow reader would delay the leader's pod.
+    """The blob is large or of unknown size, so the leader may drop its start (`mirror.p2p.transfers.spool_window`). A
+    late reader might then need the registry, and a slow reader could delay the leader's pod.
     """
 
 
@@ -59,7 +59,11 @@ class Leaders:
         self._bytes_max = spool_bytes_max // BLOBS_PER_SPOOL
 
     async def download(self, registry: str, digest: Digest) -> Download:
-        """Return the state of a blob's download. If a member does not answer, the result is `Download.NONE`."""
+        """Return the state of a blob's download on the first leader that reports one.
+
+        A leader that does not answer is skipped. The result is `Download.NONE` if no leader reports a download, or if
+        the coordinator does not answer.
+        """
         name = self._roster().in_cluster(object_name(registry, digest).encode())[0]
         coordinator = await self._ask(name, registry, digest)
         for leader in coordinator.leaders if coordinator else ():

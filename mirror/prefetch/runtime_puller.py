@@ -5,10 +5,13 @@ because a kubelet looks an image up under the name in the pod's spec. The pull f
 fetches whatever is missing. The job succeeds if this pull succeeds, even if writing the layers failed. Outside the
 `k8s.io` namespace there is no such pull, so the agent unpacks the layers and creates the image record itself.
 
-All steps run under a containerd *lease*, which protects data from garbage collection and is named after the image. If
-the steps are cancelled, containerd keeps the data, and the next pull resumes from it. The lease is deleted when the
-pull ends, because otherwise a kubelet could not free space by deleting the image. If the agent dies, the next agent
-finds the lease, or the lease expires.
+All steps run under a containerd *lease*, which protects data from garbage collection and is named after the image. What
+happens to the lease depends on how the attempt ends:
+
+- After a success it is deleted, because otherwise a kubelet could not free space by deleting the image.
+- After a cancellation or a temporary failure it stays, and the next attempt resumes from its data.
+- After a permanent failure it is deleted with its data, unless a pod is waiting for the image.
+- If the agent dies, the next agent finds the lease, or the lease expires.
 
 This module loads gRPC, so agents import it only when they need it.
 """

@@ -5,8 +5,9 @@ pulling. If a pod starts to pull, the job's downloads stop immediately and resum
 unpacked is finished first (`mirror.prefetch.job_control`). A job fails if it would use too many of the disk's bytes or
 inodes. The space that it needs is estimated when the manifest arrives, and the disk is checked while it fills.
 
-An image is *pulled* if an operator requested it or if it is public. Other images, and all images of a rollout, are only
-*staged*: they get no name in the runtime (`mirror.prefetch.pullers.Stager`).
+An image is *pulled* if an operator requested it or if it is public. Other images are only *staged*: they get no name in
+the runtime (`mirror.prefetch.pullers.Stager`). An image that only a rollout requested is staged even if it is public.
+Staging needs a stager and the image's digest. Without them, a public image is pulled and the job for any other fails.
 
 A very slow download takes turns with the other jobs, so that it does not block the queue.
 
@@ -470,6 +471,7 @@ class Worker:
                 before = disk
             if not control.awaited.is_set():  # otherwise the pod would only write the same files again
                 size, inodes = before.free.bytes - disk.free.bytes, before.free.inodes - disk.free.inodes
+                # Assume that the next two intervals each use as much space as the last one.
                 self._check_space(disk, 2 * max(0, size), 2 * max(0, inodes))
 
     def _check_deleted(self, status: Status) -> None:

@@ -47,20 +47,21 @@ An agent loads this package only with `push = true`. Read `service.py` first.
    they are *ready*. A node that cannot make a copy *declines*, and the next in rank takes over. A push that fails up to
    here has changed no tag.
 4. This node writes a record with a higher version than any that it knows for the name. The ready nodes write the same
-   record. When two nodes have it, the client gets its response.
+   record. When two nodes have it, the client gets its response. If only one node keeps copies, one is enough.
 5. From then on every node repeats `placement` when a name's reports or the members change. That repairs lost copies,
    drops replaced images and spare copies, and replaces the copies of a node that is drained or shuts down.
 
-A removal takes the same steps with a tombstone. Nodes never call each other except to fetch blobs: they only gossip
-reports about themselves, so a lost message or a restart needs no special case.
+A removal takes the same steps with a tombstone. Nodes call each other only to fetch a blob or to have it kept.
+Otherwise they gossip reports about themselves, so a lost message or a restart needs no special case.
 
 **The rules.**
 
 - Every node remembers the newest record of each name, also when no copy is left (`catalog`).
 - An object stays while a tag, a digest that the user named, or a container refers to it, directly or through a
-  manifest. A referrer stays exactly as long as its subject (`lifetimes`).
-- An image ends only when a newer record replaces its record. Unless a user removes the image, two nodes have to vote
-  for its tombstone. A node that is alone can decide by itself (`collector`, `expiry`).
+  manifest. A referrer stays as long as its subject. It outlives the subject only if the user gave it a tag or a
+  container uses it (`lifetimes`).
+- An image ends only when a newer record replaces its record. Unless a push or a removal writes that record, two nodes
+  have to vote for it. A node that is alone can decide by itself (`collector`, `expiry`).
 - A node reports only copies that it has on a disk of its own and has not found damaged (`directory`).
 - A node that cannot make a copy reports the reason and keeps trying. It deletes its copy of a current image only when
   other nodes have the image (`placement`).

@@ -1,9 +1,15 @@
 """Moves images from this node to emptier ones, so that the cluster's capacity grows with its nodes.
 
-A push needs space on the node that receives it, and clients tend to use the same node every time. The receiving node
-therefore moves a new image away if the target is emptier before the move. Other images move only if the target is still
-emptier after the move, so no image moves back and forth. One image moves at a time, and this node drops its copy only
-when the target's copy is complete.
+A push needs space on the node that receives it, and clients tend to use the same node every time. Without moves, that
+node would fill up and refuse pushes while other nodes still have space.
+
+The *target* of a move is the node that `mirror.push.placement` would choose instead of this one.
+
+- An image that a client has just pushed to this node moves if the target is emptier before the move. That frees space
+  for the next push.
+- Any other image moves only if the target is still emptier after taking it, so that no image moves back and forth.
+
+One image moves at a time, and this node drops its copy only when the target's copy is complete.
 """
 
 from __future__ import annotations

@@ -414,6 +414,7 @@ class Catalog:
         self._marks = {key: record for key, record in self._marks.items() if key[1:] in images}
         tombstones = [each for each in self.winners.values() if each.digest is None]
         dates = sorted((each.pushed_at for each in tombstones), reverse=True)
+        # Tombstones older than the horizon are forgotten. The slice is empty unless there are `TOMBSTONES_MAX` of them.
         horizon, self._horizon = self._horizon, max([now - TOMBSTONE_S, *dates[TOMBSTONES_MAX - 1 : TOMBSTONES_MAX]])
         for record in tombstones:
             if record.pushed_at < max(horizon, self._horizon):

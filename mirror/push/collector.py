@@ -187,7 +187,8 @@ class Collector:
 
     async def _staying(self, repository: Repository, expired: Mapping[Record, bool]) -> set[Record]:
         images, catalog = await self._images(repository), self._reports.catalog
-        recent = {each.digest for each in catalog.replaced_in(repository)}  # these get their full time
+        # A replaced image stays for `REPLACED_S`. Until then, a record under its digest does not expire either.
+        recent = {each.digest for each in catalog.replaced_in(repository)}
 
         def with_expiry(image: Image) -> Image:
             if image.record not in expired or image.record.name.reference in recent:
@@ -196,9 +197,11 @@ class Collector:
 
         subjects = [each for each in images if not subject_of(each.record)]
         referrers = [each for each in images if subject_of(each.record)]
+        # Referrers are judged as if no subject had expired, so that they are removed only after their subject. They all
+        # stay while a current image's root manifest is unread, because it may be an index that lists their subject.
         stay = {each.record for each in referrers}
         listed = (each.record for each in subjects if catalog.find(each.record.name) == each.record)
-        if all(each.digest and self._repositories.knows(each.digest) for each in listed):  # a lost index may list any
+        if all(each.digest and self._repositories.knows(each.digest) for each in listed):
             stay &= staying([*subjects, *map(with_expiry, referrers)])
         return stay | staying(map(with_expiry, subjects))
 

@@ -1,4 +1,7 @@
-"""Commits a push or a removal, once a second node is ready to store it. `mirror.push` describes the steps."""
+"""Commits a push or a removal, once enough nodes are ready to store it. `mirror.push` describes the steps.
+
+Two nodes are needed, unless only one node keeps copies (`Placement.is_confirmed`).
+"""
 
 from __future__ import annotations
 
@@ -159,7 +162,7 @@ class Commits:
 
     @asynccontextmanager
     async def _offering(self, offer: Record) -> AsyncIterator[None]:
-        """Gossip an offer until the context ends. The context is entered once the offer is confirmed by a second node.
+        """Gossip an offer until the context ends. The context is entered once the offer is confirmed.
 
         A node that is ready has also reported all records that it holds. So by then this node knows the name's last
         confirmed push.

@@ -27,7 +27,7 @@ waiting for them.
 """
 SILENT_RETRIES: Final = 2
 """How many times a failed download is retried before the node reports that it declines. The first attempts can fail
-because other members do not yet know a node that has just joined.
+because other members do not yet know a node that has just joined. A node that lacks space declines at once.
 """
 RETRIES_PER_S_MAX: Final = 10
 """The approximate maximum rate of retries, over all images. It matters on a full node that has declined many images."""
@@ -106,6 +106,7 @@ class Copier:
         failures = 0
         while True:
             try:
+                # A new semaphore never blocks, so tombstones and awaited copies do not wait behind repairs.
                 async with asyncio.Semaphore() if is_awaited or record.digest is None else self._repairs:
                     await self._take(record, copy)
                 break

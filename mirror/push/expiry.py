@@ -1,7 +1,7 @@
 """Tracks which pushed images are in use, and decides when nodes agree that an image has expired.
 
 - One node's clock is not trusted. A node *votes* for an expiry when its own clock is past the date and it has seen no
-  use for `UNUSED_S`. Two votes create an ordinary tombstone.
+  use for `UNUSED_S`, or for the image's lifetime if that is shorter. Two votes create an ordinary tombstone.
 - A single vote is enough if the node has never known other members, or has been alone for `ALONE_S`. In both cases its
   clock must not have jumped within `STEADY_S`.
 - A replaced image that containers use gets a record under its digest, which expires `UNUSED_S` after the original push.
@@ -41,8 +41,8 @@ STEADY_S: Final = 3600.0
 SKEW_S_MIN: Final = 60.0
 """The clock difference between two nodes that is always tolerated. A larger change of this node's clock is a jump."""
 SKEW_S_MAX: Final = 86400.0
-"""The largest clock difference that is ever tolerated. Between the two limits, two clocks may differ by a tenth of the
-image's lifetime.
+"""The largest clock difference that is tolerated for a removal or an image that expires. Between the two limits, two
+clocks may differ by a tenth of the image's lifetime.
 """
 
 

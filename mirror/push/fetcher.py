@@ -73,7 +73,7 @@ class Fetcher:
         manifests = [root]
         pin(root)
         await self._fetch(Request(repository, Kind.BLOB, root), from_runtimes)
-        for digest in manifests:
+        for digest in manifests:  # the list grows as indexes name further manifests
             data = await self._directory.reader.read(digest)
             sizes[digest] = len(data)
             listed = Manifest.parse(data).parts

@@ -10,8 +10,8 @@
 
 A blob is synced before it gets its name, and a record after its blobs, so a confirmed image survives a power cut.
 
-The directory may be on a slow network volume. Every file call therefore goes through `Files.run`, to threads that the
-rest of the agent does not need.
+The directory may be on a slow network volume. File calls therefore run in `Files.threads`, which the rest of the agent
+does not need.
 """
 
 from __future__ import annotations

@@ -1,12 +1,17 @@
-"""The one rule for how long a pushed image stays. Replacing, removing and expiring all use it. Nothing here does I/O.
+"""Decides which pushed images stay. Replacing, removing and expiring all use this module. Nothing here does I/O.
 
-**An object stays while a tag, a digest that the user named, or a container refers to it, directly or through a
-manifest. A referrer stays exactly as long as its subject.**
+An image stays if at least one of these is true:
 
-A referrer is named by its digest or by a tag such as `sha256-HEX.sig`. A tool chose that name and not the user, so the
-name alone does not keep the referrer. This applies only once the repository has had the subject. Until then the
-referrer is an image like any other: clients may push it before its subject, and cosign can keep signatures in a
-repository of their own.
+1. A container uses it.
+2. It still has its name: the tag or digest under which it was pushed.
+3. It is a referrer (a signature, an SBOM or the like), and its subject is a manifest of an image that stays.
+
+Rule 2 has one exception, so that a signature does not outlive the image that it signs. Signing tools push a referrer
+under its digest, or under a tag such as `sha256-HEX.sig`. The user did not choose such a name, so it does not keep the
+referrer. A referrer that has a tag of the user's choice, or that a container uses, can outlive its subject.
+
+The exception applies only once the repository has had the subject (`Image.is_attached`). Clients may push a referrer
+before its subject, and cosign can keep signatures in a repository of their own, where the subject never appears.
 """
 
 from __future__ import annotations
@@ -43,6 +48,8 @@ class Image:
 
 def staying(images: Iterable[Image]) -> set[Record]:
     """Return the records of those images of one repository that must be kept."""
+    # First apply rules 1 and 2. An image that neither rule keeps is filed under its subject, because only rule 3 can
+    # still keep it. Images without a subject end up under None, which is never looked up.
     found: list[Image] = []
     referrers: dict[Digest | None, list[Image]] = {}
     for image in images:
@@ -50,6 +57,7 @@ def staying(images: Iterable[Image]) -> set[Record]:
             found.append(image)
         else:
             referrers.setdefault(subject_of(image.record), []).append(image)
+    # Rule 3. The loop extends its own list, so that it also reaches the referrers of referrers.
     for image in found:
         for digest in image.manifests if referrers else ():
             found += referrers.pop(digest, ())

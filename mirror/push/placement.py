@@ -1,20 +1,24 @@
 """Decides which nodes hold a pushed image, and when a push is confirmed. Nothing here does I/O.
 
-Every node computes the same result from the gossiped reports, and does only its own part. Holders are chosen one at a
-time, by these preferences in order:
+No node coordinates the others. Every node computes the same result from the gossiped reports, and does only its own
+part. Up to `COPIES` nodes are *chosen* for an image, one at a time, by these preferences in order:
 
 1. A node in a zone that has no chosen node yet.
-2. A node that already has the image.
+2. A node that already has the image. A holder that has requested a move (`mirror.push.balancer`) comes last instead.
 3. A node that is less full.
 4. The node with the highest rendezvous hash of node and repository.
 
-Fullness is compared in coarse steps, so that the images of a repository, which share layers, are mostly on the same
-nodes. A copy moves only to reach a new zone, or because its holder requests a move (`mirror.push.balancer`).
+Preference 2 leaves copies where they are. While its holder keeps copies, a copy moves only to reach a new zone or on
+the holder's request. Preference 3 compares fullness in coarse steps, so that preference 4 usually decides. The images
+of a repository, which share layers, are therefore mostly on the same nodes.
 
-A node that keeps copies drops a spare one only when three others have the image. Two nodes can have different views of
-the holders. But the holder with the highest hash is chosen in every view, so the nodes never drop all copies between
-them. The exception is a holder that requests a move, which is not chosen despite its hash. It requests a move only
-while there is no spare copy. A spare copy can then appear only on a node that has seen the request.
+A copy on a node that is not chosen is *spare*. Gossip takes time, so two nodes can disagree about which copy is spare.
+Three rules keep the nodes from dropping all copies between them:
+
+- A node that keeps copies drops a spare one only when it sees three chosen nodes that have the image.
+- The holder with the highest hash always finds itself chosen, whichever other holders it sees. So it keeps its copy.
+- A holder that requests a move is not protected by its hash. It therefore requests a move only while there is no spare
+  copy. A spare copy can then appear only on a node that has seen the request.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class Repositories:
     async def below(self, repository: Repository, root: Digest) -> list[Digest]:
         """A manifest and all manifests that it lists, directly or not. Raises `SourceError`."""
         found, seen = [root], {root}
-        for digest in found:
+        for digest in found:  # the list grows by each manifest's children
             if digest not in self._children and self._reports.exists(digest, Kind.MANIFEST):
                 # The manifest was just removed, or an earlier release accepted what this one refuses.
                 with suppress(NotFoundError, InvalidManifestError):
