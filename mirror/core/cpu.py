@@ -4,12 +4,16 @@ The container runtime runs outside the pods' control groups. So when pods use up
 its share, while the agent gets only what it requested. A machine that is simply overloaded slows both alike, and does
 not count as a shortage here.
 
-The agent is *limited* if its control group would slow a download, and *short* of CPU if that is happening now.
+The agent is *limited* if its control group would slow a download. It is limited in two cases:
 
-| the agent's control group has | the agent is *limited* | it is *short* of CPU |
-|---|---|---|
-| a quota below `CORES_MIN` | always | while it uses up that quota |
-| less than the default weight | while it waits for a core much longer than it runs | while it waits most of the time |
+- Its quota is below `CORES_MIN`.
+- It has less than the default weight, and has recently waited for a core `WAIT_FACTOR` times as long as it ran.
+
+A limited agent is *short* of CPU while the limit really slows it down. For that, each of the last `POLLS_MIN` polls
+must have found one of these:
+
+- The quota is below `CORES_MIN`, and the agent used at least `QUOTA_USED_MIN` of it.
+- The weight limits the agent, it waited for `WAITING_SHARE_MIN` of the time or more, and it got less than `CORES_MIN`.
 """
 
 from __future__ import annotations
@@ -40,8 +44,8 @@ WAIT_FACTOR: Final = 2.0
 WAITED_S_MIN: Final = 0.01
 """The minimum recent waiting time for an agent with a low weight to count as limited."""
 DECAY: Final = 0.9
-"""The factor by which the earlier running and waiting times are multiplied at each poll. They fade within about five
-seconds.
+"""The factor by which the earlier running and waiting times are multiplied at each poll. They fall to about a third in
+five seconds.
 """
 IDLE_CORES: Final = 0.01
 """The CPU use, in cores, below which the agent counts as idle."""

@@ -2,7 +2,8 @@
 
 A *source* raises a subclass of `SourceError`. `mirror.pull.oci_api.endpoints` turns it into a status and the JSON error
 body of the distribution specification. The statuses were chosen by testing real containerd: after a 404 or 503 it
-fetches the object from the registry itself. It retries a 429 six times without a pause, so the agent never sends one.
+fetches the object from the registry itself. It retries a 429 six times without a pause, so no error code has that
+status.
 """
 
 from __future__ import annotations

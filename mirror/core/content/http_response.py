@@ -1,7 +1,7 @@
 """Interprets the head of an HTTP response from a peer or a registry.
 
-Every mistake of a server becomes an `UnavailableError`: a timeout, a body that ends early or is encoded, a wrong length
-or range, or a header that cannot be parsed.
+`read_head` raises `UnavailableError` for a head that promises the wrong bytes: an encoded body, a wrong length or
+range, or a length or range that cannot be parsed. `mirror.core.http_client.response` reads the body.
 """
 
 from __future__ import annotations

@@ -56,6 +56,7 @@ def walk_all_images(
     """
     entries, indexes = [Described("manifest", root, None, {})], set()
     manifests: dict[Digest, _Manifest | None] = {}
+    # The loop appends the children of each index to `entries`, and so visits them too.
     for entry in entries:
         if entry.digest not in manifests:
             manifests[entry.digest] = manifest = read(entry.digest)

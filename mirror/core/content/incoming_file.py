@@ -1,8 +1,12 @@
-"""The file that a blob is written to. Its first `written` bytes are valid.
+"""The file that a blob is written to. Its first `written` bytes are valid, except for those that `skip` left out.
 
-Every write names its offset, because the readers' file descriptors share one file position with the writer's. After a
-failed append, readers can still read the valid bytes, but no more can be added. If a connection fails before it
-delivers a byte, the file stays usable.
+Bytes get into the file in two ways. `write` and `write_from` *append* them at `written`. `put` and `put_from` store
+them after a *gap*, a part that is still missing, and `extend` counts them as written once the gap is filled.
+
+Every write names its offset, because the readers' file descriptors share one file position with the writer's.
+
+After a failed append, readers can still read the valid bytes, but no more can be added. If only the connection fails,
+the file stays usable.
 """
 
 from __future__ import annotations

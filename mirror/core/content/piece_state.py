@@ -34,6 +34,7 @@ of the blob, a rollout takes longer.
 def piece_bytes(size: int) -> int:
     """The size of a blob's pieces. It is part of the protocol: both sides compute it."""
     least = PIECE_BYTES_MIN if size <= PIECE_BYTES_MIN * PIECES // 2 else 2 * PIECE_BYTES_MIN
+    # Divide by `PIECES`, round up to a power of two, and keep the result within the limits.
     return min(max(1 << (-(-size // PIECES) - 1).bit_length(), least), PIECE_BYTES_MAX)
 
 
@@ -54,7 +55,9 @@ class Wanted:
 
     @property
     def had(self) -> int:
-        """The pieces that the node has or is downloading."""
+        """The pieces that the node does not request, up to the end of its `WINDOW_PIECES`. It is taken to have them, or
+        to be downloading them.
+        """
         return ((1 << self.first + WINDOW_PIECES) - 1) & ~(self.bits << self.first)
 
     def is_urgent(self, piece: int) -> bool:
@@ -163,6 +166,7 @@ class Pieces:
         self.here |= 1 << piece
         self._begun.pop(piece, None)
         missing = ~self.here >> self.first
+        # `x & -x` keeps the lowest set bit of x, which is the next missing piece here.
         self.first += (missing & -missing).bit_length() - 1
 
     def skip(self, position: int) -> None:

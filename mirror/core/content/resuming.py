@@ -1,17 +1,25 @@
 """The *resume loop*: a response body that continues from another source, at the same offset, when its source fails.
 
+Once the runtime has received a status line, a response that breaks off can fail its pull. So the loop hides a change of
+source from its *consumer*, which is the HTTP server or the writer of a transfer. The loop tracks how many bytes the
+consumer has taken, and requests the rest as a range.
+
 | if the current source | the loop |
 |---|---|
 | offers a better source (`Content.successor`) | continues from that source |
 | breaks off, or is a peer that is too slow | opens the rest elsewhere, at most `RESUMES_MAX` times |
-| is the registry, and sends nothing for `SILENCE_S` | keeps the connection until another source delivers bytes |
-| is a peer that waits for the registry, and times out | retries other sources for up to `REGISTRY_SILENCE_S` |
 | starts later, because pieces arrived while it was opened | passes those pieces on first |
 | has no replacement | raises `NoSourceLeftError`; `retry` continues with another client's credentials |
 
-The two rules for silent sources let a pull survive the same outages as a pull without a mirror. An open TCP connection
-survives a short loss of the uplink. If the agent ended its response instead, the runtime would have to open a new
-connection during the outage, and its pull would fail.
+A source is *silent* if it has sent nothing for `SILENCE_S`. The cause may be a short loss of the uplink, which a pull
+without a mirror survives because its TCP connection stays open. If the agent ended its response, the runtime would have
+to open a new connection during the outage, and its pull would fail. So the loop is patient with silent sources:
+
+- If the registry is silent, the loop keeps that connection, and searches for a *replacement* in the background. It
+  continues with whichever delivers bytes first. If the search gives up, the loop closes the silent connection too.
+- If a peer was silent because it waited for the registry, and its response ends, the loop searches in the same way.
+
+A search retries for about `REGISTRY_SILENCE_S`, but only while no source can be reached (`_reopen_patiently`).
 """
 
 from __future__ import annotations
@@ -246,6 +254,8 @@ class ResumingBody:
     def _check_progress(self) -> None:
         piece, (before, seconds) = self._piece, self._silence
         position = self._position + (0 if piece is None else moved(piece))
+        # The first call only records the position. While the consumer holds a chunk of `bytes`, the wait is the
+        # consumer's and not the source's.
         is_stalled = self._checking is not None and position == before and not isinstance(piece, bytes)
         self._silence = (position, seconds + CHECK_S if is_stalled else 0.0)
         self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._check_progress)
@@ -262,8 +272,8 @@ class ResumingBody:
             self._checking = None
 
     async def _replace(self) -> None:
-        """Open another source while the registry is silent. Then close the silent connection, which makes `pieces`
-        continue.
+        """Search for a replacement while the registry is silent. Whether or not one is found, then close the silent
+        connection, which makes `pieces` call `_recover`.
         """
         log.warning("%s stalls at byte %d: the registry is silent", self._request.digest, self._position)
         self._current.unshared()  # Release the lease, so that a node that still reaches the registry can lead.

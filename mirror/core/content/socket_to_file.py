@@ -1,12 +1,15 @@
 """Moves bytes from a connection into a file.
 
 Waking the event loop, a thread and each reader for every few packets would cost more CPU than moving the bytes. So the
-kernel wakes the loop only when many bytes have arrived, or after a short time. A thread then moves the bytes, and
-continues while more arrive quickly. No thread waits for a slow source. `receive`, `splice` and `write_all` block, so
-call them in a thread.
+bytes are moved in batches, in two steps:
 
-Bytes that are hashed pass through a buffer that fits into the CPU cache. All others are moved by splice(2), which saves
-one copy.
+1. *Gather.* The event loop waits until many bytes have collected in the socket, or until `GATHER_S` has passed and
+   there is at least one (`readable`). So no thread waits for a slow source.
+2. *Move.* A thread moves the collected bytes (`receive` or `splice`). If it empties the socket of a fast source, it
+   *pauses* for `PAUSE_S` and tries again, which is cheaper than returning to the event loop.
+
+Bytes that are hashed pass through a buffer that fits into the CPU cache (`receive`). Others are moved by splice(2),
+which saves one copy. `receive`, `splice` and `write_all` block, so call them in a thread.
 """
 
 from __future__ import annotations
@@ -39,7 +42,9 @@ Each node of a chain delays the bytes by up to this time, but less at the start 
 50 Mbit/s, a value of 0.03 s would cost three times the CPU.
 """
 GATHER_BYTES_MIN: Final = 64 * 1024
-"""The lower limit that replaces `GATHER_BYTES` at the start and end of a blob."""
+"""The lowest value to which `worth_waking` reduces `GATHER_BYTES` near the start and end of a blob, unless fewer bytes
+are left.
+"""
 PAUSE_S: Final = 0.001
 """How long a thread sleeps when a fast connection has no more bytes ready."""
 PAUSE_BYTES_MIN: Final = 128 * 1024

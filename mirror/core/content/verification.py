@@ -1,11 +1,14 @@
 """Verifies small objects from a peer or a registry before their first byte goes to the runtime.
 
-If the bytes are wrong, the agent can then still use another source. An object above `VERIFY_FIRST_BYTES_MAX` is
-streamed unverified, and the runtime verifies it at the end. A blob of unknown size is read up to that limit, for at
-most `SIZED_S`, in case it turns out to be small.
+If the bytes are wrong, the agent can then still use another source. Manifests and blobs up to `VERIFY_FIRST_BYTES_MAX`
+are therefore read into memory and hashed. There are three exceptions:
 
-A small blob that goes into a transfer is not verified here, because the transfer hashes it as it arrives
-(`Request.hashes`). Otherwise each node of a chain would get the blob only after the previous node had all of it.
+- A larger blob is streamed unverified, and the runtime verifies it at the end. A blob of unknown size is read up to the
+  limit first, in case it turns out to be small.
+- A blob that is still arriving after `SIZED_S` is streamed, so that the client does not time out. If it is known to be
+  small, its last chunk waits for the hash.
+- A small blob above `IN_MEMORY_BYTES_MAX` that goes into a transfer (`Request.hashes`) is hashed by the transfer as it
+  arrives. Otherwise each node of a chain would get the blob only after the previous node had all of it.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ async def _read_for_a_while(content: Content, request: Request, limit: int) -> C
     try:
         async for chunk in chunks:
             begun += chunk
+            # After the deadline, still wait for the first requested byte, so that the body has a byte to start with.
             if len(begun) > limit or (clock() >= until and len(begun) > (positions or range(1)).start):
                 rest = _PartlyReadBody(begun, chunks, content.body)
                 body = rest if positions is None else _HashedBody(rest, request.digest, positions)

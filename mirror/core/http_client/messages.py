@@ -130,6 +130,7 @@ class ResponseParser:
 
     def _parse_head(self, data: bytes) -> bytes:
         """Collect a head and parse it when it is complete. Returns the bytes that follow it."""
+        # The blank line that ends the head may begin in the last two bytes that were already searched.
         searched = max(len(self._head) - 2, 0)
         self._head += data if self._head else data.lstrip(b"\r\n")
         if not b"HTTP/".startswith(self._head[:5]):

@@ -53,7 +53,7 @@ class Pool:
         connection is closed.
 
         The server may have closed an idle connection just before it was reused. So if a reused connection breaks, the
-        exchange is repeated once on a new one.
+        exchange is repeated once on a new one. A timeout or an invalid response is not repeated.
         """
         connection = self._take(server) if reuse else None
         while True:

@@ -2,8 +2,11 @@
 
 With `concurrent_layer_fetch_buffer`, containerd requests each part of a layer as `Range: bytes=N-` on a new connection,
 and disconnects when it has that part. It falls back to the registry only if the first part fails. So closing the port
-at once would fail the pulls that are past their first part. While the port stays open, all other pulls get a 503, and
-fall back to the registry.
+at once would fail the pulls that are past their first part.
+
+The agent therefore *drains*: it keeps serving the later parts of layers that it has already served in ranges. All other
+requests under `/v2/` get a 503, and their pulls fall back to the registry. Draining ends when no further range is
+expected (`NEXT_RANGE_S`, `LAST_RANGES_S`), or when the listener's grace period is over.
 """
 
 from __future__ import annotations

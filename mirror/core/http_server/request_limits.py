@@ -97,6 +97,7 @@ class LimitedProtocol(HttpToolsProtocol):
             idle = [each for each in others if not each.is_answering]
             if len(self.connections) > limit:
                 min(idle, key=lambda each: each.quiet_since, default=self).give_way()
+            # If all other connections are busy, this is a reserved one, which may serve only health probes.
             self._only_probes = not idle
 
     def connection_lost(self, exc: Exception | None) -> None:

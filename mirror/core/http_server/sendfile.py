@@ -48,8 +48,8 @@ Clients that fetch parallel ranges request everything from an offset on, and dis
 the kernel's default queue (tcp_wmem, 4 MiB), those queued bytes would cross the network for nothing.
 """
 UNSENT_SHARE: Final = 16
-"""The limit for unsent bytes grows to the bytes already sent divided by this number. The fewer wake-ups save a third of
-the CPU time.
+"""The limit for unsent bytes doubles as a chunk is sent, up to `WINDOW_BYTES`. It doubles only if the new limit is at
+most the bytes already sent divided by this number. The fewer wake-ups save a third of the CPU time.
 """
 PIPES_MAX: Final = 256
 """The maximum number of pipes of one server. Further responses copy their bytes instead of splicing them."""

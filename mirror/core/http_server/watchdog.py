@@ -1,18 +1,24 @@
 """A thread that ends the process if the event loop hangs.
 
 A runtime whose mirror is gone falls back to the registry at once, but it waits for minutes if the mirror accepts a
-connection and never responds. So after the loop has been stuck for `CLOSE_AFTER_S`, the thread closes the listening
-sockets, and new connections are refused. After `EXIT_AFTER_S` the process exits. If the loop recovers in between, the
-agent shuts down cleanly, because closed listeners cannot be reopened. The supervisor then restarts the agent.
+connection and never responds. So the thread acts in two stages:
 
-The loop regularly increments a counter (a *beat*). The thread polls the counter once a second, and more often after a
-missed beat. Polling takes several times less CPU than having the loop and the thread wake each other.
+1. After the loop has been stuck for `CLOSE_AFTER_S`, it closes the listening sockets, and new connections are refused.
+2. After `EXIT_AFTER_S`, it ends the process.
+
+If the loop recovers between the stages, the agent shuts down cleanly, because closed listeners cannot be reopened. In
+both cases the supervisor restarts the agent.
+
+To detect a hang, the loop regularly increments a counter (a *beat*). The thread polls the counter once a second, and
+more often while beats are missing. Polling takes several times less CPU than having the loop and the thread wake each
+other.
 
 Two rules prevent false alarms:
 
 - One sleep of the thread adds at most twice its planned length to the measured stall. So a process that was paused as a
   whole (SIGSTOP, a suspended machine) is not considered hung.
-- With little CPU, the loop can wait for seconds behind other threads. The argument `patience` extends the limits then.
+- With little CPU, the loop can wait for seconds behind other threads. For such an agent, the argument `patience`
+  multiplies both time limits.
 """
 
 from __future__ import annotations
@@ -105,6 +111,7 @@ class Watchdog:
         while not self._stopped.wait(sleep_s):
             now = time.monotonic()
             if self._beats == seen:
+                # Count only the time since the next beat was due, and at most two sleeps of this thread.
                 silent_s += max(0.0, min(now - max(before, self._due), 2 * sleep_s))
             else:
                 seen, silent_s = self._beats, max(0.0, min(now - self._due, sleep_s))

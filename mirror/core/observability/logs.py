@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 WARNINGS_MAX: Final = 10
 """How many warnings and errors with the same logger and format string are written within `WINDOW_S`."""
 WINDOW_S: Final = 60.0
-"""The period to which `WARNINGS_MAX` applies. The first such warning after the period says how many were left out."""
+"""The period to which `WARNINGS_MAX` applies. If warnings were left out, the first such warning after the period says
+how many.
+"""
 KINDS_MAX: Final = 256
 """The maximum number of format strings that the rate limit tracks."""
 LATE_S: Final = 0.05

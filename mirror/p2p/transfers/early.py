@@ -1,9 +1,12 @@
 """Chooses the small objects to fetch before the runtime requests them.
 
 A runtime downloads only a few objects at a time, and each costs a round trip to the registry. So while the runtime
-downloads one object, the agent starts transfers of the small objects that follow it in the manifest. Little is wasted
-if the runtime stops: the agent considers only the next `AHEAD` objects, and stops after `AT_A_TIME` large ones, which
-will keep the runtime busy.
+downloads one object, the agent starts transfers of the small objects that follow it in the manifest.
+
+Two limits keep the waste small if the runtime stops:
+
+- The agent looks only at the `AHEAD` objects after the furthest one that the runtime has requested.
+- Among those, it looks no further than the first `AT_A_TIME` large objects, because they will keep the runtime busy.
 """
 
 from __future__ import annotations

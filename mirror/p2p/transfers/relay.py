@@ -2,13 +2,15 @@
 want it.
 
 Writing a copy to the spool costs two thirds of the throughput, and usually no other node wants the blob. If one does,
-there are two cases:
+this node can serve it only from a transfer. Without a transfer, the holder would have to send the whole blob to both
+nodes. There are two cases:
 
-- The node wants the blob in order. It needs the first bytes, which this node has not kept. So a new transfer fetches
-  the blob again from its first byte. Otherwise the holder would have to send the whole blob twice.
-- The node wants pieces. It can get the first pieces elsewhere, so only the rest of the blob becomes a transfer.
+- The other node wants the blob in order. It needs the first bytes, which this node has not kept. So a new transfer
+  *restarts* the download at the first byte. Past `RESTART_PART_MAX` or `RESTART_S_MAX` a restart would cost the local
+  client too much, so the relay continues, and the other node must use another source.
+- The other node wants pieces. It can get the first pieces elsewhere, so only the rest of the blob becomes a transfer.
 
-In both cases the local client's response continues from the transfer (`Content.successor`,
+Once there is a transfer, the local client's response continues from it (`Content.successor`,
 `mirror.core.content.resuming`).
 """
 
@@ -68,7 +70,10 @@ class Relay:
         self._began_at = asyncio.get_running_loop().time()
 
     def restart(self) -> Request | None:
-        """Return the request for a transfer from the first byte, or None if it is too late for that."""
+        """Return the request for a transfer from the first byte.
+
+        Return None if it is too late for that, if the body is not a stream from a peer, or if other nodes want pieces.
+        """
         stream, gaps = self._relayed.stream, self.request.gaps
         if stream is None or (gaps is not None and gaps.wanted):
             return None

@@ -94,6 +94,7 @@ class RuntimeCopy:
             await in_thread_or_here(os.close, file.descriptor)
 
     def _match(self, ours: int, start: int, stop: int, block_bytes: int) -> int:
+        # If the current file has stopped growing or is unusable, containerd may have started a new one.
         if not self._files or os.fstat(self._files[-1].descriptor).st_size == self.size or self._files[-1].differs:
             self._open_newest()
         if not self._files or (file := self._files[-1]).differs or not file.is_intact():

@@ -1,8 +1,13 @@
 """The table of transfers. The first request for a blob opens its source, and later requests share the transfer.
 
-Requests that arrive while the source is being opened wait for the result. If the registry is unavailable, all of them
-fail together. A refusal (401, 403, 404, 429) applies only to the request that got it. The next waiting request then
-opens the source with its own credentials.
+While one request opens the source, the table has an *opening* for the blob, and further requests wait for it to end:
+
+- If the source opens, they join the new transfer. If the blob is relayed instead, there may be none to join.
+- If the source is unavailable, the waiting requests of local clients fail too, so that each does not repeat the wait.
+- A refusal (401, 403, 404) or a rate limit applies only to the request that got it. The next waiting request opens the
+  source with its own credentials.
+
+`Transfers._begin` decides where the bytes go: into a file, into memory, or through a relay.
 """
 
 from __future__ import annotations
@@ -241,6 +246,7 @@ class Transfers:
         if transfer is not None and verify and transfer.has_passed(request):
             transfer = None  # The old transfer continues for its readers, and this request starts a new one.
         content: Content | None = None
+        # The comparison of booleans is false only if the request needs a hash and the transfer computes none.
         if transfer is not None and transfer.verifies >= verify:
             if transfer.paused:
                 await self._retry(transfer, request, source)

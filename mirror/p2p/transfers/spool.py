@@ -1,19 +1,26 @@
-"""The spool: unlinked files that hold blobs while they are being downloaded, within one size limit for all of them.
+"""The spool: unlinked files that hold blobs while they are being downloaded.
 
-Two kinds of file are kept in memory, which has its own limit and is not subject to the disk guard:
+Other nodes read a blob from its file while it arrives. A node that starts late needs the first byte, so the file should
+keep the whole blob. But space is limited, so each file has a *room*: the number of bytes that it may hold at a time. A
+file that frees its oldest bytes to stay within its room is a *window* (`mirror.p2p.transfers.spool_window`).
 
-- the window of a large blob that containerd is storing at the same time (`mirror.p2p.transfers.spool_window`);
+**On disk.** Most files are on disk, and their rooms share one limit. Their pages count as cache, which the kernel
+reclaims under pressure, and a file that is deleted within half a minute is usually never written out.
+
+- A runtime pulls three layers at a time. So a blob gets room for all its bytes at once if it fits into a third of the
+  spool's free space, or into `WINDOW_BYTES_MIN`.
+- A larger blob starts with less room, and its file grows while the spool has space to spare.
+- A file that cannot grow becomes a window.
+
+**In memory.** Memory has its own limit, and is not subject to the disk guard. It holds two kinds of file:
+
+- the window of a large blob that containerd is storing at the same time;
 - a small blob for which the disk has no space.
 
-All other files are on disk. Their pages count as cache, which the kernel reclaims under pressure, and a file that is
-deleted within half a minute is usually never written out. A runtime pulls three layers at a time, so a blob that fits
-into a third of the free space gets all its space at once. A larger blob starts with less, and its file grows while the
-spool has space to spare, so that a node that starts late still finds the first byte. A file that cannot grow becomes a
-window.
-
-A window frees its oldest bytes by *punching a hole* (`fallocate`), which keeps the offsets of the other bytes. Holes
-start and end only at multiples of `PUNCH_BYTES`. The page cache holds files in large groups of pages (folios). If a
-hole covers a part of a folio that sendfile has just queued, the client receives zeros.
+**Holes.** A window frees bytes by *punching a hole* (`fallocate`), which keeps the offsets of the other bytes. The page
+cache holds files in large groups of pages (folios). If a hole covers a part of a folio that sendfile has just queued,
+the client receives zeros. So holes start and end only at multiples of `PUNCH_BYTES`, or of `MEMORY_PUNCH_BYTES` in a
+file in memory.
 """
 
 from __future__ import annotations
@@ -114,9 +121,10 @@ class Spool:
         hashed.
 
         With `whole`, the file gets space for the entire blob at once, and may take half of the free space instead of a
-        third.
+        third. The result is None if the blob needs more.
         """
         room = self.room_for(size)
+        # With `whole`, refuse a blob that exceeds both its usual room and half of the free space.
         if room is None or (whole and room < size > self._free // 2):
             return None
         return self._add(SpoolFile(self, size if whole else room, digest if verify else None, size))
@@ -130,7 +138,9 @@ class Spool:
         return self._add(SpoolFile(self, min(size, WINDOW_BYTES_MIN), digest if verify else None, size))
 
     def take_memory(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
-        """Return a file in memory, or None at the limit. It is a window if the blob exceeds `MEMORY_FILE_BYTES`."""
+        """Return a file in memory, or None if a limit forbids it or the system has no memfd. The file is a window if
+        the blob exceeds `MEMORY_FILE_BYTES`.
+        """
         if self._bytes_max < size <= MEMORY_FILE_BYTES:  # the operator allows no copy of this size
             return None
         window = MEMORY_FILE_BYTES if self._in_memory < MEMORY_FILE_BYTES else MEMORY_FILE_BYTES // 2
@@ -284,7 +294,8 @@ class SpoolFile:
     async def grow(self) -> bool:
         """Reserve more space, so that the file need not drop its first bytes.
 
-        Return False if the spool has none to spare, or if the file has already dropped bytes.
+        Return False if the spool grants none (`Spool.lend`), if the file already has room for the whole blob, or if it
+        has already dropped bytes.
         """
         more = min(PUNCH_BYTES, self.size - self.room)
         if more <= 0 or self._punched or not await self._spool.lend(more, self.size):

@@ -1,17 +1,24 @@
 """A window on a blob that is being downloaded: the file holds only the newest bytes, and the space of older ones is
 freed.
 
+A transfer has one *writer*, which appends to the file, and any number of *readers*, which send from it. When the file
+is full, the writer must drop old bytes before it can go on. The two kinds of window differ in which bytes they drop.
+
 `BackedWindow` is the usual kind. It drops the bytes that the runtime has already stored, and readers get those bytes
 from the runtime's file (`mirror.p2p.transfers.runtime_copy`). So while the runtime keeps storing, the writer never
 waits for a follower.
 
 `Window` is for a blob that outgrows the spool when the runtime's file is not available. It drops the bytes that all
-readers have passed, so the writer waits for the slowest reader. Being slow is no fault: a node that serves several
-peers has less bandwidth for each of them than its own client could use. But a reader that stands still while another
-one waits is *left behind*, and must continue from another source. A sole reader is never left behind.
+readers have passed, so the writer waits for the slowest reader:
 
-A reader counts as moving each time its connection accepts more bytes, which happens about every 300 kB. So it needs
-about 150 kB/s. Without zero copy, progress is visible only after each chunk
+- A slow reader is waited for. A node that serves several peers has less bandwidth for each of them than its own client
+  could use, so being slow is no fault.
+- A reader that stands still for `HELD_UP_S` while another one waits for new bytes is *left behind*. The window moves on
+  without it, and it must continue from another source.
+- A sole reader is never left behind, because it delays no other reader.
+
+The window sees a reader move each time the reader's connection accepts more bytes, which happens about every 300 kB. So
+a reader needs about 150 kB/s not to be left behind. Without zero copy, progress is visible only after each chunk
 (`mirror.p2p.transfers.transfer.WINDOW_CHUNK_BYTES`), so a reader needs 350 kB/s.
 """
 
@@ -185,6 +192,8 @@ class BackedWindow(Window):
         """Drop the bytes that the runtime has stored. Returns whether there were any."""
         size = self._copy.size
         stop = await self._copy.match(self._descriptor(), self.start, written, self._file.block_bytes)
+        # The runtime makes progress if its file has changed size and has reached the window. A download that started
+        # again and is still before the window does not count.
         if size != self._copy.size >= self.start:
             self._stored_at = self._clock()
         if stop == self.start:

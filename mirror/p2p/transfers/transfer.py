@@ -1,20 +1,26 @@
 """A transfer: one blob that this node is downloading. A writer fills a file, and any number of readers send from it.
 
-There is one transfer for each (registry, digest), so wrong bytes from one registry never reach the clients of another.
 A *reader* is one response, to a local client or to a peer. Readers join and leave at any time, and each has its own
-offset.
+offset. Transfers are kept by registry and digest, so wrong bytes from one registry never reach the clients of another.
 
-Two limits bound what is downloaded for clients that have left. Neither applies to a blob that the store keeps.
+Two limits bound what is downloaded for clients that have left. Neither applies while a blob that the store keeps is
+arriving.
 
-- The writer stays at most `AHEAD_BYTES_MAX` ahead of the reader that has got furthest. `run_ahead` lifts this limit.
+- The writer waits while it is more than `AHEAD_BYTES_MAX` ahead of the reader that has got furthest. `run_ahead` lifts
+  this limit.
 - The transfer stops `LINGER_S` after its last reader has left.
 
 The file of a large blob may be a window, which holds only the newest bytes (`mirror.p2p.transfers.spool_window`).
 
+If the file is hashed, its last `HELD_BACK_BYTES` are withheld until the hash has been verified, so that a response with
+a wrong blob never completes. A range within one piece (`_PieceBody`) is exempt, and is sent as it arrives.
+
 A failed transfer must not make a pull fail. Its readers get an `UnavailableError` at the offset where it ended, and
-continue from another source (`mirror.core.content.resuming`). If the transfer failed because no source was left, it is
-*paused*: it keeps its bytes, and the next request for the blob resumes the download with that request's credentials.
-Any other failure ends the transfer.
+continue from another source (`mirror.core.content.resuming`). What happens to the transfer depends on the failure:
+
+- If no source was left, the transfer is *paused*. It keeps its bytes until `LINGER_S` after its last reader has left. A
+  client's request in that time resumes the download, with that request's credentials.
+- Any other failure ends the transfer.
 """
 
 from __future__ import annotations
@@ -55,7 +61,8 @@ AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """How far the writer may be ahead of the reader that has got furthest. This bounds what is fetched for a client that
 has left.
 
-It also limits how far ahead of the writer a new reader may start. A request beyond that is served from another source.
+It also limits how far ahead of the writer a new reader may start, unless `RANGES_AHEAD_BYTES_MAX` applies. A request
+beyond that is served from another source.
 """
 RANGES_AHEAD_BYTES_MAX: Final = 2 * 1024 * 1024 * 1024
 """How far ahead of the writer a local client's open-ended range (`bytes=N-`) may start.
@@ -81,7 +88,7 @@ FOLLOWED_BYTES_MAX: Final = 64 * 1024 * 1024
 extra wake-ups.
 """
 HELD_BACK_BYTES: Final = 64 * 1024
-"""How many bytes at the end of a hashed blob are withheld from all readers until the hash has been verified."""
+"""How many bytes at the end of a hashed blob are withheld from a `TransferBody` until the hash is verified."""
 FIRST_BYTES_S: Final = 10.0
 """How long a new reader waits for its first byte. After that, its request is served from another source."""
 QUEUED_S: Final = 2.5
@@ -520,8 +527,8 @@ class _ReaderBody:
 class TransferBody(_ReaderBody):
     """A response body that reads `positions` from a transfer, in order.
 
-    `gathers` is set for a local client. Such a reader waits until `CLIENT_BYTES` have collected, and sends them
-    together.
+    `gathers` is set for a local client, unless the file is a window that waits for its readers. After its first chunk,
+    such a reader waits up to `CLIENT_S` for `CLIENT_BYTES` to collect, and sends them together.
     """
 
     def __init__(self, transfer: Transfer, positions: range, *, gathers: bool = False) -> None:

@@ -153,6 +153,7 @@ class Writer:
         """
         length = wanted = 0
         while piece.sent < piece.length:
+            # If the previous call filled its whole batch, more bytes are probably ready, so do not wait for them.
             is_fast = 0 < length == wanted
             wanted = min(BATCH_BYTES, piece.length - piece.sent)
             await self._readers.wait_for_space(wanted)
