@@ -1,22 +1,24 @@
 """Decides whether a client may have an object of a protected registry (`authorize = "upstream"`).
 
-The agent asks the registry with the client's own Authorization header, never with a login of its own, and relays a
-refusal. A request is served if both of these hold:
+The agent asks the registry for the object with the client's own Authorization header, never with a login of its own,
+and relays a refusal. If a client without credentials is challenged, the agent also tries an anonymous token.
+`mirror.upstream.source.Upstream.authorize` defines which answers count as an authorization.
+
+To save requests, the agent serves an object without asking again if both of these hold:
 
 1. The client is *admitted* to the repository: the registry served it an object of that repository. This is cached for
-   `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. A repository that the registry
-   serves anonymously is public.
+   `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. If the registry serves a
+   repository anonymously, every client is admitted to it.
 2. The repository has the object. Either the registry said so (the object is then *attested*), or a manifest of the
    repository lists the object and some node stores it under that repository (`mirror.pull.provenance`).
 
-A manifest alone does not prove the second point. Its author can list any digest, and objects that are still being
-downloaded are shared between all repositories of a registry.
+A manifest alone does not prove that the repository has an object. Its author can list any digest, and objects that are
+still being downloaded are shared between all repositories of a registry.
 
 With `unreachable = "open"`, every client is admitted during an outage. That requires that the registry does not answer
 at all (`mirror.upstream.error_responses`), and is down for the runtime too (`mirror.pull.outages.detection`).
-`mirror.upstream.source.Upstream.authorize` defines what counts as an authorization.
 
-The cost is one or two HEAD requests for each pull, and a one-byte GET for each layer that no node stores yet.
+The usual cost is one or two HEAD requests for each pull, and a one-byte GET for each layer that no node stores yet.
 """
 
 from __future__ import annotations

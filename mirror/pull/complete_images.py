@@ -1,13 +1,18 @@
-"""Serves a manifest to podman and similar clients only if the agent can get all of its blobs.
+"""Answers 404 for a manifest if podman or a similar client could not get its blobs from the agent.
 
 These clients take a whole image from the host that served its manifest. If that host lacks a blob, the pull fails even
-though the registry has it. So the agent first resolves each blob. If one is missing, it answers 404 for the manifest,
-and the client pulls the whole image from the registry.
+though the registry has it. So before the agent serves a whole manifest, it resolves the blobs that the manifest lists,
+except those that clients download from elsewhere. If one is missing, it answers 404 for the manifest, and the client
+pulls the whole image from the registry. The check downloads no blob, so a source can still fail afterwards.
 
-The same holds for the host that served an image index. So when an index comes from a node, the agent asks the registry
-whether it would serve that index to this client. If the registry refuses, the index is served only if everything that
-it lists is available. During an outage the index is served unchecked, because falling back to the registry could not
-help.
+These clients also stay with the host that served an image index. An index is checked only if the client's fallback,
+the registry, would refuse the client:
+
+- An index that has just come from upstream is served unchecked.
+- For any other index, the agent asks the registry whether it would serve that index to this client. If the registry
+  refuses, the index is served only if everything that it lists is available.
+- If the registry is down or gives no clear answer in time, the index is served unchecked. In an outage, falling back to
+  the registry could not help.
 
 Why a blob is missing does not matter: a 401, a 403 or a timeout also turns the manifest into a 404. Only a refusal of
 the manifest itself is relayed. Relaying a blob's challenge would not help, because these clients read challenges at

@@ -5,8 +5,11 @@ the images it already has (`KubeletEnsureSecretPulledImages`) then records the i
 record outlasts the mirror.
 
 A client's credentials do not show that an image is private: public images need tokens too. So after a pull with
-credentials, the agent requests the manifest once more without any. This costs at most three small requests for each
-repository, and none once a registry is known to have private images. It never delays a pull.
+credentials, the agent requests the manifest once more without any. This *check* runs in the background, so it never
+delays a pull, and it usually takes three small requests.
+
+Each repository is checked once, unless the check gets no clear answer. A registry's checks stop when one of its
+repositories is found to be private.
 """
 
 from __future__ import annotations

@@ -111,6 +111,8 @@ class Provenance:
         protected = {registry for registry in known if protection.may_cover(registry)}
         if protection.covers(repository.registry):
             return repository in origins and (self._store.keeps or protected <= {repository.registry})
+        # `known > protected`: at least one origin is not protected. `keeps` is true for an OCI layout store, whose
+        # origins can be trusted.
         return known > protected and (self._store.keeps or not protected)
 
     def _with_ports(self, protection: Protection, origins: frozenset[Repository]) -> frozenset[Repository]:

@@ -1,17 +1,29 @@
 """Chooses the source of an object. Tags have already been resolved, so every request here is by digest.
 
-An object comes from this node's store if the store has it. Otherwise the first row that applies is taken:
+If this node's store has the object, it is served from there. The rest of this text is about the other objects.
+
+Those come by *transfer*, which other requests and nodes can read while it arrives, or by *relay*, which leaves no copy
+on this node. These terms describe the choice:
+
+- A *complete holder* is a node that has stored the whole object.
+- The *planned source* is the one that `mirror.p2p.coordination.Herd` picks: a holder, the node that is downloading the
+  object for its herd, or the registry.
+- A blob is *in doubt* if the agent has delivered it before and the runtime did not commit it. Its bytes may have been
+  wrong.
+- *Hashed* means that the agent verifies the digest itself, and does not leave that to the runtime.
+
+The first row that applies is taken:
 
 | when | from | how |
 |---|---|---|
-| the blob is in doubt | a complete holder, or the registry | a transfer, hashed |
-| `verify = "always"` | the herd | a transfer, hashed |
-| the store keeps it, or few nodes of the zone have it | the herd | a transfer that other nodes may follow |
-| it is small enough to be verified first | a complete holder, or the herd | a transfer, hashed |
-| most nodes have it | a complete holder | a relay, without a copy on this node |
-
-A blob is *in doubt* if the agent has delivered it before and the runtime did not commit it, so its bytes may have been
-wrong. A *complete holder* has stored the whole object. *Hashed* means that the agent verifies the digest itself.
+| the blob is in doubt | a complete holder, else the registry | a transfer, hashed |
+| `verify = "always"` | the planned source | a transfer, hashed |
+| the store is of a kind that saves what the agent downloads | the planned source | a transfer |
+| few nodes of the zone have the object | the planned source | a transfer, so that other nodes can follow |
+| the blob is mid-sized (`is_hashed_in_transit`) | a complete holder, else the planned source | a transfer, hashed |
+| this node already has a transfer of the object | that transfer | the request joins it |
+| a complete holder serves the object | that holder | a relay |
+| otherwise | the planned source | a transfer |
 
 When a source breaks off, the same response continues from another one (`mirror.core.content.resuming`).
 """
@@ -130,7 +142,7 @@ class Pull:
             return content.descriptor
 
     async def open(self, request: Request) -> Content:
-        """Open an object by the module's table."""
+        """Open an object from the store, or else by the module's table. The well-known empty config needs no source."""
         if (stored := find_empty_config(request) or await self._stored(request)) is not None:
             return stored
         request = self._ahead.sizes.expected(request)
@@ -186,8 +198,9 @@ class Pull:
         return None
 
     async def _ask_relays(self, request: Request) -> None:
-        """Ask the nodes that passed on a blob in doubt where they got its bytes. Concurrent requests share the
-        query.
+        """Ask the nodes that passed on a blob in doubt where they got its bytes.
+
+        Concurrent requests share one query. The loop ends when the quarantine names no further node to ask.
         """
         digest, registry = request.digest, request.repository.registry
         while True:

@@ -80,6 +80,7 @@ class BlobUrl:
     @property
     def is_reusable(self) -> bool:
         """Whether further requests are likely to succeed without the registry's or the runtime's help."""
+        # Either is enough: a valid URL needs no token, and a valid token gets a new URL.
         expiry = max(self._url_expiry, self._token_expiry)
         return self._unused_urls < 2 and expiry - time.time() > EXPIRY_MARGIN_S
 
@@ -111,6 +112,7 @@ class BlobUrl:
                 if _is_unreachable(error) and _now() < until:
                     delay_s = RETRY_S
                 elif attempts_left > 1 and (error.retry_s or isinstance(error, BadRangeError)):
+                    # An error with a backoff uses up one attempt. A bad range skips to the last attempt.
                     delay_s, attempts_left = error.retry_s, attempts_left - 1 if error.retry_s else 1
                 else:
                     raise

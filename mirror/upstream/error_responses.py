@@ -1,7 +1,8 @@
 """Classifies a registry's answers without content: a refusal, a rate limit, an error or an outage.
 
 An *outage* is the absence of an answer: no connection, a timeout, or a gateway that reports one of these (502, 503 or
-504 without Retry-After). Everything else shows that the registry is up, so `unreachable = "open"` does not apply.
+504 without Retry-After). Any other status shows that the registry is up, and so does a redirect to another server, even
+if that server fails. `unreachable = "open"` does not apply in those cases.
 
 Source: RFC 9110 sections 10.2.3 (Retry-After) and 5.6.7 (dates); RFC 6585 section 4 (429).
 """
@@ -135,9 +136,9 @@ async def read_failure(registry: str, response: Response, read_s_max: float) -> 
 
 
 def read_retry_s(headers: Mapping[str, str]) -> float | None:
-    """Retry-After in seconds; None if it is missing or invalid.
+    """Retry-After in seconds, at most `RETRY_S_MAX`; None if it is missing or invalid.
 
-    A date is relative to the response's Date, so that the clocks need not agree.
+    A date is relative to the response's Date, so that the clocks need not agree. Zero or a past date gives `RETRY_S`.
     """
     text = headers.get("Retry-After", "").strip()
     if text.isascii() and text.isdecimal():

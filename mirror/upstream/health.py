@@ -231,6 +231,7 @@ class RegistryHealth:
         each, now = self._server(name, server), self._clock()
         if contact is Contact.SILENT and each.answered_at > now - waited_s:
             return
+        # `since` is reset when a failure begins, and when a failed or silent server turns slow or hanging.
         if each.contact is Contact.ANSWERING or not (each.needs_real_answer or contact is Contact.SILENT):
             each.since = now - waited_s
         each.contact, each.failed_at, each.why = contact, now, each.why or "it did not answer in time"

@@ -186,6 +186,7 @@ class Mirrors:
                 raise
             finally:
                 lifting.cancel()
+                # undoes the increment in `lift_limit`, if the timeout was lifted
                 health.slow_requests -= limit.when() is None
 
     async def _ask(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:

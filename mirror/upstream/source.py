@@ -1,17 +1,22 @@
-"""The registries as a source. Each request is sent as the client sent it, with the client's own credentials.
+"""The registries as a source. A client's request is passed on with that client's own credentials.
 
-A challenge (401 with WWW-Authenticate) goes back to the client unchanged. The client then authenticates to the
-registry's token server, and repeats its request with an Authorization header, which the agent passes on. That header
-goes only to the server that asked for it (`mirror.upstream.redirects`).
+A challenge (401 with WWW-Authenticate) goes back to the client. The client then authenticates to the registry's token
+server, and repeats its request with an Authorization header, which the agent passes on. `mirror.upstream.redirects`
+decides whether that header follows a redirect.
 
-The URL of a redirect is used byte for byte, because links to storage are signed. Neither a name nor a redirect can lead
-to an address that is private to this node (`mirror.upstream.address_guard`). A registry's other mirrors are asked first
-(`mirror.upstream.mirrors`), and the agent may have a login for them (`mirror.upstream.cache_logins`).
+A registry's other mirrors are asked first (`mirror.upstream.mirrors`), and the agent may have a login of its own for
+them (`mirror.upstream.cache_logins`). `mirror.upstream.address_guard` keeps names and redirects from leading to
+addresses that are private to this node.
 
-A 2xx is content, if it matches the request. A 4xx applies to this client and is relayed only to it. A 429, a 5xx, a
-timeout or an invalid response means that the registry is unavailable, so the cluster or the runtime takes over. While
-the runtime reaches a registry and this agent does not (it is *cut off*, see `mirror.pull.outages`), requests to that
-registry fail at once.
+The response decides what happens next (`mirror.upstream.error_responses`):
+
+- A 2xx is content, if it matches the request.
+- A 4xx other than 429 applies to this client, and is relayed only to it. A 501 is treated as a 405.
+- A 429, any other 5xx, a timeout or an invalid response means that the registry is unavailable, so the cluster or the
+  runtime takes over.
+
+The agent is *cut off* while the runtime reaches a registry and the agent does not (`mirror.pull.outages`). Requests to
+that registry then fail at once, except for the probes that notice its recovery.
 """
 
 from __future__ import annotations

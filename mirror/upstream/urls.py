@@ -1,4 +1,8 @@
-"""Splits a URL into the server to connect to and the target to request. The target keeps its exact bytes.
+"""Splits a URL into the server to connect to and the target to request.
+
+The target is not normalized, because links to storage are signed. Only a fragment is dropped, a leading slash is added
+if it is missing, and characters that a request line cannot contain are escaped. A relative redirect is first resolved
+with `urljoin`.
 
 Source: RFC 9110 sections 4.2 (http and https URIs), 4.3.1 (origin) and 10.2.2 (Location).
 """

@@ -47,6 +47,7 @@ class Update:
     def parse(cls, key: bytes) -> Update | None:
         """Parse a key. Returns None if it is not a valid update, since a member can send any bytes."""
         for length in (33, 65):  # the length of a content key with SHA-256 or SHA-512
+            # The old digest is wrapped in a use key with a dummy name, so that `Use.parse` validates it.
             old, new = Use.parse(USE_GROUP + key[2 : 2 + length] + b"localhost/any"), Use.parse(key[2 + length :])
             if old and new and (update := cls(old.digest, new, key[1:2] == b"1")).key == key:
                 return update

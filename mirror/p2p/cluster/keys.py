@@ -188,10 +188,11 @@ _ORIGINS: Final = {
 class TagStatus:
     """What the cluster knows about a tag, for this node's platform.
 
-    - `verified`: the digest in the registry's newest answer, while a running agent advertises that answer. Only such a
-      verification can make a tag fresh.
+    - `verified`: the digest in the registry's newest answer, while a running agent advertises that answer and `meaning`
+      agrees with it. Only such a verification can make a tag fresh.
     - `verified_at`: the Unix time of that verification, or 0.
-    - `stored`: the digest that the tag would resolve to without that verification.
+    - `stored`: with a verification, the digest that the stores' image names alone would give. Without one, the digest
+      of `meaning`.
     - `invalidated_at`: the Unix time of the newest invalidation, or 0.
     - `meaning`: the fact that determines the tag's digest, chosen by `mirror.p2p.cluster.tag_precedence.decide`.
     - `facts`: all facts about the tag.

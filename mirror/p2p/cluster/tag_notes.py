@@ -1,19 +1,26 @@
 """Saves the facts about a tag in the store, on each image that the tag has pointed to, and advertises them from there.
 
-A *note* is such a saved fact (`mirror.p2p.cluster.tag_precedence.Fact`). An *answer* is the digest that the registry,
-or a push, gave a tag. A *name* is a tag as the store itself records it. In the code, a `group` is a tag's full name as
-bytes, under which gossip groups the tag's keys.
+During an outage, the cluster must know which image a tag points to. What an agent keeps in memory is lost when it
+restarts or its node leaves. So each node that has an image also saves what is known about the image's tags, even if it
+fetched the image by digest.
 
-Notes are also written on a copy of the image that was fetched by digest. They survive a restart, and the loss of the
-node that asked the registry. An outdated image gets the registry's *newest* answer as its note, so the cluster knows
-that the image is outdated for as long as any node can serve it.
+- A *note* is such a saved fact (`mirror.p2p.cluster.tag_precedence.Fact`). It has the format of a gossip key
+  (`mirror.p2p.cluster.keys.fact_key`).
+- An *answer* is the digest that the registry, or a push, gave a tag.
+- A *name* is a tag as the store itself records it.
+- A `group` is a tag's full name as bytes, under which gossip groups the tag's keys.
+- To *review* a tag is to bring its notes up to date from all facts in the cluster.
 
-A node that was offline can return with an outdated note. The newer answer may have left the index by then, because
-agents of 0.1.0 keep no notes. Every agent therefore also remembers the registry's newest answer for each tag, and
-advertises that answer again when an outdated note appears.
+Two rules keep an outdated image from being served:
 
-Notes and gossip keys have the same format (`mirror.p2p.cluster.keys.fact_key`). Work is triggered by changes: an event
-of the store, or a new key in a tag's group.
+1. An outdated image gets the tag's *newest* answer as its note. The cluster thus knows that the image is outdated for
+   as long as any node can serve it.
+2. Every agent remembers the registry's newest answer for each tag, and advertises it again if an outdated note would
+   otherwise win. A node that was offline can return with such a note after the newer answer has left the index, because
+   agents of 0.1.0 keep no notes. While any node states an outdated answer, the tag is *disputed*.
+
+A tag is reviewed after an event of the store, or when its group gets a new key. Disputed tags are also reviewed at
+every poll, and all tags once in `RENEWAL_S`.
 """
 
 from __future__ import annotations
@@ -297,6 +304,7 @@ class TagNotes:
 
     def _read_cluster(self) -> None:
         if self._clock() >= self._rescan_at:  # drop tags that are gone from `_awaited` and `_answers`
+            # With `_seen_changes` at 0, every tag counts as changed and is reviewed.
             self._rescan_at, self._seen_changes = self._clock() + RENEWAL_S, 0
             self._awaited.clear()
             for group, name in self._names.items():  # a manifest may arrive before its tag is reviewed

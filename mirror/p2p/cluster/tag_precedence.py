@@ -90,6 +90,7 @@ def decide(facts: Collection[Fact], platform: str, now_ms: int) -> Fact | None:
     if answer := newest(each for each in facts if each.is_answer):
         pull = newest(each for each in facts if each.origin is Origin.PULL)
         if answer.origin is Origin.REGISTRY and pull and pull.digest != answer.digest:
+            # The direct pull saw an answer of the registry too, so the newer of the two wins.
             return newest([answer, replace(pull, origin=Origin.REGISTRY, platforms=())])
         return answer
 
@@ -97,6 +98,7 @@ def decide(facts: Collection[Fact], platform: str, now_ms: int) -> Fact | None:
     named, pull = newest(candidates), newest(each for each in candidates if each.origin is Origin.PULL)
     if named is None or pull is None:
         return named
+    # Against a direct pull, the most recently named image counts with its earliest fact: its first arrival.
     return newest([pull, min((each for each in candidates if each.digest == named.digest), key=recency)])
 
 

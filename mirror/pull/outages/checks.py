@@ -1,10 +1,14 @@
 """A *check* is one probe of a registry by the agent and one by the runtime (`mirror.pull.outages.verdict`).
 
-The runtime counts every probe as a failed pull, so pulls share checks. While an outage shows the same symptom, its
-check is reused for as long again as the outage had lasted when the check began, up to `REUSE_S_MAX`.
+The runtime counts every probe as a failed pull, so pulls share checks, in two ways:
 
-Checks are not reused in this way while the agent is *cut off*, which means that only the runtime reaches the registry.
-Such an agent would otherwise miss the start of a real outage.
+- A pull can join a check that has just begun, or whose runtime probe is still running.
+- A check that found an outage or a failing token server is reused by later pulls that fail in the same way. The longer
+  the outage has lasted, the longer the reuse: a check that began 40 s into an outage is reused for 40 s. The time is at
+  least `TAG_MOMENT_S` and at most `REUSE_S_MAX`.
+
+A check that found the agent *cut off* (only the runtime reaches the registry) is not reused in the second way. The
+agent would otherwise miss the start of a real outage.
 """
 
 from __future__ import annotations

@@ -1,7 +1,19 @@
 """Repeats a pull's request and runs the probes, until there is an answer or enough evidence for a verdict.
 
-`mirror.pull.outages.verdict` judges the evidence. `mirror.upstream.health` says how long a pull waits, and holds the
+One failed request does not show that a registry is down. So `Outages.ask` collects evidence in these steps:
+
+1. It repeats the request for as long as a runtime might still succeed (`needs_retry`). The pull is *trying* meanwhile.
+2. When the pull stops trying, or after `CHECK_AFTER_S`, it starts a *check*: one probe of the registry by the agent and
+   one by the runtime. Pulls with the same *symptom* (how and at which server their requests fail) can share a check
+   (`mirror.pull.outages.checks`).
+3. It stops when no running probe could change the verdict, or when the pull's *wait* is over. The wait is the time
+   limit that `mirror.upstream.health` sets for the server. A pull that has used it up is *overdue*.
+
+`mirror.pull.outages.verdict` judges the evidence. An outage is recorded in `mirror.upstream.health`, which holds the
 state that the operator sees.
+
+A pull can end before its probes do. A background task, the check's *follow-up*, waits for both probes and records
+whether the agent is *cut off*: whether only the runtime reaches the registry.
 """
 
 from __future__ import annotations
@@ -157,8 +169,10 @@ class Outages:
             is_trying, wait_s = pull.is_trying, self.condition.wait_s(registry, server)
             if not is_trying or pull.waited_s >= CHECK_AFTER_S[server] * wait_s / WAIT_S:
                 self._start_check(pull)
+            # A short wait is extended up to `CHECK_S` while the runtime has not begun its probe.
             if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
                 raise self._time_out(pull, request, repeat)
+            # `is_settled` tries every result of the probes, so it runs only after a request or a probe has progressed.
             progress = len(pull.failures), pull.check is None, len(pull.probes)
             if not (is_trying or pull.check) or (progress != judged and is_settled(self._evidence(pull))):
                 raise self._conclude(pull)
@@ -225,6 +239,7 @@ class Outages:
         tls = self._registries.runtime_tls(registry) if self._registries else RuntimeTls()
         agent = classify(check.agent.result()) if check and check.agent.done() else None
         runtime = check.runtime.result() if check and check.runtime.done() else None
+        # The status that the runtime reported may be another mirror's refusal, and not the registry's answer.
         if check and runtime is Result.ANSWERED and check.probe.prefers_status and mirrors.status:
             runtime = Result.UNKNOWN
         is_unclear = runtime in {Result.UNKNOWN, Result.LISTENING} or pull.symptom[0] is Outcome.UNTRUSTED

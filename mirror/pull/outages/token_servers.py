@@ -4,11 +4,17 @@ A runtime that gets a challenge goes to the token server by itself, and does not
 must know whether that server works before it relays the challenge. It *tests* the server by requesting an anonymous
 token.
 
-Token servers have rate limits, so tests are rationed. A server is *suspect* if a challenge was relayed and no client
-came back with credentials. A suspect server is tested at the next challenge, and any other only a few times a minute.
+Token servers have rate limits, so tests are rationed:
 
-A status below 500 shows that the token server works, because many refuse or limit anonymous clients. A refusal is an
-outage only if the operator sets `refused = "keep"`. Nothing here applies to a protected registry.
+- A server is *suspect* if a challenge was relayed more than `TAG_MOMENT_S` ago and no client has come back with
+  credentials, or if its last test found an outage. A suspect server is tested at the next challenge.
+- Any other server gets only *routine* tests, a few times a minute (`TEST_INTERVAL_S`, `TESTS_BURST`).
+
+By default, any status below 500 shows that the token server works, because many servers refuse or limit anonymous
+clients. With `refused = "keep"` (`kept` in the code), a refusal by the registry or its token server counts as an outage
+too.
+
+Nothing here applies to a protected registry.
 """
 
 from __future__ import annotations
@@ -188,6 +194,7 @@ class TokenServers:
             await self._outages.ask(repository, send(), send, server=Server.TOKENS, kept=kept)
         except UnansweredError as error:
             logins.failed_at = begun_at
+            # An outage keeps the server suspect, and any other verdict clears the suspicion.
             logins.challenged_at = -inf if decide(error.evidence) is Verdict.OUTAGE else inf
             return error
         return None

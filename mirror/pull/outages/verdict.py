@@ -1,10 +1,14 @@
-"""Decides whether a pull may get a tag's last known image. That is allowed only if a direct pull would fail too.
+"""Decides whether a pull may get a tag's last known image.
 
-The first evidence is the pull's own failed requests, which the agent repeats at least as often as a runtime would. Then
-the agent and the runtime each send a *probe*: an anonymous request for a tag that does not exist.
+That image may be outdated, so the agent should serve it only if a direct pull would fail too. The agent cannot see a
+direct pull, and judges from two kinds of evidence:
 
-Probes can only rule an outage out. They may show that the registry is merely slow. Or they show that the agent is *cut
-off*: the runtime reaches the registry, with a proxy, a CA or a route that the agent lacks.
+1. The pull's own failed requests, which the agent repeats at least as often as a runtime would.
+2. Two *probes*, one by the agent and one by the runtime. A probe is an anonymous request for a tag that does not exist.
+
+The failed requests count as an outage unless other evidence speaks against it. The probes may show that the registry is
+merely slow. Or they show that the agent is *cut off*: the runtime reaches the registry, with a proxy, a CA or a route
+that the agent lacks. `decide` has all the rules as one table.
 
 This module has no I/O and no state. `mirror.pull.outages.detection` collects the evidence.
 
@@ -131,6 +135,7 @@ def needs_retry(failures: tuple[Failure, ...]) -> bool:
     *earlier, last = failures
     if last.outcome is Outcome.REFUSED or len(failures) >= TRIES_MAX:
         return False
+    # Any other failure is repeated until it occurs twice in a row.
     return last.outcome in {Outcome.RATE_LIMIT, Outcome.BROKEN} or earlier[-1:] != [last]
 
 
@@ -170,7 +175,7 @@ def decide(seen: Evidence) -> Verdict:
 
 
 def is_settled(seen: Evidence) -> bool:
-    """Whether the pull has stopped repeating, and no result of a running probe could change whether it is an outage."""
+    """Whether the verdict is not `RETRY`, and no result of a pending probe could change whether it is an outage."""
     if decide(seen) is Verdict.RETRY:
         return False
     verdicts = {
