@@ -8,6 +8,9 @@ only three layers at a time, but a job may read slowly and request many. So a jo
 - streams a blob that does not fit its cache from the registry, separately for each client and at that client's speed.
   No other node reads from such a stream. If the registry fails, the blob is streamed from a member instead, and then
   counts towards `DOWNLOADS_MAX`.
+
+The right to run one download is a *download slot*, which the code calls a *turn* (`mirror.ci.fair_semaphore`).
+Downloads from members and downloads from registries have separate slots.
 """
 
 from __future__ import annotations
@@ -49,9 +52,11 @@ REGISTRY_DOWNLOADS_PER_CLIENT_MAX: Final = 24
 NO_SPACE_S: Final = 60.0
 """How long a blob that did not fit is streamed without caching, before the agent tries to cache it again."""
 RETRY_PAUSES_S: Final[tuple[float, ...]] = (2.0, 4.0, 8.0, 16.0)
-"""The pauses between the retries of a blob that hit the registry's rate limit. Buildah and skopeo retry a registry's
-429, but not the agent's 503, so the agent retries for them. Other failures are retried only once, so that a single
-failed request does not fail all the jobs that share it.
+"""The pauses between the retries of a blob, for clients that cannot fall back to the registry.
+
+Buildah and skopeo retry a registry's 429, but not the agent's 503, so the agent retries for them. The first retry
+follows any `UnavailableError`, so that a single failed request does not fail all the jobs that share it. Further
+retries follow only if the registry's rate limit was hit.
 """
 
 
@@ -119,6 +124,7 @@ class Downloads:
         whole, started = request.in_part(None), None
         if not self._no_space.get(request.digest):
             started = await self._start_in_turn(source, whole)
+        # Check again: starting the download may have shown that the blob does not fit.
         if not self._no_space.get(request.digest):
             with suppress(NotFoundError):  # the range is far ahead of the download
                 copy = await self._open_copy(request)

@@ -61,6 +61,7 @@ class FairSemaphore:
             turn = queue.popleft()
             if queue:
                 self._queues[client] = queue
+            # Skip a turn whose callers have all left, or that has already started from another client's queue.
             if turn.users and turn.client is None:
                 turn.client = client
                 self._running[client] += 1

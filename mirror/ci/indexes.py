@@ -5,7 +5,8 @@ platform they want. The agent cannot fetch every platform's manifest in advance,
 pull. So before it serves an index, the agent fetches:
 
 - the manifests for the platforms of the cluster's nodes, on which the jobs run;
-- any other manifest that it has recently failed to deliver, so that the retry of a cross-platform build works.
+- up to `MISSED_MAX` manifests that the rate limit recently kept it from delivering, so that the retry of a
+  cross-platform build works.
 
 If the rate limit blocks one of these manifests, the job gets an error for the index, and falls back to the registry
 with its own login. After any other failure, falling back would not help the job. In that case the index is refused only

@@ -7,8 +7,8 @@ object, in the requested repository, to an anonymous client. Such a confirmation
 | the newest proof is | the agent |
 |---|---|
 | from today | serves the object |
-| older | asks the registry, and serves the object unless the registry refuses it |
-| missing | asks the registry, and serves the object only if the registry confirms it |
+| older | asks the registry, and serves the object unless the registry refuses it or no longer has it |
+| missing or expired | asks the registry, and serves the object only if the registry confirms it |
 
 The client's credentials are dropped, and the registry's refusal becomes a 404 without the challenge. The client then
 falls back to the registry, with its own login.

@@ -1,11 +1,14 @@
 """Reloads the settings while the agent runs, without interrupting any pull.
 
 The settings file, containerd's hosts.toml files and the certificates that they name are checked every `POLL_S`, and
-read again if they changed. SIGHUP reloads them at once. Polling costs only a few system calls per file, and it detects
-changes that inotify would miss: Kubernetes updates a ConfigMap's files by switching a link in another directory. If the
-settings file is invalid, the error is logged, the old settings stay, and each poll tries again.
+read again if they changed. SIGHUP reloads them at once.
 
-`RELOADED` lists the settings that take effect this way. The others need a restart, and the log says so. The kill switch
+The files are polled because inotify would miss some changes: Kubernetes updates a ConfigMap's files by switching a link
+in another directory. Polling costs only a few system calls per file.
+
+If the settings file is invalid, the error is logged, the old settings stay, and each poll tries again.
+
+Only the settings in `RELOADED` take effect on a reload. The others need a restart, and the log says so. The kill switch
 `mirroring` is reloaded too, and a command can also change it (`mirror.admin.api.control`).
 """
 

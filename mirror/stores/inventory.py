@@ -77,6 +77,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         return all(each.descriptor.get("urls") or os.access(file_of(each.digest), os.F_OK) for each in objects)
 
     entries = [entry for entry, _ in islice(walk_all_images(step, root), ENTRIES_MAX)]
+    # `root` is a single manifest or cannot be read. The code after this block handles an image index.
     if not entries or entries[0].digest == root:
         objects, platform = steps[root].objects if steps else [], ""
         with suppress(ValueError):

@@ -1,12 +1,14 @@
 """Reads and writes the files of an OCI image layout directory. `oci_layout` keeps the state in memory.
 
-The methods block, so the store calls them in threads. A blob is written in a private directory next to `blobs/` and
+Most methods block, so the store calls them in threads. A blob is written in a private directory next to `blobs/` and
 then renamed into place, so a download in progress is not visible in `blobs/`.
 
 A commit does not sync to disk, because a layout is a cache and lost blobs are fetched again. A power failure can
-therefore leave an incomplete file in `blobs/`. That only affects the last half minute or so of writes, since the kernel
-writes back older pages by itself. So `LayoutFiles.scan` does not hash all files at startup. It hashes the last ones
-that were written before the machine booted, and any file whose size differs from its recorded size.
+therefore leave an incomplete file in `blobs/`. Only the last half minute or so of writes is at risk, since the kernel
+writes back older pages by itself. So at startup, `LayoutFiles.scan` hashes only these files:
+
+- the last files that were written before the machine booted (`UNSAFE_AGE_S`);
+- any file whose size differs from the size that its commit recorded (`mirror.stores.whole_files`).
 
 The directory is made readable only for the agent's user, because a file system cannot check who may pull a private
 image. Wider permissions, such as those from an earlier release, are tightened when the store is opened. There are two
@@ -174,6 +176,7 @@ class LayoutFiles:
         """
         found = self.listing()
         booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        # `last` is the last write before this boot, and so approximates the time of a possible power failure.
         last = max((blob.written for blob in found if blob.written < booted_at), default=0.0)
         return [
             blob

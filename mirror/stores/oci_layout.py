@@ -3,15 +3,19 @@
 It needs no other software. Other programs can use the directory too: `skopeo copy oci:DIRECTORY:NAME ...` reads from
 it, and the agent serves images that are copied into it.
 
-The cache has a size limit and evicts the least recently used blob, no matter which program wrote it. Blobs that are
-still being written do not count towards the limit. The disk guard (`mirror.core.disk`) also keeps a minimum of free
-space on the disk. If a new blob would use that space, old blobs are evicted in the same order. If evicting all of them
-would not be enough, the new blob is not kept.
+Blobs are evicted, the least recently used first and no matter which program wrote them, for two reasons:
+
+- The cache exceeds its size limit. Blobs that are still being written do not count towards the limit.
+- A new blob would use the minimum of free space that the disk guard keeps (`mirror.core.disk`). If evicting all blobs
+  would not be enough, none is evicted, and the new blob is not kept.
 
 The store's state is in memory and changes only on the event loop. `layout_files` does the I/O, in threads. Changes to
-the directory run one at a time. Each change finishes even if its caller is cancelled, so that the state in memory
-matches the directory afterwards. While `watch` runs, inotify reports the changes that other programs make. Otherwise
-the store only notices such a change when a file turns out to be missing or to have another size.
+the directory run one at a time (`_change`). Each change finishes even if its caller is cancelled, so that the state in
+memory matches the directory afterwards.
+
+While `watch` runs, inotify reports the changes that other programs make. Without inotify, `watch` lists the directory
+every `RESCAN_INTERVAL_S`. If `watch` does not run, the store notices such a change only when a file turns out to be
+missing or to have another size.
 """
 
 from __future__ import annotations
@@ -274,6 +278,7 @@ class OciLayout:
         The digests of blobs that do not fit are appended to `removed`. Those are the least recently used blobs, and any
         single blob that is larger than the store's limit.
         """
+        # Go from the newest blob to the oldest. Once one no longer fits, all older ones are removed too.
         full = False
         for number, blob in enumerate(reversed(found), 1):
             if number % STEP_BLOBS == 0:
@@ -349,6 +354,7 @@ class OciLayout:
     async def _make_space(self, size: int) -> Disk:
         """Evict old blobs if that makes `size` bytes fit, and return the disk's measurements. Raises `OSError`."""
         disk = await in_thread_or_here(Disk.of, self._files.path)
+        # Evict only if space is missing, and if the store has enough bytes to make up for it.
         if 0 < size - self._guard.available(disk).bytes <= self._bytes:
             disk = await self._change(self._evict_for(size))
         return disk

@@ -78,6 +78,7 @@ def _remove(record: Record, file: Path, *, keep_key: bool) -> Change:
         return Change(file, Action.UNCHANGED)
     others = [each for each in listed if each.rstrip("/") != note["mirror"]]
     new: str | None = _with_mirrors(text, others if others or keep_key or MIRRORS in before else None)
+    # If nothing but our entry has changed in the settings, restore the original text with its formatting.
     if not keep_key and _with_mirrors(text, others) == _with_mirrors(note["before"], before.get(MIRRORS) or []):
         new = note["before"]
     elif listed and others == listed:

@@ -81,7 +81,7 @@ class Machine:
 
 
 def inspect_machine() -> Machine:
-    """Inspect this machine. Raises `FileTextError` or `OSError` if Docker runs and its settings cannot be read."""
+    """Inspect this machine. Raises `FileTextError` or `OSError` if Docker responds and its files cannot be read."""
     machine = Machine(
         containerd=bool(shutil.which("containerd")) or Settings().containerd_socket.exists(),
         kubelet=bool(shutil.which("kubelet")) or os.path.exists(KUBELET_PODS),  # noqa: PTH110 (never raises)
@@ -108,6 +108,7 @@ def with_detected(text: str, machine: Machine, record: Record, flags: Collection
         before, old = DETECTED_BY_0_1, _load(text)
         if "address" not in flags and (not is_assigned(old.address) or old.address == detect(old.seeds)):
             text = with_settings(text, {"address": AUTO})
+    # `ours` has the settings that an earlier run detected, and `theirs` is the file's text without them.
     ours = {name: value for name, value in settings_in(text).items() if value == before.get(name) and name not in flags}
     theirs = with_settings(text, dict.fromkeys(ours))
     found = _detect(machine, _load(theirs))

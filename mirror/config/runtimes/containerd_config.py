@@ -1,18 +1,18 @@
 """Reads containerd's configuration the way a given version of containerd does, for the settings that affect pulls.
 
-A configuration file has a format version of its own (its key `version`), which is not containerd's version. These
-differences are easy to miss:
+The same files can mean different things to different versions of containerd. Two versions matter: containerd's own, and
+the *file version*, which is the key `version` in a configuration file. These differences are easy to miss:
 
-- The CRI plugin's table is `cri` in files of version 1, `io.containerd.grpc.v1.cri` in version 2, and
-  `io.containerd.cri.v1.images` since version 3. When containerd 2 reads a file of an older version, it copies settings
-  from the older table to the newest one, overwriting what is there. It copies some settings only if the older table has
-  `runtimes`. It silently ignores a table that does not fit the file's version.
+- The CRI plugin's table is `cri` in file version 1, `io.containerd.grpc.v1.cri` in file version 2, and
+  `io.containerd.cri.v1.images` since file version 3. containerd silently ignores a table that does not fit the file.
+- containerd 2 *migrates* a file of an older version: it copies settings from the older table to the newest one,
+  overwriting the values in the newest table. It copies some settings only if the older table has `runtimes`.
 - `imports` are read after the file that names them. In containerd 1 an imported table replaces the plugin's whole
   table. containerd 2 merges the two tables.
-- `config_path` is a list of directories separated by colons. Since containerd 2.1, images are pulled by the transfer
-  service, which takes the whole list for one path. If the configuration uses a setting that the transfer service does
-  not support, the CRI plugin pulls instead.
-- Since containerd 2.2, `config_path` has a default, which is a list of two directories.
+- Since containerd 2.1, images are pulled by the transfer service. If the configuration uses a setting that the transfer
+  service does not support, the CRI plugin pulls instead.
+- `config_path` is a list of directories separated by colons, but the transfer service takes the list for one path.
+- Since containerd 2.2, `config_path` defaults to a list of two directories, unless `registry.mirrors` is set.
 
 Source: containerd, cmd/containerd/server/config (1.x: services/server/config), internal/cri/config
 (`CheckLocalImagePullConfigs`), plugins/cri/images.
@@ -106,6 +106,7 @@ def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
             raise ConfigFileError(f"{file} imports more than {FILES_MAX} files")
         document = _read(path)
         documents.append((path, document))
+        # Imports join the end of the queue, so a file's direct imports are read before the files that those import.
         for pattern in document.get("imports") or ():
             import_path = str(_import_path(path, pattern, version))
             found = sorted(glob(import_path, include_hidden=True)) if "*" in pattern else [import_path]  # noqa: PTH207

@@ -1,12 +1,15 @@
 """Makes containerd read hosts.toml files, by adding a *drop-in*: a small imported file that sets `config_path`.
 
-The drop-in is in `conf.d` beside containerd's main configuration file. It declares the same format `version` as the
-main file, because containerd 2 reads all files as if they had the newest version among them. containerd 1 takes a
-plugin's whole table from the last file that has that table. So for containerd 1, the drop-in repeats the operator's
-settings for the CRI plugin. Calling `enable` again updates this copy.
+The drop-in is in `conf.d` beside containerd's main configuration file. The main file gets an `imports` line between two
+marker comments, unless it already imports the drop-in. `disable` undoes that edit byte for byte. containerd reads both
+files only when it starts.
 
-The main file gets an `imports` line between two marker comments, unless it already imports the drop-in. `disable`
-undoes that edit byte for byte. containerd reads these files only when it starts.
+The drop-in must not change any other setting, which takes two precautions:
+
+- It declares the same format `version` as the main file, because containerd 2 reads all files as if they had the newest
+  version among them.
+- For containerd 1, it repeats the operator's settings for the CRI plugin, because containerd 1 takes a plugin's whole
+  table from the last file that has that table. Calling `enable` again updates the repeated settings.
 """
 
 from __future__ import annotations

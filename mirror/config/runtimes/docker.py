@@ -1,15 +1,17 @@
 """Configures Docker to use the mirror for every registry, with hosts.toml files in /etc/docker/certs.d.
 
 Docker 28 and later, with the containerd image store, read these files as containerd does
-(`mirror.config.runtimes.containerd`). But once a registry has a mirror there, Docker ignores its own settings for that
-registry: `insecure-registries`, `registry-mirrors` and the certificate files. So these settings are first *translated*:
-written into the registry's hosts.toml in containerd's format. The agent reads the translated files too
-(`mirror.config.runtimes.existing_hosts`), even if Docker is too old to read them, and so reaches each registry as
-Docker would.
+(`mirror.config.runtimes.containerd`). But once a registry has a mirror in its hosts.toml, Docker ignores its own
+settings for that registry: `insecure-registries`, `registry-mirrors` and the certificate files. So these settings are
+first *translated*: written into the registry's hosts.toml in containerd's format.
+
+The agent reads the translated files too (`mirror.config.runtimes.existing_hosts`), even if Docker is too old to read
+them. It therefore reaches each registry as Docker would.
 
 `insecure-registries` can also list a network, which hosts.toml cannot express. In that case no `_default` is written,
-and only the registries that are known by name use the mirror. Docker implicitly treats the loopback network as
-insecure, so this also happens if /etc/hosts has a name such as `registry.localhost`.
+and only the registries that are known by name use the mirror. The loopback network can have the same effect without
+being listed, if /etc/hosts has a name such as `registry.localhost`. `DockerConfig.insecure_networks` has the exact
+conditions.
 
 Docker 29.1 and later ask for referrers during a pull (`mirror.core.content.signature_lookups`), but they ask only hosts
 that have the capability `referrers`. Older programs ignore a file that names this capability. So mirrors get it only if
@@ -91,6 +93,7 @@ def configure(
     texts = {root / name / FILE_NAME: _text(root, name, config, others) if name in wanted else "" for name in names}
     translated = [guarded(file, partial(_translate, file, text)) for file, text in texts.items()]
     gone = {each.path.parent.name for each in translated if each.action is Action.REMOVED} - {DOCKER_HUB}
+    # An insecure network rules out `_default`, so each known registry is named and gets its own directory.
     named = dict.fromkeys(name for name in wanted if config.insecure_networks and name not in gone)
     only_named = only_named or bool(config.insecure_networks)
     options = containerd.ConfigureOptions(root, mirror, {**named, **registries}, mode, only_named, referrers=referrers)

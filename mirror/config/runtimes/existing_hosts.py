@@ -90,6 +90,7 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
         raise HostsTextError("its `host` is not a table")
+    # `gives` is whether images may be pulled from the registry itself, and not only from its mirrors.
     gives = "pull" in read_capabilities(document)
     if server is None and _is_for_k3s(text, directory):
         gives = gives and all(_is_this_agent(_endpoint(url, {}, directory), own_port) for url in hosts)

@@ -128,7 +128,7 @@ def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) 
 
 
 def without_block(text: str) -> tuple[str, Created | None]:
-    """Return the text without the block, and what the block recorded as created. Without a block, that is None.
+    """Return the text without the block, and what the block recorded as created, or None if there is no block.
 
     Raises `HostsTextError` if the comment lines that mark the block are incomplete, repeated or out of order.
     """

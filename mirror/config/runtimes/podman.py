@@ -167,6 +167,7 @@ def text_with_mirror(
     for registry in sorted(set(registries)):
         prefixes = sorted({registry, *(prefix for prefix in all_prefixes if prefix.startswith(f"{registry}/"))})
         wildcard = next((each for each in all_prefixes if each.startswith("*.") and registry.endswith(each[1:])), None)
+        # Signatures are an obstacle only if the mirror is reached through a path, so a port counts as `unsigned`.
         unsigned = registry in with_port or not any(f"{name}/".startswith(f"{registry}/") for name in signed)
         for prefix in prefixes:
             table = known.get(prefix, {})

@@ -17,7 +17,7 @@ def key_text(key: str) -> str:
 
 
 def value_text(value: Any) -> str:
-    """A value on one line; tables become inline tables. Raises `FileTextError` for dates, which are not supported."""
+    """A value on one line; tables become inline tables. Raises `FileTextError` for dates and times."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key_text(key)} = {value_text(each)}" for key, each in value.items()) + "}"
     if isinstance(value, list):

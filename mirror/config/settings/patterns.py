@@ -1,6 +1,9 @@
 """Finds the patterns in registry rules that can never match, so that they are refused instead of ignored.
 
-A pattern can match if filling in its wildcards gives a valid name, and no earlier pattern matches everything it does.
+A pattern can never match in two cases:
+
+- No valid name fits it. The check fills in the wildcards with sample text, and parses the result.
+- An earlier pattern *hides* it, by matching everything that it matches. The check reports only the certain cases.
 """
 
 from __future__ import annotations

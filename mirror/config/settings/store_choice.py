@@ -2,7 +2,8 @@
 
 1. If `layout_dir` or `layout_bytes_max` differs from its default, use the OCI layout.
 2. If `layout_dir` has images from an earlier run, use the OCI layout, so that those images are still served.
-3. If containerd responds, and either has its CRI plugin enabled or has images, use containerd.
+3. If containerd responds, and either has its CRI plugin enabled or has images, use containerd. While the machine boots,
+   an agent that runs as root waits up to `WAIT_S` for an installed containerd.
 4. Otherwise use the OCI layout. This covers Docker's classic store, whose containerd has neither CRI nor images, and a
    user who has no access to containerd's socket.
 """

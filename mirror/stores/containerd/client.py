@@ -241,6 +241,7 @@ class Containerd:
                 try:
                     answer = await send(STAT, **size_and_digest)
                 except grpc.aio.AioRpcError as error:
+                    # containerd answers UNAVAILABLE while another client is writing under the same `ref`.
                     if error.code() is grpc.StatusCode.UNAVAILABLE:
                         return
                     raise
@@ -254,6 +255,7 @@ class Containerd:
                         await send(WRITE, offset=0)
                     raise
                 if answer.digest != str(new.digest):
+                    # A write at offset 0 makes containerd discard the bytes that it has so far.
                     await send(WRITE, offset=0)
                     raise UnavailableError(f"other bytes came than those of {new.digest}")
                 await send(COMMIT, offset=new.size, labels=new.labels, **size_and_digest)

@@ -6,7 +6,12 @@
 inotify reports single files (IN_MOVED_TO, IN_DELETE). Events may have been missed when a directory is created or
 deleted, when the kernel's queue overflows, or when no event has come for `rescan_interval_s`. In each of these cases,
 the store sets new watches, lists all files, and reports the difference. The watches are set before the listing, so no
-change falls between the two. Without inotify, the directory is polled.
+change falls between the two. The listing is skipped if the directories' modification times show that nothing has
+changed. Without inotify, the directory is polled.
+
+A power failure or a bad disk can damage a file after containerd has verified it. A suspicious file is hashed in the
+background (`doubt`). A damaged file is *withdrawn*: its object is reported as removed, although the file stays on the
+disk (`withdraw`).
 """
 
 from __future__ import annotations

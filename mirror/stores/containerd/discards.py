@@ -4,9 +4,11 @@ With `discard_unpacked_layers`, containerd deletes a layer after unpacking it, u
 (`mirror.stores.containerd.pins`). This node then cannot serve the layer. Pulls still succeed, so an operator would not
 notice.
 
-A discarded layer vanishes soon after it arrived, while its manifest stays. Failed and repeated pulls can look the same,
-so the manifest's labels are checked too. If containerd wants to keep a layer, it gives the manifest a label that refers
-to the layer. If that label is missing, the layer was discarded on purpose.
+A layer counts as discarded if both of these conditions hold:
+
+- It vanished within about `RECENT_S` of its arrival, and a recent manifest that lists it is still there.
+- The manifest has no label that refers to the layer. containerd adds such a label for each layer that it wants to keep.
+  The label is checked because failed and repeated pulls can meet the first condition too.
 """
 
 from __future__ import annotations

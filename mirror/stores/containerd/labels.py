@@ -50,6 +50,7 @@ async def write_notes(containerd: Containerd, namespaces: Sequence[str], digest:
     the database transaction that records it. A read at that moment would miss the manifest, but a write waits for the
     transaction.
     """
+    # The empty last line deletes the label after the notes, which is where `read_notes` stops.
     labels = {f"{NOTE_LABEL}{number}": line for number, line in enumerate([*lines, ""])}
     found = False
     for namespace in namespaces:

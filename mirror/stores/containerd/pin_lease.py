@@ -1,12 +1,17 @@
 """The containerd lease that holds the pinned objects of one namespace, and its renewal.
 
 A containerd *lease* is a named list of objects that garbage collection must keep, and a *pin* is an entry in it. The
-lease expires unless an agent renews it, so pins are eventually released after an uninstall. containerd cannot change
-the expiry of a lease. A renewal therefore copies the pins to a temporary lease, replaces `LEASE`, and copies them back.
-At every step, one of the two leases holds each pin, so a crash loses no pin.
+lease expires unless an agent renews it, so pins are eventually released after an uninstall.
 
-The lease keeps its name across renewals, because operators and earlier releases use that name. Earlier releases created
-the lease without an expiry. Such a lease is renewed at once.
+containerd cannot change the expiry of a lease. And the lease must keep its name, because operators and earlier releases
+use that name. So a renewal moves the pins twice:
+
+1. Create the temporary lease `RENEWING`, add all pins to it, and delete `LEASE`.
+2. Create `LEASE` with a new expiry, add all pins to it, and delete `RENEWING`.
+
+At all times, at least one of the two leases holds each pin, so a crash loses no pin.
+
+Earlier releases created the lease without an expiry. Such a lease is renewed at once.
 """
 
 from __future__ import annotations
@@ -93,6 +98,7 @@ class PinLease:
             self._previous = ""
         if self._name == LEASE and not self._is_due():
             return True
+        # Switch to the other lease. The next steps fill it, and only then delete the lease that was in use.
         self._previous = self._name
         await self._create(RENEWING if self._name == LEASE else LEASE)
         return False

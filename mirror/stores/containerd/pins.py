@@ -5,16 +5,20 @@ holds it. To *pin* an object is to add it to the agent's lease (`mirror.stores.c
 each new object in all configured namespaces, and releases the oldest pins when their total size exceeds a limit. A pin
 has no effect in a namespace that does not have the object.
 
-A kubelet cannot free what a lease holds, so the agent also releases pins as the disk fills up. There are two
-thresholds: the disk usage at which the kubelet deletes unused images, and `disk_free_min`, which keeps the kubelet from
-evicting pods. The oldest pins go first:
+A kubelet cannot free what a lease holds, so the agent also releases pins as the disk fills up. It watches two
+thresholds:
 
-1. When the free space comes within `HEADROOM` of either threshold, pins are released until only `NEWEST` is left.
-2. Just before the kubelet would delete unused images, all pins that are older than `FRESH_S` may be released.
-3. At `disk_free_min`, any pin may be released.
+- The *image threshold* is just below the disk usage at which the kubelet deletes unused images.
+- `disk_free_min` is the free space that keeps the kubelet from evicting pods.
 
-So the pins of the last `FRESH_S` may push the disk past the threshold for unused images. This is deliberate. Unused
-images keep a busy node's disk just below that threshold, so such a node could otherwise share no layer of a rollout.
+Three rules release pins, always the oldest first, and only until enough space is free:
+
+1. Within `HEADROOM` of either threshold, pins are released, but the newest stay: at least `NEWEST` of the disk.
+2. Past the image threshold, pins are released, but *fresh* ones stay: those of the last `FRESH_S`.
+3. Below `disk_free_min`, any pin is released.
+
+So fresh pins may push the disk past the image threshold, on purpose. Unused images keep a busy node's disk close to
+that threshold, so such a node could otherwise share no layer of a rollout.
 
 `Newest` is the set of wanted pins, and does no I/O. `Pins` makes the leases equal to that set, and reads them from
 containerd again whenever a call fails. The leases survive a restart of the agent and of containerd.
@@ -183,9 +187,11 @@ class Pins:
         except OSError:
             return False
         self._pinned.bytes_max = disk.bytes_of(self._bytes_max)  # a disk can grow
+        # Bytes to free: `missing` for rule 3, `over_gc` for rule 2, `wanted` for rule 1. Negative means none.
         missing = -self._guard.available(disk, FREE_SHARE_MIN).bytes
         over_gc = self._bytes_over_image_gc(disk)
         wanted = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)
+        # Rule 3 runs first, then rules 1 and 2. The bytes that one rule frees count towards the next.
         oldest = self._pinned.pop_oldest(missing)
         oldest += self._pinned.pop_oldest(wanted - _size(oldest), spare=disk.bytes_of(NEWEST))
         oldest += self._pinned.pop_oldest(over_gc - _size(oldest), before=time.time() - FRESH_S)

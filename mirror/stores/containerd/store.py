@@ -65,7 +65,7 @@ class ContainerdSettings:
     image_gc_percent: int = IMAGE_GC_PERCENT
     """The disk usage, in percent, at which the kubelet deletes unused images.
 
-    All but fresh pins are released before the disk gets that full. 100 turns this limit off.
+    Pins that are no longer fresh are released as needed to keep the disk below that usage. 100 turns this limit off.
     """
 
 
@@ -221,8 +221,11 @@ class ContainerdStore:
     async def _check_size(self, digest: Digest, size: int, listed: int | None) -> None:
         """Raise `NotFoundError` if `size`, the size of an object's file, is not the size that the object should have.
 
-        The size that containerd recorded takes precedence. If it is unknown, `listed` is used, which is the size
-        according to a manifest, or None. After a mismatch, the file is withdrawn or verified in the background.
+        `listed` is the size according to a manifest, or None.
+
+        - If the correct size is known, for example from containerd's record, a file of another size is withdrawn.
+        - Otherwise the file is suspect if it differs from `listed`, or if it is empty and the digest says that it is
+          not. A manifest can be wrong, so such a file is only hashed in the background.
         """
         known = self._content.sizes.get(digest) or await self._committed_size(digest)
         if known is not None:

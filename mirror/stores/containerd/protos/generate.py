@@ -3,9 +3,9 @@
     python mirror/stores/containerd/protos/generate.py            writes them
     python mirror/stores/containerd/protos/generate.py --check    exits with 1 when they are not up to date
 
-It needs grpcio-tools of exactly `TOOLS_VERSION`: its code says that it was made by protobuf 6.30.0, which is
-the oldest that pyproject.toml allows; protobuf accepts generated code of its own age or older, and of the major
-version before.
+It needs exactly the version `TOOLS_VERSION` of grpcio-tools. Generated code records the protobuf version that made it,
+and an older protobuf refuses that code. This version records 6.30.0, which is the oldest that pyproject.toml allows.
+Newer versions of protobuf accept the code, up to and including the next major version.
 """
 
 from __future__ import annotations
