@@ -159,7 +159,7 @@ async def serve(
             bootstrap.met.watch(node.members),
         )
         discovery = tasks.create_task(bootstrap.run(settings.name, lambda: [other.name for other in node.members()]))
-        # the objects created so far stay alive, and scanning them in each full collection would block the loop
+        # The objects created so far stay alive. Scanning them in each full collection would block the loop.
         gc.freeze()
         if settings.seeds:
             await at_most(RULES_WAIT_S_MAX, wait_for_rules(node))
@@ -220,7 +220,10 @@ async def exchange_rules(live: LiveSettings, cluster: Cluster) -> None:
 
 
 async def wait_for_rules(node: Node) -> None:
-    """Wait until this node has the other members' state, which includes their protected registries."""
+    """Wait for gossip's first event, and then until the state of the members known so far has arrived.
+
+    That state includes the registries that those members protect. The caller must limit the wait.
+    """
     await anext(node.events(), None)
     # A member becomes known before its keys arrive. Gossip has no event for their arrival, so poll.
     while True:

@@ -173,6 +173,8 @@ def _bypass_mirror(
     """Remove the mirror from the hosts.toml files, so that the runtime pulls from the registries directly.
 
     The registries of pushed images keep the mirror, because requests for those images must never reach a real registry.
+    They are the entries of `registries` whose URL is the agent's. If there are any, the runtimes are configured again
+    as with `--only-named`, for those registries alone.
     """
     from mirror.config.runtimes.containerd import Mode
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 HOLDERS_NAMED_MAX = 8
 """The maximum number of holders that are listed by name for one object."""
 PULL_GAP_S_MAX = 120.0
-"""The longest gap between two requests of one pull. Requests that are further apart belong to different pulls."""
+"""The longest pause within one pull. A request that ended longer than this before the next belongs to another pull."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:

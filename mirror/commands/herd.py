@@ -58,6 +58,7 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
         for child in children.get(name, []):
             yield from tree(child, depth + 1)
 
+    # Nodes in a cycle have no root, so every node is tried after the real roots. `tree` skips printed ones.
     roots = [*children.get("", []), *nodes]
     for root in roots:
         yield from tree(root, 0)

@@ -443,7 +443,8 @@ def _start(
     """Write the systemd units and start the agent.
 
     A running agent is restarted if a unit has changed, if the program is newer than the process, or if `changed` says
-    that the settings or the proxy configuration have changed.
+    that the settings or the proxy configuration have changed. Raises `InstallError` if systemctl fails or the agent
+    does not answer.
     """
     from mirror.config.installation.host import started_at
     from mirror.config.installation.units import HOSTS, SERVICE

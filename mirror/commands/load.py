@@ -119,8 +119,12 @@ def _local_prefix(agent: str) -> tuple[str, bool]:
     """Return the `localhost:PORT/` prefix for the names of pushed images, and whether this machine needs the prefix.
 
     Only containerd can be configured to pull from a registry that is not in the DNS. Other runtimes need the agent's
-    address in front of the name. If the agent's store is containerd, the prefix is "". `skvaller install` prefers that
-    store, so an installed agent with another store means that the machine needs the prefix.
+    address in front of the name. The agent's store indicates which runtime this machine has:
+
+    - If the store is containerd, the prefix is "".
+    - If the agent has another store and was set up by `skvaller install`, the prefix is needed. That command would have
+      chosen containerd's store if it could.
+    - Otherwise the runtime is unknown. The prefix is returned as not needed, and the caller prints it as a hint.
     """
     if ask_agent(agent, "status")["store"] == "containerd":
         return "", False
@@ -256,9 +260,14 @@ def _name_image(
 ) -> tuple[Mapping[str, Any], Loaded]:
     """Tag an image. Returns the name's previous entry in the list of pushed images, and the result of tagging.
 
-    Another `skvaller load` may be adding a different platform to the same tag at the same time. If both use one agent,
-    it refuses the later request with 412. If they use two agents, both may succeed, and one command then finds the
-    other's image under the tag. In both cases the command that lost merges its platform into the tag again.
+    Another `skvaller load` may be adding a different platform to the same tag at the same time. A command can lose that
+    race in two ways:
+
+    - If both commands use one agent, the agent refuses the later request with 412.
+    - If they use two agents, both requests may succeed. One command then finds the other's image under the tag.
+
+    In both cases the command that lost merges its platform into the tag again. Raises `AgentError` after
+    `NAMING_TRIES_MAX` lost attempts.
     """
     from mirror.push.client import RegistryError
     from mirror.push.loading import name_image
@@ -316,6 +325,7 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
         nodes_unable_to_run(loaded.platforms),
         [each for each in loaded.platforms if each not in loaded.kept],
     )
+    # No node can run the new platforms, but some node can run a platform that was kept from the earlier image.
     if new and nodes_unable_to_run(new) == nodes != unserved:
         yield (
             f"warning: no node can run this build: it is for {platforms_text(new)}, so nodes still pull the earlier "

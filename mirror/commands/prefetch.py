@@ -132,7 +132,9 @@ def _wait(options: argparse.Namespace, rollout: dict[str, Any]) -> dict[str, Any
 def _follow(options: argparse.Namespace, rollout: dict[str, Any], until: float) -> dict[str, Any]:
     """Fetch the current state of a rollout. `until` is the time at which --timeout expires.
 
-    If the agent has restarted and forgotten the rollout, send the prefetch command again.
+    If the agent has restarted and forgotten the rollout, send the prefetch command again. A restarted agent knows few
+    members at first, so wait until it knows all nodes of the rollout. That wait ends after `RESTART_S_MAX` or at
+    `until`, whichever comes first.
     """
     deadline = min(until, time.monotonic() + RESTART_S_MAX)
     nodes = {node["name"] for node in rollout["nodes"]}

@@ -146,7 +146,8 @@ def select_names(
 ) -> list[Name]:
     """Select pushed images from `view`, the agent's list.
 
-    - `words` has image names and wildcard patterns.
+    - `words` has image names and wildcard patterns. A plain name is returned even if it is not in the list, unless
+      `older_than_s` is set.
     - `repositories` selects all images in those repositories.
     - `older_than_s`, if set, limits the result to images that are at least that old and not in use.
     """
@@ -173,7 +174,7 @@ def select_names(
         old = {name for name, each in listed.items() if each["pushed_at"] <= before} - kept
         named, chosen = [], [name for name in (*named, *chosen) if name in old]
     # Removing an image by its digest also removes all its tags. So if one of those tags is to stay, drop the digest
-    # from the selection, unless the user named the digest explicitly.
+    # from the selection. A digest that the user named explicitly is still selected, unless `older_than_s` is set.
     staying = {(name.repository, listed[name]["digest"]) for name in listed.keys() - {*named, *chosen}}
     chosen = [name for name in chosen if (name.repository, str(name.reference)) not in staying]
     return list(dict.fromkeys([*named, *chosen]))

@@ -78,7 +78,8 @@ def _select(text: str, view: Mapping[str, Any]) -> list[Name]:
 def _output(path: Path | None) -> Iterator[IO[bytes]]:
     """Open the destination of the archive, which is standard output if `path` is None.
 
-    A device or a pipe is written directly. A regular file is replaced only when the archive is complete.
+    A device, a pipe or an open descriptor such as /dev/stdout is written directly. Any other file is replaced only when
+    the archive is complete.
     """
     if path is None:
         yield sys.stdout.buffer
@@ -111,7 +112,7 @@ def _links(path: Path) -> list[Path]:
 
 @contextmanager
 def _replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yield a new file that replaces `path`, with the same owner and mode, if the block succeeds."""
+    """Yield a new file that replaces `path` if the block succeeds. It keeps the old owner and mode if possible."""
     old = path.stat() if os.path.lexists(path) else None
     unfinished = path.with_name(f"{path.name}.{os.urandom(4).hex()}.part")
     descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if old else 0o666)

@@ -1,8 +1,10 @@
 """Proves that the sender of a command can read the cluster secret, without sending the secret.
 
-The proof is a header with a message authentication code (MAC) over the agent's name, the time, the method and the path.
-A process that intercepts a proof, for example by listening on the agent's port, cannot use it for another agent or
-another command, or after it has expired.
+The proof is a header with a message authentication code (MAC) over the agent's name, the time, the method, and the path
+with its query.
+
+Another process can intercept a proof, for example by listening on the agent's port. That process can repeat the same
+command at the same agent until the proof expires. It cannot use the proof for another agent or another command.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ TOKEN_HEADER: Final = "Skvaller-Push-Token"  # noqa: S105 (its name)
 The token needs its own header, because the client listener removes a push token from `Authorization`.
 """
 PROOF_S: Final = 60
-"""How long a proof is valid."""
+"""How far the time in a proof may differ from the agent's clock, in either direction."""
 _LABEL: Final = b"skvaller command"
 
 

@@ -157,7 +157,10 @@ class Connectivity:
         return result
 
     async def _probe_back(self, member: Member) -> Mapping[str, Any]:
-        """Ask a member to probe this node. The result is empty if the member is unreachable or too old to do so."""
+        """Ask a member to probe this node.
+
+        The result is empty if the member is unreachable, refuses the request, or runs a release without this route.
+        """
         holder = self._index.member(member.name)
         if holder is None:
             return {}

@@ -3,8 +3,9 @@
 The explainer resolves the tag and reads the manifests as an anonymous client would, with a token if the registry
 requires one. It downloads nothing else. For a private image, it can only use what the cluster already has.
 
-Of the manifests that a multi-platform image lists, it reads only those that some node has and those for this machine's
-platform.
+A multi-platform image lists several manifests. To save requests to the registry, a listed manifest that would have to
+come from there is read only if this machine can run its platform. That shortcut does not apply to images that bypass
+the mirror: all their manifests are read.
 """
 
 from __future__ import annotations

@@ -40,13 +40,13 @@ HOLDERS_MAX: Final = 10_000
 KEPT_S: Final = 5.0
 """How long the list is cached."""
 STEP_S: Final = 0.005
-"""The longest time that building the list runs before it yields to the event loop."""
+"""The time after which building the list pauses, so that other tasks on the event loop can run."""
 SIZES_S: Final = 0.5
 """The approximate time that one request spends looking up missing sizes. The next request continues the work."""
 SIZES_MAX: Final = 4 * IMAGES_MAX
 """The maximum number of cached sizes."""
 TRIES_MAX: Final = 3
-"""The maximum number of times that members are asked for the size of one image."""
+"""The number of responses without an image's size after which members are no longer asked for that size."""
 IMAGES_PLANNED_MAX: Final = 1000
 """The maximum number of images that are considered in one round of requests for sizes."""
 HOLDERS_ASKED_MAX: Final = 8
@@ -83,7 +83,7 @@ class Images:
         self._expires_at = float("-inf")
         self._sizes: OrderedDict[Digest, int] = OrderedDict()
         self._failed_tries: dict[Digest, int] = {}
-        """For each image, how many requests for its size have failed."""
+        """For each image, how many responses from members lacked its size."""
         self._skipped_until: dict[str, float] = {}
         """For each unresponsive member, the time until which it is skipped."""
 

@@ -8,8 +8,9 @@
          &parallelism=10%                        how many nodes fetch at a time: a number or a percentage
          &timeout_s=900                          the time after which a node counts as late
 
-If the cluster has a secret, POST requires proof of it (`mirror.admin.api.command_auth`). Otherwise any local process
-could fill the disks of all nodes, or make private images available to their pods.
+If the cluster has a secret, POST requires proof of it (`mirror.admin.api.command_auth`). Without that rule, any local
+process could fill the disks of all nodes, or make private images available to their pods. If the request names only
+pushed images, the push token is accepted instead.
 
 Other nodes are polled only when a client requests their jobs: `RENEWED_MAX` at a time, least recently asked first.
 """
@@ -152,8 +153,8 @@ def read_images(query: Mapping[str, str]) -> list[str]:
 def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Member]:
     """Select the members in `zone` or, if that is None, those in the comma-separated `names`.
 
-    An empty `names` or "all" selects all members. Job agents are never selected. Raises `ValueError` if the zone is
-    empty or a named member does not exist.
+    An empty `names` or "all" selects all members. Job agents are never selected. Raises `ValueError` if the zone has no
+    nodes, or if a name is unknown or belongs to a job agent.
     """
     members = [each for each in members if JOBS not in each.attributes]  # a job agent has no runtime
     if zone is not None:

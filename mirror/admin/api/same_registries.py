@@ -1,10 +1,12 @@
 """Checks that a registry name means the same registry to other members as to this node.
 
-Two clusters that share a secret and can reach each other merge into one. Their nodes then share resolved tags. If each
-cluster has its own registry under the same name, one cluster gets the other's images.
+Two clusters that share a secret and can reach each other merge into one, unless their `cluster` settings differ. Their
+nodes then share resolved tags. If each cluster has its own registry under the same name, one cluster gets the other's
+images.
 
-To detect this, the node asks its own registry for the manifests that other members recently verified at theirs. If it
-is the same registry, it has those manifests, even if their tags have moved since.
+To detect that mistake, the node asks its own registry for the manifests that other members recently verified at theirs.
+It asks by digest, so a tag that has moved since does not matter. A missing manifest suggests a different registry, but
+the image may also have been deleted.
 """
 
 from __future__ import annotations

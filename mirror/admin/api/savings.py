@@ -3,9 +3,13 @@
     GET /-/api/savings   this node's totals, and the sum over all nodes that have reported theirs
     GET /-/savings       on the peer port: this node's totals
 
-Each agent counts from its own start. Members are polled only when a client requests the sum. While there are members
-that have never been asked, a poll asks those. After that, each poll refreshes only the `RENEWED_MAX` oldest reports, so
-its cost does not grow with the cluster.
+Each agent counts from its own start. The totals are not gossiped, so this agent has to ask the other members for them.
+One round of such requests is a *poll*. A poll runs only when a client requests the sum.
+
+Asking all members each time would be expensive in a large cluster, so their reports are cached:
+
+- If some members have never been asked, the poll asks only those.
+- Otherwise, the poll refreshes the `RENEWED_MAX` reports that were requested longest ago.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ if TYPE_CHECKING:
     from mirror.core.observability.metrics import Metrics
 
 POLL_S_MAX: Final = 2.0
-"""The time limit of one poll. The remaining members are asked in the next one."""
+"""The time after which a poll starts no more requests. The remaining members are asked in a later poll."""
 RENEWED_MAX: Final = 64
 """The maximum number of reports that one poll refreshes."""
 POLL_INTERVAL_S_MIN: Final = 2.0
@@ -102,6 +106,7 @@ class Savings:
         names = iter(unasked or list(islice(self._reports, RENEWED_MAX)))
         until = asyncio.get_running_loop().time() + POLL_S_MAX
 
+        # All workers take names from the one iterator, so each member is asked once.
         async def ask_some() -> None:
             for name in names:
                 reported = await self._ask(name, "/-/savings")

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 IMAGES_FOUND_MAX: Final = 50
 """The maximum number of images listed for a partial name."""
 HOLDERS_SHOWN_MAX: Final = 10_000
-"""The maximum number of holders that `find` lists."""
+"""The maximum number of other nodes that `find` lists as holders."""
 PULLS_SHOWN: Final = 100
 """The default number of responses that `pulls` lists."""
 

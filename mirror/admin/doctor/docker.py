@@ -124,6 +124,7 @@ async def _probe(agent_url: str, image: str) -> bool:
     try:
         while True:
             await asyncio.wait([pull], timeout=PROBE_S_STEP)
+            # Evaluate this before asking the agent, so that the last question comes after the pull has ended.
             over = pull.done() or time.monotonic() > deadline
             if (await asyncio.to_thread(ask_agent, agent_url, "last", image=image))["last"] is not None:
                 return True

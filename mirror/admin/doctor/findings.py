@@ -12,9 +12,9 @@ class Level(IntEnum):
     OK = 0
     """The check passed."""
     WARNING = 1
-    """Pulls go through the mirror, but something limits its benefit or needs attention."""
+    """Something limits the mirror's benefit or needs attention. For example, one registry bypasses the mirror."""
     PROBLEM = 2
-    """Pulls do not go through the mirror, or this node shares nothing."""
+    """Something is broken: for example, pulls bypass the mirror, nothing is shared, or a pushed image is lost."""
     UNKNOWN = -1
     """The check could not be made from here."""
     HINT = -2

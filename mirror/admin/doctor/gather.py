@@ -207,6 +207,9 @@ async def _probe(
     """Wait until the running test pull reaches the agent, ends or times out. Raises `NoCriError`.
 
     The runtime asks its mirrors before the registry, so the result is usually known before the pull fails.
+
+    Without an agent or a `_default` directory, the pull cannot show whether the mirror is used. The function still
+    waits briefly for it, because the pull's error reveals a missing CRI plugin.
     """
     if agent_url is None or (hosts is not None and not any(file.directory == DEFAULT_DIRECTORY for file in hosts)):
         await asyncio.wait([pull], timeout=PROBE_S_STEP)
@@ -216,6 +219,7 @@ async def _probe(
         return Probe(None, "no agent is running" if agent_url is None else reason)
     deadline = time.monotonic() + PROBE_S_MAX
     while True:
+        # Evaluate this before asking the agent, so that the last question comes after the pull has ended.
         over = pull.done() or time.monotonic() > deadline
         try:
             if (await asyncio.to_thread(ask_agent, agent_url, "last", image=name))["last"] is not None:
@@ -292,7 +296,10 @@ def _read_podman(path: Path) -> tuple[PodmanMirror, ...]:
 
 
 async def _ask_reach(url: str) -> dict[str, Any]:
-    """The connectivity between the agent and other nodes, as fields of `NodeFacts`; empty for an older agent."""
+    """The connectivity between the agent and other nodes, as fields of `NodeFacts`.
+
+    The result is empty if the request fails, as it does with an older agent.
+    """
     try:
         seen = await asyncio.to_thread(ask_agent, url, "reach")
         return {
@@ -310,7 +317,7 @@ async def _ask_reach(url: str) -> dict[str, Any]:
 
 
 async def _probe_members(agent: Agent) -> dict[str, Any]:
-    """Probe other nodes' ports from this process, because the agent is too old to do so.
+    """Probe other nodes' ports from this process, because the agent did not do so. It may be too old for that.
 
     This process does not authenticate as a member, so the other nodes count each probe as a refused connection.
     """

@@ -92,6 +92,7 @@ def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
             "Pushes and removals are refused.",
             "Check push_nodes and push_bytes_max, or run `skvaller drain --undo` on a drained node.",
         )
+    # `check_push_here` reports this node, so it alone does not cause the hint.
     if len(drained := pushed.get("drained", ())) > bool(pushed.get("draining")):
         yield Finding(
             "push",

@@ -1,8 +1,11 @@
-"""ASGI middleware that requires a token from clients that open the live page from another machine.
+"""ASGI middleware that requires a token on `page_port`, the listener that serves the live page to other machines.
+
+Every client of that listener needs the token, including a local one. The same page on the client port needs none.
 
 A program sends the token as `Authorization: Bearer TOKEN`. A browser passes it once as `/-/?token=TOKEN`, and then gets
-a cookie. Scripts cannot read that cookie, and the browser does not send it with requests from other sites. The
-connection is not encrypted, so on an untrusted network, put a TLS proxy in front of the page.
+a cookie. Scripts cannot read that cookie, and the browser does not send it with requests from other sites.
+
+The connection is not encrypted, so on an untrusted network, put a TLS proxy in front of the page.
 """
 
 from __future__ import annotations
@@ -35,7 +38,11 @@ class TokenError(OSError):
 
 
 def read_token(file: Path) -> str:
-    """Read the token from a file, ignoring white space and comment lines around it. Raises `TokenError`."""
+    """Read the token from a file, ignoring white space around it. Raises `TokenError`.
+
+    A line that starts with `#` and a space is a comment. Other lines that start with `#` are comments only if the file
+    also has a line without that prefix, because a token may itself start with `#`.
+    """
     try:
         with file.open("rb") as opened:
             text = opened.read(TOKEN_BYTES_MAX).decode("utf-8-sig")
@@ -54,7 +61,10 @@ def read_token(file: Path) -> str:
 
 
 class TokenMiddleware:
-    """Accepts requests that have the token. A token in the query is exchanged for a cookie and a redirect."""
+    """Accepts requests that have the token in their `Authorization` header or in a cookie.
+
+    If neither is valid but the query has the token, the response sets the cookie and redirects to the page.
+    """
 
     def __init__(self, app: ASGIApp, observer: RefusalObserver, token: str) -> None:
         self._app = app

@@ -28,10 +28,11 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def run_demo(*, once: bool) -> int:
-    """Run the demo. The exit code is 0 if every object had the right digest and came from the expected source.
+    """Run the demo. The exit code is 0 if all checks in `story` pass, and 1 if the demo fails.
 
-    Unless `once` is set, the agents of a successful demo keep running until Ctrl-C. The demo removes its processes and
-    files at the end, also after a failure or a stop signal.
+    A signal that interrupts the demo before its checks gives 128 plus the signal's number. Unless `once` is set, the
+    agents of a successful demo keep running until Ctrl-C. The demo removes its processes and files at the end, also
+    after a failure or a stop signal.
     """
     return uvloop.run(_until_stopped(once=once))
 

@@ -348,7 +348,7 @@ async def _until(agents: Sequence[Agent], name: str, wanted: int, goal: str, tim
 
 
 def _reserve_port(stack: AsyncExitStack) -> int:
-    """Reserve a free port by binding a socket to it. The kernel gives the port to no other socket until `stack` exits.
+    """Reserve a free port by binding a socket to it. Until `stack` exits, the kernel does not offer the port as free.
 
     An agent can still listen on the port, because both sockets set SO_REUSEADDR and the reserving socket never listens.
     """
