@@ -14,10 +14,11 @@ class Counters:
 
     - malformed, oversized, cluster, version: the message could not be decoded or is not for this cluster;
     - own_name: the sender has this node's name;
-    - stale_epoch, unknown_owner: the message came too late or too early;
-    - part: a part of a state transfer that was not expected;
-    - unsent: the send queue to a member was full;
-    - question: the application could not parse the request;
+    - stale_epoch: the sender has since restarted or left;
+    - unknown_owner: a head, delta or snapshot whose owner or epoch is unknown, or whose owner's keys were dropped;
+    - part: a part of a state transfer that was not expected, or was inconsistent;
+    - unsent: the send queue to a member was full, or too many connections were in use;
+    - question: the application could not parse the request, or has set no handler;
     - answer: a response without a pending request.
     """
 
@@ -51,7 +52,7 @@ class Counters:
     refused_keys: int = 0
     """Keys of this node that exceed a limit and are not advertised."""
     refused_connections: int = 0
-    """Connections without one of the cluster's keys, including those that closed during the handshake."""
+    """Connections without one of the cluster's keys, including those that a non-member closed during the handshake."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -92,7 +92,7 @@ class JoinError(GossipError):
 
 
 class UnansweredError(GossipError):
-    """A member did not respond to a request in time, or is unknown."""
+    """A member did not respond to a request in time or is unknown, or this node is not running."""
 
 
 class DecodeError(GossipError, ValueError):

@@ -298,7 +298,11 @@ class Node:
         return None if other is None or other.visibility is Visibility.HIDDEN else other.member
 
     def ranked_last(self, name: str) -> bool:
-        """Return whether a member is unresponsive, suspected or reported down. Other members are better sources."""
+        """Return whether a member is ranked last, in which case other members are better sources.
+
+        A member is ranked last if it is unresponsive, suspected, or DOWN but not hidden yet, or if it keeps having to
+        refute.
+        """
         other = self._replica.membership.others.get(name)
         return other is not None and other.visibility is Visibility.LAST
 
@@ -379,8 +383,9 @@ class Node:
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         """Send a request to the application on a member, which may be this node, and return its response.
 
-        `payload` has at most `QUESTION_BYTES_MAX` bytes. Raises `UnansweredError` if the member is unknown or does not
-        respond in time. It may have received the request anyway.
+        `payload` has at most `QUESTION_BYTES_MAX` bytes. Raises `UnansweredError` if this node is not running, or if
+        the member is unknown or does not respond in time. After a timeout, the member may have received the request
+        anyway. A request to this node calls the handler directly, so the handler's exceptions reach the caller.
         """
         self._raise_unsupervised_failure()
         assert len(payload) <= QUESTION_BYTES_MAX
@@ -526,8 +531,9 @@ class Node:
         return [Reply(self._replica.sender(), answer) for answer in self._questions.receive(requester, message)]
 
     def _connected(self, name: str) -> None:
-        # The replica now starts anti-entropy with this member, to fetch what was published before. The subscription
-        # reaches the publisher while the connection for that is being opened, so no update falls in between.
+        # The replica now starts anti-entropy with this member, to fetch what was published before. Anti-entropy needs a
+        # connection of its own. While that is being opened, the subscription reaches the publisher, so no update falls
+        # between the two.
         self._drive(partial(self._replica.connected, name))
 
     def _disconnected(self, name: str) -> None:
@@ -599,7 +605,11 @@ class Node:
         return bool(self._replica.lookup.members())
 
     async def _contact_seeds(self) -> None:
-        """Send join requests to the seeds until cancelled."""
+        """Contact the seeds until cancelled.
+
+        A node without visible members contacts all sampled addresses, with a growing delay. A node with members
+        contacts one address every `REJOIN_S`.
+        """
         wait_s = SEEK_S
         while True:
             seeds = await self._resolve()

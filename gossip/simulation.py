@@ -4,6 +4,11 @@ A run is determined by its seed, whatever the PYTHONHASHSEED. Each node's clock 
 that compares the clocks of two nodes. Every message is encoded to count its bytes, and is decoded again unless
 `decode_every` skips that.
 
+While checks are on, the simulation keeps a *history*: the elements of every owner's set at each version. A check
+compares a replica's copy of each set with the history at the same version.
+
+A scheduled event carries the `life` of its process (`Machine.life`), and is dropped if that process has ended.
+
 Bandwidth, queues and CPU time are not modelled, except as a busy event loop (`Machine.turn_s`).
 """
 
@@ -208,7 +213,10 @@ class Simulation(Network):
     # Checks.
 
     def check(self) -> None:
-        """Assert every replica's invariants, and that its cells are exact prefixes of their owners' histories (I2)."""
+        """Assert every replica's invariants, and that its cells match their owners' histories.
+
+        That is invariant I2 of `gossip.state.or_set`. Epochs that were restored from a snapshot are not compared.
+        """
         for name in self.running():
             self._check(self.replica(name))
 
@@ -409,7 +417,10 @@ class Simulation(Network):
             self.dispatch(host, sender, message, reached)
 
     def _seek(self, host: Machine, life: int, *, first: bool = True) -> None:
-        """Contact all seeds while a node has no members, and one seed periodically afterwards."""
+        """Contact all seeds while a node has no members, and one seed periodically afterwards.
+
+        If `first` is false, this call only schedules the next attempt.
+        """
         if host.life != life or host.replica is None:
             return
         if self._stalled(host, partial(self._seek, host, life, first=first)):

@@ -1,8 +1,8 @@
 """Finds the IP address of each client that a listening socket refuses.
 
 libzmq reports only that a handshake failed, and then which file descriptor it closed. This module therefore reads the
-peer address of each descriptor when the connection is accepted. If a connection is closed before that, its address
-stays unknown until the client tries again.
+peer address of each descriptor when the connection is accepted. That event arrives with a delay. If libzmq has closed
+the connection by then, the client is reported without an address.
 """
 
 from __future__ import annotations

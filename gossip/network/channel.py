@@ -1,11 +1,14 @@
 """Connects one ZeroMQ socket to the event loop, through aiozmq or, on Python 3.14, `gossip.network.zmq_connection`.
 
 A channel can send, connect and close as soon as it is created. aiozmq needs one loop iteration to create its transport,
-and messages sent before that are queued here. Closing never waits for unsent messages.
+and messages sent before that are queued here.
 
-A channel handles messages for at most `TURN_S` in each loop iteration, and pauses aiozmq's reading meanwhile. Otherwise
-the work per iteration would grow exponentially, because each reply makes aiozmq schedule two more reads. Channels close
-with aiozmq's `abort`, because its `close` leaves the descriptor of a paused transport in the selector.
+A channel handles the queued messages in a batch, and starts no further message after `TURN_S`. It pauses aiozmq's
+reading during the batch. Otherwise the work per loop iteration would grow exponentially, because each reply makes
+aiozmq schedule two more reads.
+
+Closing never waits for unsent messages. Channels close with aiozmq's `abort`, because its `close` leaves the descriptor
+of a paused transport in the selector.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ LOOK_UP_S_MAX: Final = 5.0
 
 
 class Resolver:
-    """Resolves host names without a cache. A lookup starts only after the previous one has ended."""
+    """Resolves host names without a cache. A lookup first waits for the one that is running."""
 
     def __init__(self) -> None:
         self._running: asyncio.Future[list[str] | OSError] | None = None

@@ -125,7 +125,7 @@ class Handler:
     "" if that is unknown.
     """
     dropped: Callable[[], None]
-    """A message was dropped because its send queue is full."""
+    """A request was dropped, because its send queue is full or all `DEALERS_MAX` sockets were used recently."""
     failed: Callable[[BaseException], None]
     """The transport has failed and cannot continue."""
     is_member: Callable[[str], bool] = lambda _address: False
@@ -243,6 +243,7 @@ class Transport:
             return Knock.UNANSWERED
         kind, options = (zmq.SUB, _SUBSCRIBE) if publishes else (zmq.DEALER, _DEALER)
         channel = self._channel(self._client(kind, options, address.server_key))
+        # A disconnect does not end the test, because libzmq reconnects and a later handshake may succeed.
         found, accepted = [Knock.UNANSWERED], asyncio.Event()
         handlers: dict[int, Event] = {
             zmq.EVENT_DISCONNECTED: lambda _: found.append(Knock.REFUSED),
@@ -363,10 +364,12 @@ class Transport:
     async def _monitor(self, watched: Channel, notify: Mapping[int, Event]) -> None:
         """Call the handler in `notify` for each event of the socket `watched`. The keys are libzmq's event numbers.
 
-        The receiving socket connects to the monitor endpoint before libzmq binds it, or aiozmq would miss the first
-        event. There must be no await between connect and bind, or libzmq could keep a monitor whose other end never
-        appears. Each endpoint is used only once, because libzmq's thread would block forever on sending an event to a
-        closed monitor.
+        libzmq sends the events to an in-process *monitor endpoint*, which needs three precautions:
+
+        - The receiving socket connects to the endpoint before libzmq binds it, or aiozmq would miss the first event.
+        - There is no await between connect and bind, or libzmq could keep a monitor whose other end never appears.
+        - Each endpoint is used only once, because libzmq's thread would block forever on sending an event to a closed
+          monitor.
         """
         if watched.closing:
             return

@@ -24,8 +24,8 @@ ECHO_S: Final = 1.0
 """
 
 WATCH_S: Final = 15.0
-"""How long after the end of a partition its recovery is watched. The partition counts as healed when no running node is
-hidden. If a node is hidden again within this time, the partition no longer counts as healed.
+"""The minimum time after the end of a partition for which its recovery is watched. The partition counts as healed when
+no running node is hidden. If a node is hidden again within this time, the partition no longer counts as healed.
 """
 
 

@@ -68,6 +68,7 @@ class ReducedRun:
         self._tracked: dict[int, Change] = {}
         self._tracked_bits = self._claim_bits = 0
         self._bits = 0
+        # An event is (time, tie-breaker, receiver, updates, bytes, callback). Without a callback it is a message.
         self._heap: list[tuple[float, int, int, int, int, Callable[[], None] | None]] = []
         self._tie = 0
         self.now = 0.0
@@ -178,6 +179,7 @@ class ReducedRun:
             return
         self._known[node] |= news
         arrived = news & self._tracked_bits
+        # `x & -x` is the lowest set bit of x.
         while arrived:
             bit = arrived & -arrived
             arrived ^= bit
@@ -239,6 +241,7 @@ class ReducedRun:
         differing = (self._known[node] ^ self._known[other]).bit_count()
         if not differing:
             return
+        # The expected share of the buckets that contain at least one of the differences.
         share = 1 - (1 - 1 / BUCKETS) ** differing
         self._bytes_in[node] += self._sizes.buckets
         self._bytes_in[other] += self._sizes.versions(share * self._scenario.nodes, share * BUCKETS)

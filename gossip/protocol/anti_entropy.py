@@ -1,14 +1,22 @@
 """Anti-entropy: repairs lost updates by comparing this replica's state with one member after another.
 
 A *round* is one comparison with one member. `compare_with` queues a round with a member whose state probably differs.
-If the queue is empty, a neighbour or a random member is chosen every `sync_s`. A round starts by sending this replica's
-*fingerprint*, a hash of its whole state, and `gossip.protocol.comparison` has the further steps. The missing state
-comes back as a *transfer*, a series of `Part` messages (`gossip.protocol.snapshot_parts`).
+If the queue is empty, a neighbour or a random member is chosen every `sync_s`. A round has four steps:
+
+1. The requester sends `Compare` with its *fingerprint*, a hash of its whole state. If the responder has the same
+   fingerprint, it does not reply.
+2. The responder sends `Buckets`, with one hash for each *bucket* of members (`gossip.protocol.comparison`).
+3. The requester sends `Versions`, which lists what it has of the members in the buckets that differ.
+4. The responder sends what the requester lacks as a *transfer*, a series of `Part` messages
+   (`gossip.protocol.snapshot_parts`). The requester asks for each part after the first with a `More`.
 
 A round only pulls. If the responder finds that it is behind too, it queues a round of its own.
 
-A replica has at most two rounds waiting for a response, and receives parts from one member at a time. It serves four
-members at a time, and replies `Busy` to others.
+This module also responds to `Pull`, with which a member requests specific sets outside a round
+(`gossip.protocol.gaps`). A large response to a `Pull` is a transfer too.
+
+A replica has at most two rounds waiting for `Buckets`, and receives parts from one member at a time. It serves the
+rounds and transfers of four members at a time, and replies `Busy` to others.
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ else:
     __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 ASKED_MAX: Final = 2
-"""The maximum number of this replica's rounds that wait for a response at the same time."""
+"""The maximum number of this replica's rounds that wait for `Buckets` at the same time."""
 SERVED_MAX: Final = 4
 """The maximum number of members whose rounds and transfers this replica serves at the same time."""
 ANSWER_S: Final = 2.0
@@ -49,9 +57,9 @@ PART_S: Final = 5.0
 ABANDONED_S: Final = 1.0
 """The time without a `More` after which a new `Pull` from the same member may restart its transfer."""
 CREDIT: Final = 2
-"""The initial window, which is the number of parts requested but not yet received. With two, one part is in transit
-while the previous one is applied. With a larger window the receiver would always find a part waiting, and do no other
-work.
+"""The initial window (`_credit` in the code), which is the number of parts requested but not yet received. With two,
+one part is in transit while the previous one is applied. With a larger window the receiver would always find a part
+waiting, and do no other work.
 """
 CREDIT_MAX: Final = 12
 """The largest window, in parts."""
@@ -116,7 +124,11 @@ class AntiEntropy:
             self.sync_at = min(self.sync_at, now + ANSWER_S / 4, again_at)
 
     def answered(self, source: str, hashes: Sequence[int], now: float) -> list[Message]:
-        """Handle `Buckets`: reply with this replica's versions for the buckets that differ."""
+        """Handle `Buckets`: reply with this replica's versions for the buckets that differ.
+
+        `Versions` requests the first part, and the `More` messages after it fill the window. If another transfer is
+        arriving, the round is queued again instead.
+        """
         if self._asked.pop(source, None) is None:
             return []
         if self.incoming is not None:
@@ -210,12 +222,14 @@ class AntiEntropy:
     def pulled(self, asker: str, have: Sequence[Standing], now: float) -> list[Message]:
         """Handle `Pull`: reply with the missing deltas in one message, or start a transfer in parts.
 
-        `have` lists the requester's versions of the sets that it wants. A running transfer is not restarted. The
-        requester pulls again for each new head, so with restarts a large set would never arrive.
+        `have` lists the requester's versions of the sets that it wants. A running transfer is not restarted, unless the
+        requester has not asked for a part for `ABANDONED_S`. The requester pulls again for each new head, so with
+        restarts a large set would never arrive.
         """
         answer = comparison.small_answer(self._sets, have)
         if answer:
             return [answer]
+        # During a transfer, `_served` has the time of the last request for a part, plus `PART_S`.
         asked_at = self._served.get(asker, -inf) - PART_S
         under_way = asker in self._outgoing and now < asked_at + ABANDONED_S
         return [] if under_way else self._serve(asker, (), have, now)

@@ -95,7 +95,9 @@ class StateHash:
         return tuple(bucket for bucket, before in zip(buckets, chain((0,), members), strict=False) if before < most)
 
     def members(self, buckets: Iterable[int]) -> list[Member]:
-        """Return the records in these buckets, including DOWN and LEFT members, each once and oldest first."""
+        """Return the records in these buckets, including DOWN and LEFT members, in the order in which they were
+        added.
+        """
         self._update()
         known, me = self._membership.others, self._membership.me
         numbered = {name: number for bucket in dict.fromkeys(buckets) for name, number in self._names[bucket].items()}

@@ -3,13 +3,14 @@
 For each owner, a replica publishes one delta from the version it had to the version it has, however those changes
 arrived. A duplicate changes nothing and is not forwarded, so updates never circulate.
 
-A delta above `PUBLISHED_BYTES_MAX` is not published. The set's head is published instead, and each replica that lacks
-the delta pulls it once. A new epoch is announced by a head too, because a replica with the same keys from the previous
-epoch needs nothing more.
+In two cases the set's head is published instead of a delta:
 
-In a full mesh every member subscribes to the owner, so the owner's deltas are not forwarded. Otherwise eight members
-would send everything eight times. A member that is disconnected from the owner catches up through
-`gossip.protocol.anti_entropy`.
+- The delta is above `PUBLISHED_BYTES_MAX`. Each replica that lacks the delta pulls it once.
+- The set has moved to a new epoch. A replica that has the same keys from the previous epoch needs only the head.
+
+In a full mesh every member subscribes to the owner, so deltas that came from the owner are usually not forwarded.
+Otherwise eight members would send everything eight times. A member that is disconnected from the owner catches up
+through `gossip.protocol.anti_entropy`.
 """
 
 from __future__ import annotations
@@ -97,11 +98,12 @@ class Dissemination:
     def change(
         self, owner: str, before: tuple[Epoch, int], delta: Delta | None = None, *, heard_by_all: bool = False
     ) -> None:
-        """Queue a change of an owner's set for publication.
+        """Queue a change of an owner's set for publication, or merge it into the change that is already queued.
 
         - `before` is the set's epoch and version before the change.
         - `delta` is the delta that was applied, or None if the set changed in another way.
-        - `heard_by_all` means that all members get the delta from its owner, so it need not be forwarded.
+        - `heard_by_all` means that all members get the delta from its owner. It is then forwarded only as part of a
+          change that is already queued.
         """
         change = self._changes.get(owner)
         if change is None and heard_by_all:
@@ -113,6 +115,7 @@ class Dissemination:
         elif removals is None:
             change.removals = None
         elif change.epoch not in (before[0], BOTTOM):
+            # The queued change moved the set to a new epoch, and this delta continues that epoch.
             self._changes[owner] = _Change(*before, list(removals), entered=True)
         elif change.removals is not None:
             change.removals.extend(removals)

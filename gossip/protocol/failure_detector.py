@@ -1,27 +1,46 @@
 """The failure detector: SWIM's probes and suspicion, with Lifeguard's local health.
 
-**Probes.** Each member receives a heartbeat every second from its neighbours (`gossip.state.overlay`). If a neighbour
-sends nothing for `silence_s` or its connection breaks, this node probes it with a ping. If no ack arrives, this node
-sends ping-reqs to three *relays*: other members that ping the neighbour on its behalf, and reply with a nack if they
-get no ack either. Without an ack after twice `probe_timeout_s`, this node suspects the neighbour and gossips the
-suspicion. As in SWIM, a random member is also probed every few seconds, newcomers first. One DOWN member is pinged
-periodically too, which reconnects the sides of a healed partition.
+A member that sends nothing may have failed. It may also be stalled for a moment, or this node may be the one that is
+slow or cut off. A member is therefore declared DOWN in two stages: an unanswered *probe* raises a *suspicion*, and the
+member then has some time to refute the suspicion.
+
+**Probes.** Each member receives heartbeats from its neighbours (`gossip.state.overlay`). A neighbour is *unresponsive*
+if it has sent nothing for `silence_s` or its connection broke. This node then probes it:
+
+1. It pings the neighbour, and waits `probe_timeout_s` for an ack.
+2. It sends a ping-req to up to three *relays* (`helpers` in the code), and waits `probe_timeout_s` again. A relay is
+   another member that pings the neighbour on this node's behalf. It forwards the ack, or sends a nack if it gets none.
+3. If there is still no ack, this node suspects the neighbour and gossips the suspicion.
+
+As in SWIM, a random member is also probed every few seconds, newcomers first. One DOWN member is pinged periodically
+too, which reconnects the sides of a healed partition.
 
 **Suspicion.** Every member that learns of a suspicion starts a timeout, within which the suspect must refute
-(`Membership.refute`) or be declared DOWN. Independent confirmations shorten the timeout from `suspicion_max_s` to
-`suspicion_min_s`. A random probe may hit a member at the very start of a stall. Two rules make sure that the member
-still gets its full time. First, the shortened timeout starts at the first confirmation. Second, a neighbour is
-suspected only by a probe that started after the neighbour counted as unresponsive.
+(`Membership.refute`) or be declared DOWN. A *confirmation* is the same suspicion from a further member. Confirmations
+shorten the timeout from `suspicion_max_s` to `suspicion_min_s`.
 
-**Local health.** The fault may be this node's own. `health` is Lifeguard's local health multiplier, from 0 (healthy) to
-8, and the timeouts before a suspicion are multiplied by `health + 1`. The multiplier rises when this process stalls,
-when this node has to refute, and when at least two of the three relays send no nack. One missing nack is tolerated,
-because that relay may have failed too. Each successful probe lowers the multiplier.
+**Stalls.** A member should survive a stall of `silence_s`, plus one probe, plus `suspicion_min_s`. A random probe does
+not wait for `silence_s`, so it can fail at the very start of a stall. Two rules keep such a probe from cutting the
+member's time short:
 
-A node that receives nothing from any neighbour, or no nack from any of the three relays, raises the multiplier instead
-of suspecting. It suspects only when the multiplier has reached its maximum. These two rules need at least three
-neighbours or three relays. With fewer, silence does not show that this node is at fault, so the node suspects without
-the extra delay.
+- A shortened timeout is counted from the first confirmation, not from the start of the suspicion. It still ends no
+  later than the unshortened one.
+- The timeout of a probe is ignored if the target is a connected neighbour that was not yet unresponsive when the probe
+  started.
+
+**Local health.** `health` is Lifeguard's local health multiplier, from 0 (healthy) to 8. The wait for a heartbeat and
+both waits of a probe are multiplied by `health + 1`, so a node that has trouble itself is slower to suspect others.
+Each successful probe lowers `health`. It rises in four cases:
+
+- This process stalled.
+- This node had to refute a record of itself.
+- A probe with three relays failed, and at least two responsive relays sent no nack. One missing nack is tolerated,
+  because that relay may have failed together with the target.
+- This node is *isolated*: it has at least three neighbours, and all are unresponsive.
+
+If this node is isolated, or if all three relays are responsive but none sends a nack, the fault is probably its own. An
+unanswered probe then raises no suspicion until `health` has reached its maximum. With fewer than three neighbours or
+relays, their silence does not show that this node is at fault, so there is no such delay.
 
 Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifeguard: local health awareness" (arXiv
 1707.00788).
@@ -55,10 +74,10 @@ CHECK_S: Final = 0.5
 TICK_S_MIN: Final = 0.05
 """The timer's resolution. Work that is due within this time is done in one tick."""
 HELPERS: Final = 3
-"""The number of relays that are sent a ping-req in an indirect probe (SWIM's k)."""
+"""The number of relays that are sent a ping-req in an indirect probe (SWIM's k). A small cluster may have fewer."""
 HELP_SHARE: Final = 0.5
-"""The share of the probe timeout after which a relaying member sends its nack. The rest is for the ping-req and the
-nack to travel, over connections that may have to be opened first.
+"""The share of the probe timeout after which a relay sends its nack. The rest is for the ping-req and the nack to
+travel, over connections that may have to be opened first.
 """
 DRAWN_MAX: Final = 100
 """The maximum number of random members examined to find relays. The limit matters when most members are DOWN. If too
@@ -86,7 +105,7 @@ receive (`Membership.unreachable`). The pause is short enough that the member st
 still detected. Without the pause, five such members in a cluster of 40 triple the traffic.
 """
 DEGRADE_S: Final = 1.0
-"""How often a node that receives no heartbeats raises its health multiplier."""
+"""How often an isolated node raises its health multiplier."""
 ISOLATION_NEIGHBOURS_MIN: Final = 3
 """The number of neighbours that must all be unresponsive before a node assumes that the fault is its own."""
 
@@ -172,7 +191,7 @@ class FailureDetector:
             self.health = max(0, self.health - 1)
 
     def strained(self) -> None:
-        """Raise the health multiplier, because this process stalled or was suspected."""
+        """Raise the health multiplier by one, after a stall or a refutation, or while this node is isolated."""
         self.health = min(HEALTH_WORST, self.health + 1)
 
     def newcomer(self, name: str) -> None:
@@ -217,12 +236,12 @@ class FailureDetector:
         return known.expires if known is not None and known.life == member.life else inf
 
     def suspect(self, name: str, now: float) -> None:
-        """Probe a neighbour immediately, because its connection broke."""
+        """Probe a neighbour immediately, because its connection broke. This does not raise a suspicion yet."""
         if name in self._membership.linked:
             self._probe(name, now)
 
     def asked(self, request: PingRequest, now: float) -> None:
-        """Handle a ping-req: ping the target for the requester."""
+        """Handle a ping-req: ping the target for the requester, unless `RELAYS_MAX` such pings are running."""
         if len(self._relays) < RELAYS_MAX:
             self._number += 1
             due = now + HELP_SHARE * self._config.probe_timeout_s
@@ -245,7 +264,7 @@ class FailureDetector:
                 self._raise_suspicion(name)
 
     def refused(self, number: int) -> None:
-        """Handle a nack: the relaying member is reachable, but got no ack either."""
+        """Handle a nack: the relay is reachable, but got no ack either."""
         for probe in self._probes.values():
             if probe.number == number:
                 probe.nacks += 1
@@ -306,6 +325,11 @@ class FailureDetector:
         self.deadline = max(due, now + TICK_S_MIN)
 
     def _check_heartbeats(self, now: float) -> None:
+        """Probe the neighbours that are disconnected or whose heartbeat is overdue, unless this node is isolated.
+
+        An isolated node raises its health multiplier instead. It stops counting as isolated when the multiplier is at
+        its maximum and a neighbour is disconnected or overdue even by the multiplied timeout.
+        """
         for suspicion in self._suspicions.values():
             suspicion.expires = self._expiry(suspicion)  # fewer members may be left to confirm
         linked = self._membership.linked
@@ -327,8 +351,11 @@ class FailureDetector:
     def _probe(self, name: str, now: float) -> bool:
         """Start a probe, and return whether one was started.
 
-        None is started if the member is unknown, DOWN or LEFT, is already being probed or suspected by this node, or is
-        within `UNREACHABLE_S`.
+        No probe is started if:
+
+        - the member is unknown, DOWN or LEFT;
+        - this node is already probing the member, or has itself raised a suspicion of it;
+        - the member is unreachable and refuted less than `UNREACHABLE_S` ago, unless its connection broke.
         """
         suspicion = self._suspicions.get(name)
         suspected = suspicion is not None and self._membership.me.name in suspicion.accusers
@@ -350,6 +377,7 @@ class FailureDetector:
         return True
 
     def _probe_timed_out(self, name: str, probe: _Probe, now: float) -> None:
+        """After the direct phase of a probe, send the ping-reqs. After the indirect one, decide whether to suspect."""
         other = self._membership.others.get(name)
         if other is None or other.member.status >= Status.DOWN:
             del self._probes[name]
@@ -362,12 +390,13 @@ class FailureDetector:
             self.sends.extend((helper, request) for helper in helpers)
         else:
             del self._probes[name]
-            # A missing nack counts against this node only if the relaying member is otherwise responsive.
+            # A missing nack counts against this node only if the relay is otherwise responsive.
             alive = sum(self._is_responsive(helper, now) for helper in probe.helpers)
             missing = alive - probe.nacks if len(probe.helpers) == HELPERS else 0
             if missing < 2:  # one may have failed together with the target
                 missing = 0
-            # A random probe that started before the neighbour counted as unresponsive must not suspect it early.
+            # A random probe may have started before the neighbour was unresponsive. See "Stalls" in the module's
+            # docstring.
             early = other.linked_at is not None and not self._membership.silent(other, probe.started)
             inconclusive = early or self._isolated or (missing == HELPERS and self.health < HEALTH_WORST)
             self.health = min(HEALTH_WORST, self.health + missing)
@@ -381,12 +410,12 @@ class FailureDetector:
             self.claims.append(Claim(suspected, self._membership.me.name))
 
     def _is_responsive(self, name: str, now: float) -> bool:
-        """Return whether a relaying member is known and, if it is a neighbour, responsive."""
+        """Return whether a relay is a known member and, if it is a neighbour, responsive."""
         other = self._membership.linked.get(name)
         return name in self._membership.others if other is None else not self._membership.silent(other, now)
 
     def _choose_relays(self, target: str) -> list[Member]:
-        """Choose the members for a ping-req. Non-neighbours are preferred, because they have another network path."""
+        """Choose the relays for a ping-req. Non-neighbours are preferred, because they have another network path."""
         others, linked = self._membership.others, self._membership.linked
         names, helpers = list(others), []
         for _ in range(min(len(names), DRAWN_MAX)):

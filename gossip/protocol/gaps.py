@@ -1,11 +1,13 @@
 """Tracks the set versions that are known to exist but have not arrived, and decides whom to pull them from.
 
-Such a missing version is a *gap*. A member *reveals* a gap by sending a head or a delta that is ahead of this replica.
+Such a missing version is a *gap*. A member *reveals* a gap by sending a head that is ahead of this replica, or a delta
+that this replica cannot apply. A gap is closed as follows:
 
-A missing delta is usually in transit, so the first pull is delayed briefly. That pull goes to the member that revealed
-the gap, which must have the data. Retries go to the owner. After a few pulls the gap is left to anti-entropy. If a
-member replies `Busy`, the next member that revealed the gap is asked, so a large set spreads through the replicas that
-already have it.
+- The missing delta is usually in transit, so the first pull is delayed briefly.
+- The first pull goes to the member that revealed the gap, because that member has the data. Retries go to the owner.
+- If a member replies `Busy`, the next member that revealed the gap is asked. A large set thus spreads through the
+  replicas that already have it.
+- After `PULLS_MAX` pulls the gap is left to anti-entropy. A `Busy` restarts the count.
 
 Deltas that arrive out of order are not buffered, because the response to the pull contains them again. Pulling is as
 fast and as cheap as buffering, even on networks that reorder or lose messages.
@@ -90,6 +92,7 @@ class Gaps:
         """Handle `Busy`. Pull from another member that has the version, or else from the owner at the next retry."""
         for want in self._gaps.values():
             if want.asked == by:
+                # A count of 1 restarts the retries, and sends the next one to the owner unless another source is known.
                 want.asked, want.pulls = "", 1
                 self._ask_another(want, now)
 

@@ -1,18 +1,25 @@
 """Merges received member records, and refutes false records of this node.
 
-A record that is new to this replica is forwarded once. If this replica has a newer record of a message's sender than
-the sender itself, it sends that record to the sender as a *correction*. The sender then refutes by raising its
-incarnation. It sends the raised record to all its subscribers, and to the member that corrected it. A refutation does
-not resend any keys.
+A record that is new to this replica is forwarded once. A SUSPECT record is forwarded again for each new confirmation
+(`gossip.protocol.failure_detector`).
+
+**Corrections.** A member may not know that others consider it SUSPECT or DOWN. If this replica has a newer record of a
+message's sender than the sender itself, it sends that record to the sender as a *correction*. The sender refutes by
+raising its incarnation. It sends the raised record to all its subscribers, and to the member that corrected it. A
+refutation does not resend any keys.
 
 **Duplicate names.** A record of this node's name with a higher epoch is either from an earlier run whose epoch file was
-lost, or from another node with the same name. If the record has another address, that address is pinged. If a node
-responds there, this node stops with `Conflict`. Otherwise this node moves to a higher epoch.
+lost, or from another node with the same name. If the record has this node's address and ports, this node moves to an
+epoch above the record's. Otherwise it first pings the record's address. If a node with the record's name and epoch
+responds, this node stops with `Conflict`. If not, it moves to the higher epoch.
 
 **Restored snapshots.** A virtual machine that is restored with its memory goes back to an earlier version of its set,
 within the same epoch. Other replicas have seen later versions, so the node would reuse sequence numbers for different
-changes. The node detects this when a member has a higher version of its set, or when members report a different audit
-hash (a hash of the keys) for the same version. The node then moves to a higher epoch too.
+changes. The node moves to a higher epoch when it sees one of two signs:
+
+- A member has a higher version of this node's set than this node.
+- Members *dispute* the set: their copy has this node's version, but another audit hash (a hash of the keys). A member
+  reports a dispute by pulling the set from the version that this node already has.
 """
 
 from __future__ import annotations
@@ -46,11 +53,13 @@ DUPLICATE_PING_S: Final = 1.0
 FORGOTTEN_MAX: Final = 250
 """The most members forgotten in one step, which takes 1 ms."""
 DISPUTED_MIN: Final = 2
-"""The number of members that must report a different audit hash for this node's set before this node starts a new
-epoch. A single member may be at fault itself. If it is the only neighbour, it is enough that it pulls the set again.
+"""The number of members that must dispute this node's set before this node starts a new epoch. A single member may be
+at fault itself. If it is the only neighbour, it is enough that it pulls the set again.
 """
 RENEWAL_S: Final = 1.0
-"""The minimum time between new epochs, so that two nodes with the same name and address do not outbid each other."""
+"""The minimum time between two moves to a new epoch that are caused by records of this node's name. It slows down two
+nodes with the same name and address, which would outbid each other.
+"""
 
 
 class MemberRecords:
@@ -83,14 +92,17 @@ class MemberRecords:
         self._duplicate_due = inf
         self._superseded_at = -inf
         self._disputed: dict[str, None] = {}
-        """The members that report a different set of this node at its current version."""
+        """The members that have disputed this node's set in its current epoch."""
 
     def start(self, now: float) -> None:
         """Start the clock that measures how long this node has been isolated."""
         self._last_message_at = now
 
     def meet(self, sender: Sender, message: Message, now: float) -> bool:
-        """Update the membership from the sender of a message. Return False if the message is from an ended epoch."""
+        """Update the membership from the sender of a message.
+
+        Return False if the message must be dropped, because the sender's record has a later epoch or is LEFT.
+        """
         self._last_message_at = now
         record = message.member if isinstance(message, Heartbeat | Join | Ping | PingRequest | Compare) else None
         if record is not None:
@@ -111,8 +123,9 @@ class MemberRecords:
             return False
         if other.member.status is not Status.ALIVE:
             self._correct(other.member, other.member, now)
-        # A neighbour counts as alive only by its publications and acks, because it may be able to send requests while
-        # no member can reach it. After a disconnect, this message may be an old one from the queue.
+        # Only publications have a sequence number. A neighbour counts as alive only by its publications and acks,
+        # because it may be able to send requests while no member can reach it. After a disconnect, this message may be
+        # an old one from the queue.
         if (sender.sequence or other.linked_at is None) and not other.disconnected:
             self.hear(sender.name, now)
         if sender.sequence:
@@ -219,7 +232,8 @@ class MemberRecords:
     def forget(self, now: float) -> tuple[list[str], bool]:
         """Drop the keys of members that have been DOWN or LEFT for some time, and later their records.
 
-        One call drops a limited number. Return the dropped members that were neighbours, and whether more are due.
+        A node that is `estranged` drops all members, also live ones. One call drops a limited number. Return the
+        dropped members that were neighbours, and whether more are due.
         """
         stale = [name for name in self._membership.dropped(now) if self._owner_sets.holds(name)]
         for name in stale[:FORGOTTEN_MAX]:
@@ -281,6 +295,7 @@ class MemberRecords:
             self.sends.append((record, Ping(me, 0)))
 
     def _supersede(self, former: Member, now: float) -> None:
+        """Move to an epoch above that of `former`, a record of this node's name, at most once in `RENEWAL_S`."""
         self._duplicate, self._duplicate_due = None, inf
         if now < self._superseded_at + RENEWAL_S:
             self._counters.conflicts += 1

@@ -1,12 +1,19 @@
 """Applies received deltas and heads to this replica's copies of the other members' sets.
 
-A delta that continues the local version is merged and forwarded. A delta that starts at a later version reveals a gap,
-which is pulled (`gossip.protocol.gaps`). A head carries a version but no keys. If the owner restarted with the same
-keys, the head is enough to *rebase* the local copy, which means to move it to the new epoch. Any other head that is
-ahead of the local copy reveals a gap too.
+A delta that continues the local version is merged and queued for forwarding. A delta that starts at a later version
+reveals a gap, which is pulled (`gossip.protocol.gaps`).
 
-A set is never accepted for an epoch above that of its owner's record. An owner that lost its epoch file learns its
-earlier epochs from the records, and could otherwise choose an epoch below that of a replicated set.
+A head carries a version but no keys. It has one of three effects:
+
+- If the owner restarted with the same keys, the head is enough to *rebase* the local copy, which means to move it to
+  the new epoch.
+- Any other head that is ahead of the local copy reveals a gap, unless its version is 0, which means an empty set.
+- If the owner sends a head with the version of the local copy but another audit hash, the copy is dropped and pulled
+  again.
+
+A set is never accepted for an epoch above that of its owner's record. The reason is that an owner that lost its epoch
+file chooses its next epoch from the records. If a replicated set could have a higher epoch than the records, the owner
+might choose a lower one, and its new set would be ignored as stale.
 """
 
 from __future__ import annotations
@@ -105,6 +112,7 @@ class OwnerSets:
             self._follow(rebase.head, rebase.source, now)
 
     def _follow(self, head: Head, source: str, now: float) -> None:
+        """Handle a head that needs no rebase, or whose rebase has ended: check the audit hash, or record a gap."""
         owner = head.owner
         at = self._sets.at(owner)
         if (head.epoch, head.version) == at:
@@ -170,7 +178,11 @@ class OwnerSets:
         self._hash.touch(owner)
 
     def _accepts(self, owner: str, epoch: Epoch) -> bool:
-        """Return whether this replica accepts an owner's set for this epoch."""
+        """Return whether this replica accepts an owner's set for this epoch.
+
+        It refuses this node's own set, that of an unknown member, and an epoch above the owner's record. It also
+        refuses the set of a DOWN or LEFT member of which it has no copy, so that dropped keys do not come back.
+        """
         if owner == self._membership.me.name:
             return False
         other = self._membership.others.get(owner)

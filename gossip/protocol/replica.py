@@ -79,9 +79,9 @@ tests.benchmark.gossip_join`).
 """
 
 AWAITED_KEYS: Final = 8192
-"""The number of keys from which a set is announced even during `JOINING_S`, so that other joining nodes can pull it
-from this node. If 100 nodes join a node with 65,536 keys, with a one-way latency of 10 ms, the last of them has the
-keys after 5.4 s instead of 9.6 s.
+"""The number of keys at which a received set is large enough to be announced even during `JOINING_S`. Other joining
+nodes can then pull it from this node. If 100 nodes join a node with 65,536 keys, with a one-way latency of 10 ms, the
+last of them has the keys after 5.4 s instead of 9.6 s.
 """
 
 
@@ -183,7 +183,10 @@ class Replica:
         return self.sender(), Join(self.me)
 
     def leave(self, now: float) -> list[Output]:
-        """Publish a LEFT record, unless the replica has already stopped. The replica sends nothing after this call."""
+        """Publish the pending updates and a LEFT record, and return this node's keys in `SaveKeys` for its next start.
+
+        The replica sends nothing after this call. If it has already stopped, the call does nothing.
+        """
         if not self._running:
             return []
         while self._owner_sets.dissemination.pending:
@@ -331,6 +334,7 @@ class Replica:
             case Pull(have):
                 me = self.me.name  # looked up once, because the list can be long
                 for owner, epoch, version in have:
+                    # A member that pulls from this node's current version or a later one disputes the set.
                     if owner == me and (epoch, version) >= self.set.at(owner):
                         self._records.shown(sender.name, epoch, version, disputed=True)
                 self._reply(self._anti_entropy.pulled(sender.name, have, now))
@@ -351,6 +355,7 @@ class Replica:
         cells, answer = taken
         for owner, cell in cells:
             self._owner_sets.install(owner, cell)
+        # A joining node does not forward what it has just received, except for large sets (`JOINING_S`).
         if now < self._joining_until:
             small = [owner for owner, cell in cells if len(cell.sequences) < AWAITED_KEYS]
             for owner in (*(delta.owner for delta in part.deltas), *small):
@@ -360,6 +365,11 @@ class Replica:
     # Timers.
 
     def _advance(self, now: float) -> None:
+        """Run the timers that are due.
+
+        The delay of this tick also goes into a moving average, which sets the slowdown (`LATE_S`). A delay above
+        `PAUSE_S` extends the timeouts.
+        """
         pause_s = now - self._due()
         self._late_s += (min(max(pause_s, 0.0), PAUSE_S) - self._late_s) / 4
         self._anti_entropy.slowdown = min(max(1.0, self._late_s / LATE_S), SLOWDOWN_MAX)
@@ -398,7 +408,9 @@ class Replica:
         if self.membership.revise(now + TICK_S_MIN):
             return  # more members are due, so continue in the next tick
         unlinked, more = self._records.forget(now)
-        check_at = self._detector.check_at  # at most `now`, unless the detector has already rescheduled it
+        # Revise next together with the detector's next check, which saves a wake-up. If that check is due in this tick,
+        # it has not been rescheduled yet, so wait `REVISE_S`.
+        check_at = self._detector.check_at
         self._visibility_at = now if more else check_at if check_at > now + TICK_S_MIN else now + REVISE_S
         self._outputs.extend(map(Unlink, unlinked))
         self._outputs.extend(Link(member) for member in self.membership.relink(now))

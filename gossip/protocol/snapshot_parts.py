@@ -139,6 +139,7 @@ def _contents(
 
 
 def _piece(run: _Run, numbers: dict[bytes, int], fresh: list[bytes]) -> Piece:
+    """Encode a run with key numbers. A key that is new to the transfer is added to `numbers` and to `fresh`."""
     references = []
     for key in run.keys:
         number = numbers.get(key)

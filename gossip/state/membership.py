@@ -13,18 +13,22 @@ A suspicion also names the member that raised it (`Claim`).
 | ALIVE, but an unresponsive or disconnected neighbour | last                                                    |
 | ALIVE, but it has to refute again and again          | last                                                    |
 | SUSPECT                                              | last                                                    |
-| DOWN by gossip, for up to 3 s or until this          | last, because it may still refute                       |
-| replica's own suspicion expires                      |                                                         |
+| DOWN, during the grace period                        | last, because it may still refute                       |
 | DOWN in a mass failure, for up to 60 s               | last, because this node is more likely the one cut off  |
 | DOWN otherwise, or LEFT                              | hidden; its keys are kept, so a return costs no traffic |
 
-A member that is DOWN or LEFT is *gone*. Its keys are dropped after ten minutes, and its record after `forget_s`. Four
-rules keep a forgotten member from reappearing:
+The *grace period* applies if another member declared the member DOWN. It lasts 3 s, or until this replica's own
+suspicion of the member expires if that is earlier. In a *mass failure*, at least three members and more than 30% of the
+cluster go DOWN within 10 s.
+
+A member that is DOWN or LEFT is *gone*. Its keys are dropped after at most ten minutes, and its record after
+`forget_s`, or earlier if the member list is full. Replicas forget a member at different times, so one could bring it
+back to the others. Four rules guard against that:
 
 - R1: a DOWN or LEFT record of an unknown member is ignored.
 - R2: a member that has been gone for half of `forget_s` is no longer gossiped about.
 - R3: a node that has been isolated for half of `forget_s` forgets all members.
-- R4: newly learned members are probed first.
+- R4: newly learned members are probed first, so a dead member that does reappear is soon DOWN again.
 
 All times come from a local clock that never jumps and advances during sleep. Clocks of different nodes are never
 compared.
@@ -69,7 +73,7 @@ would otherwise hide healthy members.
 MASS_WINDOW_S: Final = 10.0
 """The period within which DOWN members are counted to detect a mass failure."""
 MASS_SHARE: Final = 0.3
-"""The share of the members that is exceeded by those that go DOWN in a mass failure."""
+"""In a mass failure, more than this share of the members go DOWN within `MASS_WINDOW_S`."""
 MASS_MEMBERS_MIN: Final = 3
 """The minimum number of DOWN members in a mass failure. Without it, a single failure among two or three members would
 exceed `MASS_SHARE`.
@@ -278,7 +282,7 @@ class Membership:
             self._update_visibility(other, now)
 
     def disconnected(self, name: str, now: float) -> None:
-        """Rank a neighbour last because its connection broke, until it reconnects or sends a message."""
+        """Rank a neighbour last because its connection broke, until it reconnects or is known to be alive again."""
         other = self.linked.get(name)
         if other is not None:
             other.disconnected = True
@@ -328,7 +332,11 @@ class Membership:
         return other.denials >= REFUTATIONS_MIN and now - other.denied_at <= REFUTATION_WINDOW_S
 
     def relink(self, now: float) -> list[Member]:
-        """Return the unresponsive neighbours whose subscription should be reopened now."""
+        """Return the unresponsive neighbours whose subscription should be reopened now, and record the attempt.
+
+        After an attempt, the wait is as long as the neighbour had been silent at that attempt. The waits therefore
+        double, from `RELINK_S` up to `RELINK_S_MAX`.
+        """
         silent = []
         for other in self.linked.values():
             assert other.linked_at is not None

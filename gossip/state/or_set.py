@@ -1,18 +1,22 @@
 """The replicated data type: a delta-state OR-set in which each element has a single writer.
 
 An element is a pair (key, owner), and only its owner adds or removes it. The owner numbers its operations 1, 2, 3 and
-so on, both additions and removals. An element's *dot* is (owner, epoch, the sequence number of its addition). Because
-there is one writer, an owner's states form a chain that is indexed by `(epoch, version)`, and the join of two states is
-the higher one. That pair is the owner's whole causal context. There are no tombstones and no dot clouds, so nothing
-grows with history.
+so on, both additions and removals. The *version* of its set is the number of the last operation. An element's *dot* is
+(owner, epoch, the sequence number of its addition).
+
+A general OR-set has to remember which dots it has seen, to merge concurrent changes. With one writer there are none: an
+owner's states form a chain that is indexed by `(epoch, version)`, and the join of two states is the higher one. That
+pair is the owner's whole causal context. There are no tombstones and no sets of seen dots, so nothing grows with
+history.
 
 For each owner, a replica holds the result of an exact prefix of the owner's operations, called a *cell*. It merges only
-deltas that continue this prefix (the causal delta-merging condition). Any other delta reveals a gap, which is pulled.
-Replicas exchange four kinds of value:
+deltas that continue this prefix (the causal delta-merging condition). A delta that starts beyond the prefix reveals a
+gap, which is pulled. Replicas exchange four kinds of value:
 
 - `Interval`: a delta interval, with the operations between two versions.
-- `LiveSet`: the surviving old dots and the new elements, for a replica that is further behind than the sender's log. It
-  replaces tombstones, at about one byte for each surviving element.
+- `LiveSet`: the surviving old dots and the new elements. It is sent when the sender does not know which dots were
+  removed, because a node logs only its own recent operations. It replaces tombstones, at about one byte for each
+  surviving element.
 - `Snapshot`: the full state of one owner, which replaces the cell.
 - `Head`: a version and an audit hash, without elements.
 
@@ -24,7 +28,7 @@ Invariants, asserted by `ORSet.check` or the simulation:
 
 - I1: sequence numbers ascend and lie between 1 and the version, and the keys of a cell are distinct.
 - I2: a cell is the result of an exact prefix of its owner's operations.
-- I3: `(epoch, version)` never decreases, unless the owner is forgotten.
+- I3: `(epoch, version)` never decreases, unless the cell is dropped.
 - I4: the audit hash is that of the cell's keys.
 
 Sources: Bieniusa et al., "An optimized conflict-free replicated set" (arXiv 1210.3368); Almeida, Shoker, Baquero,
@@ -239,6 +243,7 @@ class ORSet:
         if not former_keys or len(added_since) + len(removed_since) > max(LOG_OPERATIONS_MAX, len(former_keys) // 2):
             yield from self._begin(epoch)
             return
+        # Go back to the former keys, make them the base, and then repeat the changes as operations of the new epoch.
         yield from self._change(added_since, removed_since)
         yield from self._begin(epoch)
         yield from self._change(removed_since, added_since)
@@ -251,6 +256,7 @@ class ORSet:
                 yield
 
     def _begin(self, epoch: Epoch) -> Generator[None, None, None]:
+        """Make the current keys the base of `epoch`. If the set has not changed since its last base, that is kept."""
         cell = self._own_cell
         version = cell.version
         if version > self._bases[self.me][1]:

@@ -167,7 +167,11 @@ class Nack:
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """A request for deltas, with the sender's current version of each set that has a gap."""
+    """A request for deltas, with the sender's current version of each set that has a gap.
+
+    Version 0 requests a snapshot. A pull from the owner's own current version reports that the sender's copy had
+    another audit hash (`gossip.protocol.member_records`).
+    """
 
     have: tuple[Standing, ...]
 
@@ -194,7 +198,10 @@ class Busy:
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """The sender's version of each owner in these buckets. An owner that is not listed is unknown to the sender."""
+    """The sender's version of each owner in these buckets.
+
+    An owner that is not listed is unknown to the sender, or has been DOWN or LEFT for too long to be gossiped about.
+    """
 
     buckets: tuple[int, ...]
     versions: tuple[Version, ...]
