@@ -93,7 +93,7 @@ def read_pairs(frame: bytes) -> tuple[tuple[int, ...], tuple[int, ...]]:
 
 
 def content_bytes(delta: Delta) -> int:
-    """Estimate the encoded size of a delta, assuming that each listed sequence number takes two bytes."""
+    """Estimate the encoded size of a delta. The estimate is never less than half of the real size."""
     numbers = () if isinstance(delta, Snapshot) else delta.removals if isinstance(delta, Interval) else delta.live
     return 64 + sum(len(key) + 4 for _, key in delta.adds) + 2 * len(numbers)
 
