@@ -1,4 +1,4 @@
-"""Subclasses that keep the signatures of the first release. Only `gossip.released` refers to this module."""
+"""Subclasses that keep the signatures of earlier releases. Only `gossip.released` refers to this module."""
 
 from __future__ import annotations
 
@@ -73,5 +73,5 @@ class Membership(membership.Membership):
     """Adds the released method `ringed`."""
 
     def ringed(self, now: float) -> tuple[list[str], bool]:
-        """Return the members of the overlay, which are now the live ones, and False: the list never expires."""
+        """Return the live members, which form the overlay, and a flag that is always False. `now` is ignored."""
         return self.live(), False

@@ -38,7 +38,8 @@ specifications. An *object* is a manifest or a blob.
   an object. The *index* maps each object to its holders.
 - A *listener* is a port with its app. The *client* listener serves the runtime, and the *peer* listener other agents.
   Metrics and released parameters call a listener a `face`.
-- A *transfer* is a download that other requests can read while it arrives. A *relay* is one that only passes through.
+- A *transfer* is a download that other requests can read while it arrives. A *relay* is a download that only
+  passes through, so that other requests cannot read it.
 - The *spool* holds the temporary files of transfers. A *window* is such a file that keeps only a blob's newest bytes.
 - A *herd* is the set of nodes that want the same blob at the same time. The blob's *coordinator* grants one of them a
   *lease*. That *leader* downloads the blob, and the *followers* read it from the leader or from each other.

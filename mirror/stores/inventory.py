@@ -38,7 +38,8 @@ class Inventory(NamedTuple):
     """What a store has of an image.
 
     - `platforms` has names such as `linux/amd64`. It is empty if the image runs anywhere, or on too many to list.
-    - `complete` tells whether the store has the image's config and all its layers.
+    - `complete` tells whether the store has the image's config and every layer without external `urls`. It is also
+      true if the manifest cannot be read.
     - `parts` are the objects that the image refers to. If one is added or removed, the inventory is out of date.
     """
 

@@ -194,9 +194,9 @@ class Claims:
         first = next((verdict for verdict in verdicts if not isinstance(verdict, BaseException)), None)
         return first.leader if isinstance(first, Follow) else ""
 
-    def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+    def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run a coroutine in the background, at most until `aclose`."""
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(telling)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

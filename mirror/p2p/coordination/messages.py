@@ -46,9 +46,10 @@ class End(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Small:
-    """A whole small object, or a resolved tag with its age in seconds.
+    """A whole small object, or the result of resolving a tag.
 
-    Content that has a digest never gets stale, so its age starts when the coordinator receives it.
+    For a tag, `age_s` is the time since the registry resolved it. For an object, it is the time since the coordinator
+    received the object.
     """
 
     media_type: str
@@ -81,8 +82,8 @@ class Claim:
     For leaving a slow source (`mirror.p2p.coordination.overtaking`):
 
     - `slow`: a slow leader, whose lease the sender takes over if that leader has fewer than `slow_below` bytes.
-    - `trial`: the sender only asks for permission to use the registry without the lease. The permission is for a
-      sample, or, if `slow` names the sender itself, for its runtime's own download.
+    - `trial`: the sender wants no lease, only permission to use the registry. Normally that is for a short test
+      download. If `slow` is the sender's own name, it is for a direct download by the sender's runtime.
     """
 
     scope: Scope
@@ -131,9 +132,10 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """Asks the uploader of an object whether it is too slow at `rate` bytes a second (`mirror.p2p.peers.health`).
+    """Asks the uploader of an object whether it considers itself too slow (`mirror.p2p.peers.health`).
 
-    The downloader has reached `position`, and `pace` is the rate of its recent downloads.
+    `rate` is the speed of this download, and `pace` the speed of the sender's other recent downloads, both in bytes per
+    second. The sender has reached `position`.
     """
 
     object: str
@@ -231,8 +233,9 @@ class Part:
     - `size`: the object's size, or 0 while that is unknown.
     - `readers`: the members that download from it.
     - `leaders`: the object's leaders that it knows as a coordinator.
-    - `givers`: the origins of bytes that its runtime has received and not committed. `relays` passed those bytes on.
-    - `backed`: it serves older bytes from its runtime's file, so a reader may be late or slow, however large the blob.
+    - `givers`: the original senders of the bytes that its runtime has received but not committed yet.
+    - `relays`: the members that forwarded those bytes.
+    - `backed`: it can read earlier bytes from its runtime's download, so its readers may start late or fall behind.
     """
 
     taking: bool = False
@@ -266,7 +269,7 @@ def read_question(data: bytes) -> Question | Look:
 
 
 def read_verdict(data: bytes) -> Verdict:
-    """Read what a coordinator answers. Raises ValueError."""
+    """Parse the answer of a coordinator or an uploader. Raises ValueError."""
     verdict: Verdict = _read(data, _VERDICTS)
     return verdict
 

@@ -177,7 +177,7 @@ class Transfers:
         return await self.join(request, verified=False)
 
     async def replace_relay(self, request: Request) -> bool:
-        """Replace the object's relay by a transfer that peers can follow. Returns False if the relay continues."""
+        """Replace the object's relay by a transfer that peers can follow. Returns whether that happened."""
         key, transfer = _key(request), None
         relay = self._relays.get(key)
         if relay is None or key in self._transfers or key in self._openings or (restarted := relay.restart()) is None:
@@ -191,7 +191,7 @@ class Transfers:
         return transfer is not None
 
     def unread(self, request: Request) -> None:
-        """Make the metrics count the next request as the first one; see `Transfer.unread`."""
+        """Record that no client has read the object, so that the next request is counted under its real source."""
         key = _key(request)
         if transfer := self._transfers.get(key):
             transfer.unread()
@@ -209,12 +209,15 @@ class Transfers:
         return self.has_room(request) or self._spool.has_spare_memory(request.size)
 
     def run_ahead(self, request: Request) -> bool:
-        """Call `Transfer.run_ahead`. Returns False if the object has no transfer."""
+        """Let the object's transfer download all of it without waiting for readers.
+
+        Returns False if there is no transfer, or if it keeps only a window.
+        """
         transfer = self._transfers.get(_key(request))
         return transfer is not None and transfer.run_ahead()
 
     def waited_at(self, request: Request) -> float:
-        """Return `Transfer.waited_at` of the object's transfer, or minus infinity if the object has no transfer."""
+        """When the object's transfer last had to wait for its readers, or minus infinity if there is no transfer."""
         transfer = self._transfers.get(_key(request))
         return float("-inf") if transfer is None else transfer.waited_at
 
@@ -229,8 +232,8 @@ class Transfers:
         """Join the object's transfer, or start one from `source`. Raises the errors of the sources.
 
         - `alone` serves the requests that no transfer can serve. These include a range request that finds no transfer.
-        - `verify` requires a hashed transfer, whatever the object's size. Without it, only small objects are hashed.
-          With it, a range request also starts a transfer, and `UnavailableError` is raised instead of using `alone`.
+        - With `verify`, the object is always hashed, a range request starts a transfer too, and `UnavailableError` is
+          raised instead of using `alone`. Without `verify`, only small objects are hashed.
 
         If its source fails, the transfer continues from another one. If the transfer itself fails, the returned body
         raises.
@@ -283,6 +286,10 @@ class Transfers:
         | is small, or the runtime's file can be read | a file or a window in memory |
         | fits nowhere, and needs no hash | a relay |
         | fits nowhere, and needs a hash | `_verified_in_memory`, which may return None |
+
+        *The runtime's file* is the one into which containerd is writing this blob. *Tiny* is up to
+        `IN_MEMORY_BYTES_MAX`, *small* up to `MEMORY_FILE_BYTES`, and *large* from `WINDOW_FROM_BYTES` on. The table
+        does not apply to a blob that may arrive in pieces, which gets a whole file beforehand (`_file_with_gaps`).
 
         `instead_of` is the relay that the new transfer replaces, if any.
         """
@@ -398,7 +405,8 @@ class Transfers:
             return file
         in_memory = partial(self._spool.take_memory, request.digest, size, verify=needs_hash)
         file = self._spool.take(request.digest, size, verify=needs_hash)
-        # A window in memory is small. Without the runtime's copy it would slow this node down to its slowest follower.
+        # A window in memory is small, and cannot advance until its slowest follower has read it. So use memory only if
+        # followers can read older bytes from the runtime's file, or if the whole blob fits.
         if file is None and (is_backed or size <= MEMORY_FILE_BYTES) and (file := in_memory()) is None:
             await self._close_finished(above_bytes=0)
             return in_memory()
@@ -407,7 +415,7 @@ class Transfers:
     async def _file_with_gaps(self, request: Request) -> Ingest | None:
         """Return the file for a blob that may arrive in pieces, or None if the blob must arrive in order.
 
-        Only this method decides whether pieces are possible. In small zones the `pieces` callback returns False,
+        In small zones the `pieces` callback returns False,
         because pieces take up to 18 % longer for 8 nodes (`python -m tests.benchmark.herd_simulation --nodes 8
         --pieces`).
         """

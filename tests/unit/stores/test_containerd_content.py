@@ -369,7 +369,7 @@ async def test_an_object_that_arrives_during_its_inspection_is_not_taken_for_dam
     with pytest.raises(NotFoundError):
         await directory.open(digest)
     directory.doubt(digest)  # as when it is written in place
-    await asyncio.gather(*directory._doubted.values())
+    await asyncio.gather(*directory._verifying.values())
     add(tmp_path, b"late")
     descriptor, size = await directory.open(digest)
     os.close(descriptor)
