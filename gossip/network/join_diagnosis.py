@@ -11,6 +11,9 @@ A seed never says why it refuses a node, so the cause is inferred from how far a
 | is refused                     | the port does not send ZeroMQ's greeting      | `WRONG_PORT`    |
 | is refused                     | the port sends the greeting                   | `OTHER_SECRET`  |
 
+A name that does not resolve gives `UNKNOWN_HOST`. A seed on another machine gives `LOOPBACK` if it answers while this
+node advertises a loopback address. This node's own address is skipped.
+
 The subscriber test and the greeting test run only after a refusal, because a working seed would count them as refused
 connections.
 """
@@ -51,7 +54,7 @@ class JoinDiagnosis:
         self._server_keys = [keys.public for keys in config.curve_keys()] or [b""]
 
     async def run(self, seeds: Sequence[str], timeout_s: float) -> list[SeedProblem]:
-        """Return the problem of each seed address that has one, within `timeout_s`. This node itself is skipped."""
+        """Test up to `ADDRESSES_MAX` seed addresses within `timeout_s`, and return their problems."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         addresses, problems = await self._resolve(seeds, loop.time() + timeout_s / 3)

@@ -106,8 +106,8 @@ async def put_layers(
     - `unpacking` unpacks each layer as it arrives. Without it, objects that another pull is writing are skipped.
 
     Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for an
-    invalid manifest or an artifact that is not a container image. With `unpacking`, a blob that has no size or does not
-    use `HASH` raises ValueError too.
+    invalid manifest or configuration. With `unpacking`, it also raises ValueError for an artifact that is not a
+    container image, and for a blob that has no size or does not use `HASH`.
     """
     # Skip layers that are already unpacked: containerd may have deleted their blobs, and would not fetch them again.
     # Each snapshotter has its own count of unpacked layers. Snapshotters that the caller names all need the image, so
