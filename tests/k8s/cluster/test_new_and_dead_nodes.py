@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import pytest
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from mirror.version import installed_version
 from tests.k8s.cluster.cluster import AGENT, MEGABYTE, START_S_MAX, TAINT, kill_agent
 from tests.k8s.cluster.nodes import PAUSE, publish_runnable
 from tests.k8s.tools import CHART
@@ -73,6 +74,7 @@ async def test_an_upgraded_release_is_uninstalled_despite_a_dead_node_and_all_it
         await each.node.ctr("leases", "create", "--id=skvaller", "--expires=0")
         assert await expires(each) == {"skvaller": False}
     values = {"seeding.service": False, "seeds[0]": f"{alive.node.address}:29993", "containerd.pinBytesMax": "25%"}
+    values["image.tag"] = installed_version()  # the registry has only the current agent
     await cluster.install(source(V0_4, tmp_path) / "k8s" / "chart", **values)
     await cluster.ready()
     await cluster.helm("upgrade", "skvaller", CHART, "--reuse-values")
