@@ -47,4 +47,4 @@ async def test_no_pull_fails_and_the_registry_sends_nothing_twice(way, release, 
     with capsys.disabled():
         sys.stdout.write(f"\nfrom {release[:7]}, in {way}: copies from the registry in each roll-out: {sent}\n")
     assert sent == [1] * NODES
-    assert any("comes in pieces" in agent.process.log() for agent in agents) == (way == "pieces")
+    assert any("in pieces from byte" in agent.process.log() for agent in agents) == (way == "pieces")

@@ -13,7 +13,7 @@ from tests.storm.rounds import play
 from tests.storm.scene import opened
 from tests.storm.tally import Tally
 
-CAME = "comes in pieces from byte"
+CAME = "in pieces from byte"
 
 
 async def storm(

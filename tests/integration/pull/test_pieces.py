@@ -41,7 +41,7 @@ async def test_a_small_zone_without_chains_exchanges_pieces(lab: Lab) -> None:
     await all_see(agents, image.objects(), "n1")
     await pull_everywhere(nodes[1:], image)
     assert copies(registry, image) <= 1.05
-    assert any("comes in pieces" in agent.process.log() for agent in agents), "no agent took pieces"
+    assert any("in pieces from byte" in agent.process.log() for agent in agents), "no agent took pieces"
 
 
 async def test_agents_with_and_without_pieces_share_a_rollout(lab: Lab, tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ async def test_agents_with_and_without_pieces_share_a_rollout(lab: Lab, tmp_path
     registry.forget()
     await pull_everywhere(nodes, image)
     assert copies(registry, image) <= 0.05
-    assert any("comes in pieces" in agent.process.log() for agent in agents), "no agent took pieces"
+    assert any("in pieces from byte" in agent.process.log() for agent in agents), "no agent took pieces"
 
 
 async def test_the_herd_command_shows_a_nodes_progress_and_the_source_of_its_pieces(lab: Lab, tmp_path: Path) -> None:
@@ -120,7 +120,9 @@ async def test_no_pull_fails_or_uses_the_registry_while_agents_are_updated_to_us
                 await all_met(agents)
             await all_see(agents, [layer], "n1", "n2", only=False)  # before the next holder restarts
         await asyncio.sleep(UPDATED_S)
-        await until(lambda: any("comes in pieces" in agent.process.log() for agent in agents), 120)  # two pulls overlap
+        await until(
+            lambda: any("in pieces from byte" in agent.process.log() for agent in agents), 120
+        )  # two pulls overlap
         updated.set()
 
     await asyncio.gather(update(), *map(pull, pulling))
