@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import aclosing
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.stores import TagRemoved, TagSet
 from mirror.stores.containerd.api.images_pb2 import Image
-from mirror.stores.containerd.names import read_sources, tag_records
+from mirror.stores.containerd.names import ImageNames, read_sources, tag_records
 from mirror.stores.tags import TagRecord, changes
+from tests.waiting import until
 
 OLD, NEW = Digest.of(b"old"), Digest.of(b"new")
 NGINX = Repository("docker.io", "library/nginx")
@@ -90,3 +96,29 @@ def test_the_sources_of_an_object_are_read_from_its_labels() -> None:
         Repository("docker.io", "library/debian"),
         Repository("10.77.0.1:5000", "lib/app"),
     }
+
+
+@pytest.mark.parametrize("iterations", range(6))
+async def test_a_cancellation_that_arrives_with_an_event_is_not_lost(iterations: int) -> None:
+    happened, listed = asyncio.Event(), asyncio.Event()
+
+    async def events(*_):
+        await happened.wait()
+        yield Mock(**{"event.value.name": "registry.test/lib/app:v1"})
+        await asyncio.Event().wait()
+
+    async def follow():
+        containerd = Mock(events=events, images=AsyncMock(return_value=[]), image=AsyncMock(return_value=None))
+        async with aclosing(names._follow(containerd)) as batches:
+            async for _ in batches:
+                listed.set()
+
+    names = ImageNames(Path("unused"), ("k8s.io",), 3600, Mock())
+    following = asyncio.create_task(follow())
+    await listed.wait()
+    happened.set()
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    following.cancel()
+    await until(following.done, 10)
+    assert following.cancelled()
