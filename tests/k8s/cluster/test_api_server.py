@@ -144,7 +144,7 @@ class Candidates:
 
     def crash(self, address: str) -> None:
         """Stop an agent without releasing the Lease."""
-        self.by_address[address]._asked.clear()
+        self.by_address[address]._sources.clear()
         self._tasks.pop(address).cancel()
         del self.by_address[address]
 
