@@ -13,7 +13,8 @@ The owner numbers its operations, so a *version* identifies a state of its set, 
 Replicas merge by taking the higher (epoch, version), and need no tombstones. Messages may be lost, duplicated or
 reordered: two replicas with the same version of a set have the same keys.
 
-**Protocol.** Membership is SWIM with the Lifeguard extensions, on the overlay of Rapid.
+**Protocol.** Membership is SWIM with the Lifeguard extensions, on the overlay of Rapid. The times below are those of
+the default `Config`.
 
 1. *Joining.* A new node sends `Join` to a *seed*, which returns a sample of the member list and gossips the new record.
    The node gets the rest of the state through anti-entropy.
@@ -21,7 +22,7 @@ reordered: two replicas with the same version of a set have the same keys.
    successor on every ring, which are its *neighbours*. Up to 9 members form a full mesh.
 3. *Dissemination.* A member forwards each update to its subscribers, immediately if it has been idle and otherwise in
    batches ten times a second. Member records go first. Changes to a set follow as one delta, or above 8 KiB as an
-   announcement that makes the subscribers pull them. An update reaches all members in three to five hops.
+   announcement that makes the subscribers pull them. An update reaches 1,000 members in about five hops.
 4. *Anti-entropy.* A gap in the sequence numbers of a connection or of a set is noticed at the next message, and pulled.
    Every two seconds a member also compares a hash tree of its state with another member, and pulls the differences.
    Each heartbeat carries a hash of the sender's keys, and a copy that contradicts it is dropped and pulled again.
@@ -29,7 +30,8 @@ reordered: two replicas with the same version of a set have the same keys.
    directly and through three other members. Without an ack it is suspected. It has 16 s to refute, or as little as 5 s
    if other members confirm the suspicion, and is then DOWN and hidden. A crashed member is hidden within 10 s, and
    one that lost power within 13 s. A member that stalls for less than 8 s is not hidden. A member that has to refute
-   again and again, for example behind a firewall, stays ranked last.
+   again and again, for example behind a firewall, stays ranked last. If many members fail at once, they are hidden only
+   after a minute, because this node is more likely the one that is cut off.
 6. *Recovery.* A member that was wrongly declared DOWN refutes without resending its keys. A member that restarts sends
    a hash of the keys with which it left, and the changes since. A member that was restored from a memory snapshot
    notices that others have a newer version of its set, and begins a new epoch. The sides of a partition keep pinging

@@ -77,8 +77,8 @@ class Config:
 
     epoch_file: Path | None = None
     """The file that stores the epoch counter. Without it, a restarted node learns its previous epoch from other
-    members, which takes a moment, and sends all its keys again. A node that leaves also writes its keys to this path
-    plus `.keys`, so that it sends only the changes after a restart. That file may be missing.
+    members, which takes a moment, and may have to send all its keys again. A node that leaves also writes its keys to
+    this path plus `.keys`, so that it sends only the changes after a restart. That file may be missing.
     """
 
     heartbeat_s: float = 1.0
@@ -100,13 +100,13 @@ class Config:
 
     suspicion_min_s: float = 5.0
     """The shortest suspicion timeout, which is the time that a suspected member has to refute. It applies once enough
-    members have confirmed the suspicion. A member can stall for `silence_s` + 2 * `probe_timeout_s` + `suspicion_min_s`
-    without being declared DOWN, and detecting a power loss takes the same time. Raise this value if nodes stall for
-    long.
+    members have confirmed the suspicion. A member that stalls or loses power is declared DOWN no sooner than about
+    `silence_s` + 2 * `probe_timeout_s` + `suspicion_min_s` after its last heartbeat. Raise this value if nodes stall
+    for long.
     """
     suspicion_max_s: float = 16.0
-    """The longest suspicion timeout. It applies while only one member suspects. Each confirmation by another member
-    lowers the timeout towards `suspicion_min_s`.
+    """The longest suspicion timeout. It applies while only one member suspects, and others could still confirm the
+    suspicion. Each confirmation lowers the timeout towards `suspicion_min_s`.
     """
 
     coalesce_s: float = 0.1

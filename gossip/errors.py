@@ -77,9 +77,10 @@ class SeedProblem:
 
 
 class JoinError(GossipError):
-    """The node has not joined a cluster. It is still running, and keeps trying.
+    """The node has not joined, or members on other machines cannot reach it. It is still running, and keeps trying.
 
-    `problems` has an entry for each seed address that does not work. It is empty if the node is its only seed.
+    `problems` has an entry for each tested address that does not work. It is empty if none was found, as when the node
+    is its only seed.
     """
 
     def __init__(self, problems: Sequence[SeedProblem]) -> None:

@@ -209,8 +209,8 @@ class Node:
     ) -> list[SeedProblem]:
         """Test `seeds`, by default this node's own, and return the problem of each address that does not work.
 
-        The test sends a real `Join`, so this node joins through any seed that works. If the node is not running, the
-        result is an empty list.
+        At most 16 addresses are tested. The test sends a real `Join`, so this node joins through any seed that works.
+        If the node is not running, the result is an empty list.
         """
         if self._transport is None:
             return []
@@ -246,7 +246,7 @@ class Node:
         """Advertise that this node holds `key`. Adding a key again changes nothing.
 
         Return False if the key exceeds a limit, and count it in `Counters.refused_keys`. A key has 1 to 1,024 bytes,
-        and a node holds at most 65,536 keys and 16 MiB. While `__aenter__` runs, the result reflects only the key's
+        and a node holds at most 65,536 keys and 16 MiB. While `__aenter__` runs, the result may reflect only the key's
         length.
         """
         self._change(self._replica.add, key)

@@ -70,7 +70,7 @@ class Simulation(Network):
     - `seeds` names the nodes to join through. If it is empty, all running nodes are seeds.
     - `check_every` is the number of inputs between two checks of the invariants. 0 turns off the checks, which cost far
       more than the simulation itself.
-    - `decode_every` is the number of messages of which one is decoded from its bytes.
+    - `decode_every` trades checking for speed: only one message in this many is decoded from its bytes.
     - `config` has settings for all nodes.
     - `zones` maps node names to zones.
     """

@@ -7,8 +7,8 @@ A channel handles the queued messages in a batch, and starts no further message 
 reading during the batch. Otherwise the work per loop iteration would grow exponentially, because each reply makes
 aiozmq schedule two more reads.
 
-Closing never waits for unsent messages. Channels close with aiozmq's `abort`, because its `close` leaves the descriptor
-of a paused transport in the selector.
+Closing a channel discards the messages that libzmq has not accepted yet. Channels close with aiozmq's `abort`, because
+its `close` leaves the descriptor of a paused transport in the selector.
 """
 
 from __future__ import annotations

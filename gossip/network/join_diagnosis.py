@@ -12,7 +12,8 @@ A seed never says why it refuses a node, so the cause is inferred from how far a
 | is refused                     | the port sends the greeting                   | `OTHER_SECRET`  |
 
 A name that does not resolve gives `UNKNOWN_HOST`. A seed on another machine gives `LOOPBACK` if it answers while this
-node advertises a loopback address. This node's own address is skipped.
+node advertises a loopback address. This node's own address is skipped. So is another address of this machine at which
+nothing answers on this node's port.
 
 The subscriber test and the greeting test run only after a refusal, because a working seed would count them as refused
 connections.

@@ -6,9 +6,9 @@ request. With a secret, CURVE encrypts and authenticates every connection, and `
 
 Sockets are created and configured here before aiozmq gets them, because options have no effect after bind or connect.
 
-For each connection, the number of buffered messages and the size of a frame are limited, with two exceptions. libzmq
-buffers a message with any number of frames before it delivers the first one. It also buffers any number of published
-messages while this process stalls (see `_SUBSCRIBE`). Members are trusted not to abuse that.
+Each connection has a limit for its buffered messages and for the size of a frame. Memory is still unbounded in two
+cases, which members are trusted not to abuse. libzmq buffers all frames of a message, however many, before it delivers
+the first one. It also buffers any number of published messages while this process stalls (see `_SUBSCRIBE`).
 
 ZMTP heartbeats are off. With a slow reader and a finite receive limit, they make libzmq 4.3.5 abort the process (libzmq
 issues 3937 and 4767). They would also not detect a process whose event loop hangs.
@@ -115,7 +115,7 @@ class Handler:
     """The callbacks of a `Transport`. They run on the event loop's thread and must not raise."""
 
     received: Callable[[Frames, Reply | None], None]
-    """A message arrived. The second argument replies over the same connection, and is None for a publication."""
+    """A message arrived. The second argument replies over the same connection. It is None if no reply is possible."""
     connected: Callable[[str], None]
     """The subscription to the member of this name is connected."""
     disconnected: Callable[[str], None]

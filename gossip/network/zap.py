@@ -18,7 +18,9 @@ _VERSION: Final = b"1.0"
 
 
 def answer(request: Sequence[bytes], public_keys: Sequence[bytes]) -> list[bytes]:
-    """Return the reply to a ZAP request: status 200 if the client's key is in `public_keys`, and 400 otherwise.
+    """Return the reply to a ZAP request, which accepts the client with status 200 or refuses it with 400.
+
+    The client is accepted if the request is for `DOMAIN`, uses CURVE, and has a key from `public_keys`.
 
     A request is [version, request id, domain, address, identity, mechanism, credentials ...]. For CURVE, the
     credentials are the client's public key as 32 raw bytes.

@@ -181,7 +181,7 @@ class FullRun:
     # Measurements.
 
     def _on_claim(self, publisher: str, claim: Claim) -> None:
-        """Count a SUSPECT or DOWN record that a node publishes, whether it raised or forwarded it."""
+        """Count a published record: a suspicion when its accuser publishes it, and DOWN when it first appears."""
         if not self._began_at:
             return
         name = claim.member.name

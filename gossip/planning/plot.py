@@ -38,7 +38,7 @@ class _Chart:
 
     @property
     def most(self) -> float:
-        """The value of the highest grid line."""
+        """The value at the top of the chart."""
         highest = max((value for value in self.values if value is not None), default=0.0)
         return 10.0**TICKS * max(1.0, _round_up(highest / 10**TICKS)) if self.decades else _round_up(highest)
 

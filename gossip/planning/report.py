@@ -82,7 +82,7 @@ class Second:
 
     - `bytes_in`: the average number of bytes that a node received.
     - `p99_s`: the 99th percentile of the latency of the changes made in this second, or None if there are none.
-    - `hidden_pairs`: the number of pairs of connected, running nodes in which one node hid the other.
+    - `hidden_pairs`: the peak number of pairs of connected, running nodes in which one node hid the other.
     - `accusations`: the number of false suspicions.
     """
 

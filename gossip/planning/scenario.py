@@ -15,7 +15,7 @@ FULL_NODES_MAX: Final = 1000
 """The largest cluster that is simulated with real replicas. With 20 digests on each node it takes 1 GB of memory."""
 PAIRS_MAX: Final = 20_000_000
 """The limit for nodes x nodes x digests, which is the number of (key, holder) pairs in all replicas. Each pair takes
-about 40 bytes.
+about 40 bytes. The limit does not apply above `FULL_NODES_MAX` nodes, where no real replicas are used.
 """
 DURATION_S_MAX: Final = 7200.0
 ADDS_MAX: Final = 50_000

@@ -13,7 +13,7 @@ NEVER = "not yet"
 
 
 def to_text(report: Report) -> str:
-    """Return the report as tables of at most 100 columns."""
+    """Return the report as plain-text tables."""
     return "\n".join(_lines(report)) + "\n"
 
 

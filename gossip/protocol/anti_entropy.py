@@ -98,7 +98,7 @@ class AntiEntropy:
     # The requesting side.
 
     def compare_with(self, name: str, at: float) -> None:
-        """Queue a round with a member, to start at about the time `at`. The call is ignored if the queue is full."""
+        """Queue a round with a member, to start at about the time `at`. Nothing is queued if the queue is full."""
         if len(self._queue) < QUEUE_MAX:
             self._queue[name] = None
         self.sync_at = min(self.sync_at, at)
@@ -204,8 +204,8 @@ class AntiEntropy:
         claims, have, behind = comparison.difference(
             self._membership, self._sets, members, theirs, accuser=self._detector.accuser, now=now
         )
-        # A member is never sent its own set. If this replica has a newer version of the requester's set, the requester
-        # was restored from a memory snapshot. A round in the other direction shows it that newer version.
+        # Do not send the requester its own set. If this replica has a newer version of that set, the requester was
+        # restored from a memory snapshot. A round in the other direction shows the requester that newer version.
         others = [entry for entry in have if entry[0] != asker]
         if behind or len(others) < len(have):
             self.compare_with(asker, now)

@@ -150,7 +150,7 @@ class Dissemination:
         elif change.epoch not in (cell.epoch, BOTTOM):
             return None
         elif len(cell.sequences) > (ELEMENTS_MAX if change.after == 0 else PUBLISHED_BYTES_MAX):
-            return None  # certainly too large, so skip building it
+            return None  # with this many keys the delta is probably too large, so skip building it
         else:
             delta = self._sets.diff(owner, change.epoch, change.after)
         assert delta is not None

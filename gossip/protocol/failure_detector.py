@@ -19,9 +19,9 @@ too, which reconnects the sides of a healed partition.
 (`Membership.refute`) or be declared DOWN. A *confirmation* is the same suspicion from a further member. Confirmations
 shorten the timeout from `suspicion_max_s` to `suspicion_min_s`.
 
-**Stalls.** A member should survive a stall of `silence_s`, plus one probe, plus `suspicion_min_s`. A random probe does
-not wait for `silence_s`, so it can fail at the very start of a stall. Two rules keep such a probe from cutting the
-member's time short:
+**Stalls.** A stalled member should get `silence_s`, plus one probe, plus `suspicion_min_s` from its last heartbeat. A
+random probe does not wait for `silence_s`, so it can fail at the very start of a stall. Two rules keep such a probe
+from cutting the member's time short:
 
 - A shortened timeout is counted from the first confirmation, not from the start of the suspicion. It still ends no
   later than the unshortened one.
@@ -72,7 +72,7 @@ else:
 CHECK_S: Final = 0.5
 """How often the neighbours are checked for missing heartbeats."""
 TICK_S_MIN: Final = 0.05
-"""The timer's resolution. Work that is due within this time is done in one tick."""
+"""The timer's resolution. Periodic work may run this much early, and a timeout this much late, to share a tick."""
 HELPERS: Final = 3
 """The number of relays that are sent a ping-req in an indirect probe (SWIM's k). A small cluster may have fewer."""
 HELP_SHARE: Final = 0.5
@@ -186,7 +186,7 @@ class FailureDetector:
     # Inputs.
 
     def heard(self, name: str) -> None:
-        """Record a message from a member. This completes a running probe of it, and improves local health."""
+        """Record a message from a member. A running probe of it succeeds, which lowers the health multiplier."""
         if self._probes and self._probes.pop(name, None) is not None:
             self.health = max(0, self.health - 1)
 
@@ -334,7 +334,7 @@ class FailureDetector:
             suspicion.expires = self._expiry(suspicion)  # fewer members may be left to confirm
         linked = self._membership.linked
         late_s = self._config.silence_s * (self.health + 1)
-        soon = now + TICK_S_MIN  # the timer may fire this much before the check is due
+        soon = now + TICK_S_MIN  # this check may run that much early
         late = [name for name, other in linked.items() if other.disconnected or soon - other.heard_at > late_s]
         silent = sum(self._membership.silent(other, soon) for other in linked.values())
         self._isolated = silent == len(linked) >= ISOLATION_NEIGHBOURS_MIN and not (

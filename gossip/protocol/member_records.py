@@ -54,7 +54,7 @@ FORGOTTEN_MAX: Final = 250
 """The most members forgotten in one step, which takes 1 ms."""
 DISPUTED_MIN: Final = 2
 """The number of members that must dispute this node's set before this node starts a new epoch. A single member may be
-at fault itself. If it is the only neighbour, it is enough that it pulls the set again.
+at fault itself, and repairs its own copy by pulling the set again.
 """
 RENEWAL_S: Final = 1.0
 """The minimum time between two moves to a new epoch that are caused by records of this node's name. It slows down two

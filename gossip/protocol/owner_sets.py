@@ -3,7 +3,7 @@
 A delta that continues the local version is merged and queued for forwarding. A delta that starts at a later version
 reveals a gap, which is pulled (`gossip.protocol.gaps`).
 
-A head carries a version but no keys. It has one of three effects:
+A head carries a version but no keys. It matters in three cases:
 
 - If the owner restarted with the same keys, the head is enough to *rebase* the local copy, which means to move it to
   the new epoch.

@@ -94,7 +94,7 @@ class Replica:
     - `counter` is the last stored epoch counter, or 0.
     - `group_of` maps a key to its group in the index, or to None.
     - `former` lists the keys with which the previous epoch ended (`SaveKeys`). If it is given, only the changes since
-      then are sent.
+      then are sent, unless there are too many to save anything.
     """
 
     def __init__(

@@ -175,7 +175,7 @@ class Claim:
 class KnownMember:
     """Another member's record, with this replica's local state about the member.
 
-    - `heard_at`: when the member last sent a message, or a new incarnation of it was learned.
+    - `heard_at`: when the member was last known to be alive, or its heartbeat timeout was restarted.
     - `linked_at`: when the subscription to the member was last opened, or None if it is not a neighbour.
     - `disconnected`: whether that subscription has lost its connection.
     - `sequence`: the number of the last publication on that subscription, or 0 before the first.
@@ -237,7 +237,7 @@ class Membership:
         self._mass_failure = False
 
     def learn(self, member: Member, now: float, *, witnessed: bool = False, certain_at: float = inf) -> bool:
-        """Merge a record of another member, and return whether it was new.
+        """Merge a record of another member, and return whether the member list changed.
 
         `witnessed` is true if this replica itself declared the member DOWN. `certain_at` is when this replica's own
         suspicion of the member expires, or infinity if it has none. Both shorten the `GRACE_S` of a DOWN member.
@@ -375,7 +375,7 @@ class Membership:
         return self._gone_for(self._forget_s, now)
 
     def crowding(self) -> str | None:
-        """Return the member to evict from a full list, which is the one gone longest.
+        """Return the member to evict from a full list, which is the one gone longest that is not a neighbour.
 
         Return None if the list is not full, or if no member can be evicted.
         """

@@ -4,10 +4,10 @@ An element is a pair (key, owner), and only its owner adds or removes it. The ow
 so on, both additions and removals. The *version* of its set is the number of the last operation. An element's *dot* is
 (owner, epoch, the sequence number of its addition).
 
-A general OR-set has to remember which dots it has seen, to merge concurrent changes. With one writer there are none: an
-owner's states form a chain that is indexed by `(epoch, version)`, and the join of two states is the higher one. That
-pair is the owner's whole causal context. There are no tombstones and no sets of seen dots, so nothing grows with
-history.
+A general OR-set has to remember which dots it has seen, to merge concurrent changes. With one writer, changes are
+never concurrent. An owner's states form a chain that is indexed by `(epoch, version)`, and the join of two states is
+the higher one. `(epoch, version)` is therefore the owner's whole causal context. There are no tombstones and no sets of
+seen dots, so nothing grows with history.
 
 For each owner, a replica holds the result of an exact prefix of the owner's operations, called a *cell*. It merges only
 deltas that continue this prefix (the causal delta-merging condition). A delta that starts beyond the prefix reveals a

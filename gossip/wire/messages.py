@@ -20,6 +20,7 @@ Anti-entropy, sent to one member (`gossip.protocol.comparison`):
 - `Versions`: the sender's versions in the buckets that differ. The response is what it lacks, in `Part`s.
 - `Pull`: a request to fill gaps in some sets. The response is `Deltas`, or `Part`s if it is large.
 - `More`: a request for the next `Part`.
+- `Busy`: the response instead of `Buckets` or `Part`s, if the sender is serving too many other members.
 
 For applications, sent to one member:
 

@@ -13,6 +13,7 @@ seconds, as 8 big-endian bytes.
   - `I`: all verifications of the tag until `at` are invalid. This type has no algorithm and no digest.
 - *fact*: `N<origin> <at_ms> <digest or -> <platforms or -> <registry>/<name>:<tag>`, as text. The owner has saved this
   `mirror.p2p.cluster.tag_precedence.Fact` with an image in its store. It is in the tag's group and does not expire.
+  An agent also uses this form to repeat the registry's newest answer (`mirror.p2p.cluster.tag_notes`).
 - *incomplete*: `L<algorithm><digest>`. The owner has the manifest of a tagged image, but not all of its layers.
 - *switch*: `K<at><1 or 0>`. Mirroring was switched on or off for all nodes. The latest key applies.
 - *switcher*: `W<at><1 or 0><who>`. Names the user who set the switch to this state.
@@ -20,11 +21,11 @@ seconds, as 8 big-endian bytes.
 - *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of the owner uses the image. The tag is absent if
   the pod names the digest. The flags in `UseFlag` are in the same group.
 - *update*: begins with `R`. A rollout is under way: see `mirror.p2p.cluster.image_updates`.
-- *push*: begins with `H`. Describes images that were pushed to the cluster: see `mirror.push.catalog`.
+- *push*: begins with `H`, `h` or `m`. Describes images that were pushed to the cluster: see `mirror.push.catalog`.
 - *proof*: begins with `J`. A registry served an object anonymously: see `mirror.ci.proofs`.
 
-Switch, switcher, protection, use, update and push keys each form one group. An agent ignores keys with an unknown first
-byte, so a new kind of key does not disturb earlier releases.
+Switch, switcher, protection, use and update keys each form one group, and so do the push keys that begin with `H`. An
+agent ignores keys with an unknown first byte, so a new kind of key does not disturb earlier releases.
 """
 
 from __future__ import annotations

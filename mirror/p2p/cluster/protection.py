@@ -51,7 +51,10 @@ class Protection:
 
     @classmethod
     def of(cls, rules: Iterable[tuple[str, bool]]) -> Protection:
-        """Create the protection for one rules file. Rules that cannot affect protection are omitted."""
+        """Create the protection for one rules file. Unprotected names are kept only if they are needed.
+
+        Such a name is needed if it is a pattern, or if a protecting rule matches it.
+        """
         rules = tuple(rules)
         protecting = [name for name, protects in rules if protects]
         kept = tuple(each for each in rules if each[1] or is_pattern(each[0]) or find_rule(each[0], protecting))

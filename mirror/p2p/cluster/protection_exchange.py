@@ -29,7 +29,7 @@ class ProtectionExchange:
     def exchange(self, own: Protection) -> Protection:
         """Advertise this node's rules, and return the combined rules of the other members.
 
-        A member's rules still apply for ten minutes after it is gone, because gossip keeps its keys for that long.
+        A member's rules still apply for up to ten minutes after it is gone, because gossip keeps its keys that long.
         """
         if own == self._own and self._seen == self._node.group_changes:
             return self._others

@@ -33,7 +33,7 @@ class LiveMember:
 
 
 class Roster:
-    """The live members, including this node (`me`). Ranking them for an object takes less than a millisecond."""
+    """The live members, including this node (`me`). Ranking them for an object takes linear time."""
 
     def __init__(self, me: LiveMember, others: Iterable[LiveMember]) -> None:
         self.me = me

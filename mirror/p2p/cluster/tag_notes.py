@@ -16,8 +16,10 @@ Two rules keep an outdated image from being served:
 1. An outdated image gets the tag's *newest* answer as its note. The cluster thus knows that the image is outdated for
    as long as any node can serve it.
 2. Every agent remembers the registry's newest answer for each tag, and advertises it again if an outdated note would
-   otherwise win. A node that was offline can return with such a note after the newer answer has left the index, because
-   agents of 0.1.0 keep no notes. While any node states an outdated answer, the tag is *disputed*.
+   otherwise win. The reason is that an answer leaves the index if only agents of 0.1.0, which keep no notes, have its
+   image. A node that was offline can then return with an outdated note.
+
+A tag is *disputed* while any node states an outdated answer.
 
 A tag is reviewed after an event of the store, or when its group gets a new key. Disputed tags are also reviewed at
 every poll, and all tags once in `RENEWAL_S`.
@@ -72,7 +74,7 @@ RETRY_S: Final = 10.0
 """How long to wait after the store failed to write notes."""
 RENEWAL_S: Final = 3600
 """The age at which a note gets a new timestamp although the answer is unchanged. It is long because each update makes
-every holder of the image send a message.
+every holder of the image send a message. All tags are also reviewed at this interval.
 """
 STEP_ITEMS: Final = 64
 """The number of tags or images that are handled before other tasks may run."""
@@ -180,7 +182,10 @@ class TagNotes:
                         await self._woken.wait()
 
     async def settle(self) -> None:
-        """Process all queued changes. While the store is unavailable, only its image names are published."""
+        """Process the queued changes, and publish the results. `save` writes the changed notes to the store.
+
+        While the store is unavailable, only its image names are published.
+        """
         try:
             while self._new_names or not self._loaded:
                 if self._loaded:

@@ -11,9 +11,13 @@ The decision ignores whether any node holds the image. If none does, the pull fa
 instead.
 
 A runtime can also pull without the agent, for example before the agent was installed. Such a *direct pull* replaces an
-older answer of the registry. If the tag has no answer at all, what looks like a direct pull may really have been an
-import that an earlier agent served. The pull then wins only over imports that first arrived before the pull. Importing
-the same archive again does not change the time of its first arrival.
+older answer of the registry.
+
+If the tag has no answer at all, a direct pull is weaker evidence, because an earlier agent may have served that pull
+from an import. The pull then wins only over imports that first arrived before the pull. Importing the same archive
+again does not change the time of its first arrival.
+
+In all these comparisons, a fact that a wrong clock dated in the future counts as older than the other facts.
 """
 
 from __future__ import annotations

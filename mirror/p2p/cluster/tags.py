@@ -40,7 +40,7 @@ VERIFIED_MAX: Final = 4096
 TIDY_INTERVAL_S: Final = 10.0
 """How often `ClusterTags.tidy` runs."""
 GROUPS_MAX: Final = 4096
-"""The maximum number of tags that a search through the index examines."""
+"""The maximum number of groups that `ClusterTags.pulled_directly` and `ClusterTags.verified_elsewhere` examine."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,7 +39,7 @@ class ApiError(Exception):
 
 
 class ConflictError(ApiError):
-    """The object was modified after it was read, so this write was rejected."""
+    """Another client created or modified the object first, so this write was rejected."""
 
 
 class MissingError(ApiError):
