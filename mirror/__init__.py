@@ -45,6 +45,13 @@ specifications. An *object* is a manifest or a blob.
   *lease*. That *leader* downloads the blob, and the *followers* read it from the leader or from each other.
 - In a *chain*, each follower passes the blob on to the next one. In large zones, followers instead exchange *pieces*:
   parts of the blob, in any order. A *chunk* is simply the next bytes of a response body.
+- A *zone* is a group of nodes that are close to each other, such as a cloud's availability zone. A *seed* is an
+  address through which a node joins the cluster.
+- A registry is *protected* if the agent serves its images only to clients that the registry authorizes.
+- A *pushed image* is stored in the cluster itself, and has no upstream. A *referrer* is a signature, an SBOM or the
+  like, and its *subject* is the manifest that it refers to.
+- A *job agent* is an agent whose clients are CI jobs in other pods, instead of the node's runtime.
+- The *local API* is the agent's JSON interface for commands such as `skvaller status`, and for the *live page*.
 - The *kill switch* turns mirroring off, so that runtimes use the registries directly.
 """
 

@@ -24,7 +24,11 @@ USAGE_ERROR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run one command and exit with its code: 0 for success, 1 for a failure, 2 for wrong usage."""
+    """Run one command and exit with its code.
+
+    The code is 0 for success, 1 for a failure and 2 for wrong usage. After Ctrl-C or a closed pipe it is 128 plus the
+    signal's number, as in a shell.
+    """
     try:
         try:
             code = run(arguments)

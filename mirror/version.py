@@ -1,4 +1,4 @@
-"""Which version this is. To look it up with `importlib.metadata` would take a twentieth of an agent's start."""
+"""The version of Skvaller. It is written out here, because `importlib.metadata` would slow an agent's start by 5 %."""
 
 from __future__ import annotations
 

@@ -15,11 +15,7 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.app.agent import (
-    Agent,
-    create_agent,
-    effective_policy,
-)
+from mirror.app.agent import Agent, create_agent, effective_policy
 from mirror.app.services import Services, create_services
 from mirror.app.status import create_metrics_page
 from mirror.config.reload import LiveSettings
@@ -79,14 +75,15 @@ async def run_agent(
 ) -> int:
     """Run an agent until SIGTERM or SIGINT, and return the process's exit code.
 
-    - `load` reads the settings again, and raises `mirror.config.settings.settings.SettingsError` if they are invalid.
-      It is called at SIGHUP and when `file` changes.
+    - `load` reads the settings again, and raises `mirror.SettingsError` if they are invalid. It is called at SIGHUP and
+      when `file` changes.
     - `file` is the settings file, if there is one.
     - `little_cpu` says that the process gets very little CPU time. The agent then lists its store only after it has
       begun to serve, and the watchdog's limits are longer.
 
-    If the agent cannot start or continue, raises `mirror.core.http_server.listener.ListenError`, `gossip.GossipError`
-    or `OSError`, alone or in an exception group.
+    The agent also stops if its event loop stalls or its automatic address changes. The exit code is then not 0. If the
+    agent cannot start or continue, raises `mirror.SettingsError`, `mirror.core.http_server.listener.ListenError`,
+    `gossip.GossipError` or `OSError`, alone or in an exception group.
     """
     stopping, stalled, loop = asyncio.Event(), asyncio.Event(), asyncio.get_running_loop()
     await prepare_loop(loop, stopping.set, grpc=settings.store != LAYOUT)
@@ -190,9 +187,9 @@ async def serve(
 async def end_all(
     faces: Sequence[HttpServer], serving: Collection[asyncio.Task[None]], grace_s: float | None = None
 ) -> None:
-    """Close the listeners in `faces`, and wait up to `grace_s` for their running requests.
+    """Close the listeners in `faces`, and wait for their running requests.
 
-    `serving` has the tasks that run these listeners.
+    `serving` has the tasks that run these listeners. `grace_s` replaces each listener's own grace period.
     """
     for listener in faces:
         listener.stop(grace_s)

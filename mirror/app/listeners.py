@@ -16,10 +16,7 @@ from mirror.admin.api.command_auth import CommandProof
 from mirror.admin.api.control import control_routes
 from mirror.admin.api.image_sizes import answer_image_sizes
 from mirror.admin.api.prefetch import Prefetching, prefetch_routes
-from mirror.admin.api.routes import (
-    answer_part,
-    create_local_api,
-)
+from mirror.admin.api.routes import answer_part, create_local_api
 from mirror.admin.api.savings import answer_served
 from mirror.admin.page import PAGE_PREFIX
 from mirror.admin.page.token import TokenMiddleware
@@ -44,12 +41,8 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp
 
-    from mirror.app.agent import (
-        Agent,
-    )
-    from mirror.app.sources import (
-        Sources,
-    )
+    from mirror.app.agent import Agent
+    from mirror.app.sources import Sources
     from mirror.config.settings.settings import Settings
     from mirror.core.content.source import Source
     from mirror.core.observability.metrics import Metrics

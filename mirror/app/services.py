@@ -8,25 +8,15 @@ from typing import TYPE_CHECKING
 from mirror.admin.api.prefetch import Prefetching
 from mirror.admin.page.token import read_token
 from mirror.app.jobs import create_job_listeners
-from mirror.app.listeners import (
-    create_client_listeners,
-    create_page_server,
-    create_peer_listener,
-)
+from mirror.app.listeners import create_client_listeners, create_page_server, create_peer_listener
 from mirror.app.prefetch import create_automatic, create_prefetching
-from mirror.app.sources import (
-    Sources,
-    create_sources,
-)
+from mirror.app.sources import Sources, create_sources
 from mirror.app.status import status_routes
 
 if TYPE_CHECKING:
     from contextlib import AsyncExitStack
 
-    from mirror.app.agent import (
-        Agent,
-        Task,
-    )
+    from mirror.app.agent import Agent, Task
     from mirror.core.http_server.listener import HttpServer
 
 

@@ -390,7 +390,7 @@ _RENAMED: Final = {
     "mirror.upstream.proxies.Exempt": "mirror.upstream.proxies.NoProxyEntry",
     "mirror.upstream.source.Attesting": "mirror.upstream.source.Authorizer",
 }
-"""Names of 0.4.0."""
+"""Maps each class, function or constant of 0.4.0 that was renamed to its new path."""
 NAMES: Final[Mapping[str, str]] = {
     **_RENAMED,
     "mirror.app.create_servers": "mirror.retired.servers.create_servers",

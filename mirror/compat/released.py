@@ -23,6 +23,7 @@ def names_of(package: str) -> Callable[[str], object]:
     """Return a `__getattr__` for a package or module that has kept its path but lost some released names."""
 
     def find(name: str) -> object:
+        # `from package import name` must fall through to a submodule that is not imported yet.
         if name.startswith("__") or (
             hasattr(sys.modules[package], "__path__") and find_spec(f"{package}.{name}") is not None
         ):

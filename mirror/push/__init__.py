@@ -1,6 +1,6 @@
 """Images that are pushed to the cluster itself: `skvaller.internal`, a registry that only the agents answer for.
 
-An agent loads this package only with `push = true`. Read `service.py` first.
+An agent accepts pushes only with `push = true`. Read `service.py` first.
 
     service       puts the parts together for `mirror.app`
     api, drain    the push half of the OCI distribution API, and the endpoint that empties this node
@@ -28,7 +28,7 @@ An agent loads this package only with `push = true`. Read `service.py` first.
     catalog       the records that nodes gossip, and which one wins for a name (no I/O)
     manifests, variants    what a pushed manifest lists, and for which platforms (no I/O)
 
-    archives, loading, saving, client    what `skvaller load`, `save` and `remove` use; an agent loads none
+    archives, loading, saving, client    the client side, for `skvaller load`, `save` and `remove`
 
 **Terms.**
 
@@ -36,7 +36,8 @@ An agent loads this package only with `push = true`. Read `service.py` first.
   record without a digest is a *tombstone*: it says that the name was removed or has expired.
 - An *offer* is a record without a version. It announces a push or a removal that is not committed yet.
 - A *report* is a gossiped statement, such as "this node holds this record". The *catalog* is all members' reports.
-- A *copy* is a record together with all its objects, on one node's disk.
+- A *copy* is a record together with all its objects, on one node's disk. A node *keeps copies* if it is willing to
+  store them: its settings allow that, and it is neither drained nor shutting down.
 - A *referrer* is a signature, an SBOM or the like. Its *subject* is the manifest that it refers to.
 
 **The life of a push.**
@@ -51,7 +52,7 @@ An agent loads this package only with `push = true`. Read `service.py` first.
 5. From then on every node repeats `placement` when a name's reports or the members change. That repairs lost copies,
    drops replaced images and spare copies, and replaces the copies of a node that is drained or shuts down.
 
-A removal takes the same steps with a tombstone. Nodes call each other only to fetch a blob or to have it kept.
+A removal takes the same steps with a tombstone. Nodes call each other only to fetch an object or to have it kept.
 Otherwise they gossip reports about themselves, so a lost message or a restart needs no special case.
 
 **The rules.**

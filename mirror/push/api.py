@@ -69,10 +69,11 @@ ABANDONED_S: Final = 600.0
 
 _PATH: Final = re.compile(r"/v2/(?P<name>.+)/(?P<kind>blobs/uploads|blobs|manifests)/(?P<last>[^/]*)")
 _CHUNK: Final = re.compile(r"(?:bytes[ =])?([0-9]{1,18})-([0-9]{1,18})(?:/.*)?")
-_SKIPS_LOGIN: Final = re.compile("containerd|buildkit")
-"""Matches the User-Agent of clients that log in only after a challenge. Their first HEAD therefore gets a challenge.
-Otherwise a push that ends after its HEAD would look like a pull. Also, containerd 1.6 hangs if its first challenge is
-for a manifest that it is uploading.
+_WAITS_FOR_CHALLENGE: Final = re.compile("containerd|buildkit")
+"""Matches the User-Agent of clients that log in only after a challenge.
+
+Such a client's first HEAD for a pushed repository gets a challenge. Otherwise a push that ends after its HEAD would
+look like a pull. Also, containerd 1.6 hangs if its first challenge is for a manifest that it is uploading.
 """
 
 log = logging.getLogger(__name__)
@@ -161,10 +162,12 @@ class PushApi:
         self._metrics.pushes.labels(result).inc()
 
     async def _answer(self, http: Request, respond: Callable[[Request], Awaitable[Response | None]]) -> Response | None:
+        """Call `respond`, and turn a refusal into an error response. None means that the wrapped app responds."""
         try:
             response = await respond(http)
         except _REFUSED as error:
             refusal = _refusal(error)
+            # A 404, and a challenge to a client that has not logged in yet, are normal steps of a push.
             if refusal.status != 404 and (refusal.status != 401 or _token(http) not in {"", ANONYMOUS}):
                 self._count({401: "denied", 403: "denied", 413: "full", 503: "failed"}.get(refusal.status, "invalid"))
                 log.warning("refused %s %s from %s: %s", http.method, http.scope["path"], _origin(http), refusal)
@@ -185,7 +188,7 @@ class PushApi:
             repository = match and self._registries.find(_repository(match["name"], registry))
         if match is None or repository is None:
             return
-        if not token and not registry and _SKIPS_LOGIN.search(http.headers.get("user-agent", "")):
+        if not token and not registry and _WAITS_FOR_CHALLENGE.search(http.headers.get("user-agent", "")):
             raise _unauthorized(http, token)
         if match["kind"] == "manifests" and self._tokens.accepts(token):
             name = Name(repository, parse_reference(match["last"]))
@@ -193,6 +196,7 @@ class PushApi:
                 raise PushError(404, "MANIFEST_UNKNOWN", f"{name} was not pushed")
 
     async def _route(self, http: Request) -> Response:
+        """Authenticate a request for which `_is_push_request` is true, and handle it."""
         path, token = http.scope["path"], _token(http)
         if path == TOKEN_PATH:
             return self._issue_token(http, token)
@@ -208,6 +212,7 @@ class PushApi:
         return await self._change(http, repository, match["kind"], match["last"])
 
     async def _change(self, http: Request, repository: Repository, kind: str, last: str) -> Response:
+        """Handle an authenticated request. `kind` and `last` are the parts of its path that follow the repository."""
         match http.method, kind, last:
             case "POST", "blobs/uploads", "":
                 return await self._begin(http, repository)
@@ -253,6 +258,7 @@ class PushApi:
     # Blobs.
 
     async def _begin(self, http: Request, repository: Repository) -> Response:
+        """Start an upload, unless the client asks to mount a blob that the cluster has."""
         query = http.query_params
         await self._names.admit()
         if "mount" in query and await self._names.keep_blob(repository, mounted := Digest.parse(query["mount"])):
@@ -289,6 +295,7 @@ class PushApi:
         return await self._receive(http, key, last=http.method == "PUT")
 
     async def _receive(self, http: Request, key: str, *, last: bool) -> Response:
+        """Append the request's body to an upload. With `last`, also verify the blob and end the upload."""
         body = _body(http)
         async with self._writing(key, body) as session:
             digest = Digest.parse(http.query_params.get("digest", "")) if last else None
@@ -389,6 +396,7 @@ def _is_push_request(scope: Scope) -> bool:
 
 
 def _repository(path: str, registry: str | None) -> Repository:
+    """Parse a repository. Without `registry` (the query's `ns`), the path's first component is the registry."""
     first, _, rest = path.partition("/")
     return Repository.parse(registry, path) if registry else Repository.parse(first, rest)
 
@@ -426,6 +434,7 @@ def _origin(http: Request) -> str:
 
 
 async def _body(http: Request) -> AsyncGenerator[bytes]:
+    """Yield a request's body. Raises `PushError` if the client sends nothing for `SILENCE_S_MAX`."""
     chunks = http.stream()
     while True:
         try:

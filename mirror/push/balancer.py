@@ -3,7 +3,8 @@
 A push needs space on the node that receives it, and clients tend to use the same node every time. Without moves, that
 node would fill up and refuse pushes while other nodes still have space.
 
-The *target* of a move is the node that `mirror.push.placement` would choose instead of this one.
+The *target* of a move is the node that `mirror.push.placement` would choose instead of this one. The image has to fit
+there, and "emptier" means by at least `MARGIN_PERCENT`.
 
 - An image that a client has just pushed to this node moves if the target is emptier before the move. That frees space
   for the next push.
@@ -63,7 +64,8 @@ class Balancer:
                 if not has_moved:
                     await asyncio.sleep(self._timing.members_s)
                     break
-            await asyncio.sleep(self._timing.poll_s * len(self._directory.records) / 100)  # a round visits them all
+            # A round takes longer with more records, so pause longer.
+            await asyncio.sleep(self._timing.poll_s * len(self._directory.records) / 100)
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._timing.sweep_s):
                     await self._changed.wait()
@@ -85,6 +87,10 @@ class Balancer:
         return next((each for each in largest if self._should_move(each, placement, usage.percent)), None)
 
     def _should_move(self, record: Record, placement: Placement, percent: int, *, is_new: bool = False) -> bool:
+        """Whether to move an image. `percent` is how full this node is. `is_new` means that it was just pushed.
+
+        An image stays if it is replaced, is already moving, or has a spare copy (see `mirror.push.placement`).
+        """
         me, copies, chosen = self._reports.me, placement.catalog.copies(record), placement.chosen(record)
         if (
             placement.catalog.find(record.name) != record
@@ -92,6 +98,7 @@ class Balancer:
             or not set(placement.holders(record)) <= set(chosen)
         ):
             return False
+        # The difference is the target. It is empty if no node would replace this one.
         for name in set(placement.chosen(record, moving=me)) - set(chosen):
             other = placement.usage[name]
             afterwards = other.percent + 100 * record.size / max(1, other.capacity)
@@ -99,7 +106,10 @@ class Balancer:
         return False
 
     async def _move(self, record: Record) -> bool:
-        """Request a move, and wait until this node's copy is dropped. Returns False if declined or timed out."""
+        """Request a move, and wait until this node's copy is dropped.
+
+        Returns False if a node declines the copy, if this node is chosen for the image after all, or after a timeout.
+        """
         me, declined = self._reports.me, len(self._reports.catalog.copies(record).declined)
         self._reports.publish(record.name, "moves", [Report(State.MOVES, me, record)])
         deadline = monotonic() + self._timing.confirm_s + record.size / self._timing.confirm_bytes_per_s

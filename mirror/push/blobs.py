@@ -42,7 +42,8 @@ MOVE_S_MAX: Final = 30.0
 class Blobs:
     """Tracks at most `bytes_max` bytes of blobs and uploads.
 
-    `changed` is called with an object's digest, its kind, and whether it is now present.
+    `clock` returns monotonic seconds. `changed` is called with an object's digest, its kind, and whether it is now
+    present. `guard` keeps the blobs from filling the disk.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Blobs:
         self._unpinned: dict[Digest, None] = {}
         self._uploaded: dict[Digest, float] = {}  # until when each is kept
         self._spare: dict[Digest, float] = {}
-        self._naming = asyncio.Lock()  # a blob may be pushed again while a thread deletes it
+        self._renaming_or_deleting = asyncio.Lock()  # a blob may be pushed again while a thread deletes it
         self._background: set[asyncio.Task[None]] = set()
         self._move: asyncio.Event | None = None
 
@@ -85,7 +86,10 @@ class Blobs:
             self.bytes += size
 
     async def require(self, size: int) -> None:
-        """Make sure that `size` more bytes fit. Raises `NoSpaceError`."""
+        """Make sure that `size` more bytes fit, without reserving them. Raises `NoSpaceError`.
+
+        If they do not fit, this deletes blobs without a pin, and waits for images that are moving to other nodes.
+        """
         await self.measure()
         if self.shortage(size) and not self._files.problem:
             await self._free_space()
@@ -139,6 +143,7 @@ class Blobs:
             move.set()
 
     async def _free_space(self) -> None:
+        """Delete the blobs without a pin, except those that were uploaded or touched within `UPLOADED_S_MIN`."""
         self._spare.clear()
         recent = self._clock() + UPLOADED_S - UPLOADED_S_MIN
         self._uploaded = {digest: until for digest, until in self._uploaded.items() if until > recent}
@@ -161,7 +166,7 @@ class Blobs:
 
         The caller must not cancel this call. Raises `NoSpaceError`.
         """
-        async with self._naming:  # a file that is here may be damaged, so it is replaced
+        async with self._renaming_or_deleting:  # a file that is here may be damaged, so it is replaced
             changed_at = await self._files.change(lambda: file.replace(self._files.blob(digest)).stat().st_ctime_ns)
             self.bytes -= size
             self.add(digest, size)
@@ -268,6 +273,6 @@ class Blobs:
             await asyncio.wait(self._background)
 
     async def _unlink(self, digest: Digest) -> None:
-        async with self._naming:
+        async with self._renaming_or_deleting:
             if digest not in self.sizes:
                 await self._files.delete(self._files.blob(digest))

@@ -2,7 +2,7 @@
 
 A *record* maps a name to a digest. The record with the highest version is the name's *winner*. Every node remembers the
 winner even when no copy is left, so an older image is never served in place of a newer one. A removal or an expiry is a
-record without a digest (a *tombstone*). A node never treats a record as expired just because its own clock says so.
+record without a digest (a *tombstone*). An image stays valid past its expiry date until its tombstone is written.
 
 A version is a hybrid logical clock (Kulkarni et al., 2014). It is the time of the push in milliseconds, raised if
 necessary above the highest version that the node knows for the name. So a push beats every push that its node knows of,
@@ -170,6 +170,7 @@ class State(Enum):
 
 
 MARKS: Final = (State.SHARED, State.ATTACHED, State.PINNED)
+"""The states whose reports are marks."""
 
 
 class Usage(NamedTuple):
@@ -190,7 +191,7 @@ class Report:
 
     @property
     def key(self) -> bytes:
-        """The key's bytes."""
+        """The report as a gossip key."""
         reason = self.reason.encode("ascii", "replace")[:REASON_CHARACTERS_MAX].decode()
         return PUSH_GROUP + orjson.dumps([self.state.value, self.member, reason, self.record and self.record.to_json()])
 
@@ -255,7 +256,7 @@ class Catalog:
         self._retained: dict[Record, None] = {}
         self._copies: dict[Name, dict[Record, Copies]] = {}
         self._replaced: dict[Record, float | None] = {}  # since when; None until the next `age`
-        self._horizon = 0.0
+        self._horizon = 0.0  # tombstones from before this time are forgotten
 
     def copies(self, record: Record) -> Copies:
         """Return what the members report about a record or an offer."""
@@ -279,7 +280,7 @@ class Catalog:
         return list(self._repositories.get(repository, {}).values())
 
     def replaced_in(self, repository: Repository) -> list[Record]:
-        """The images of a repository whose tag has moved within `REPLACED_S`, unless they were removed since."""
+        """The images of a repository whose tag has moved within `REPLACED_S`, unless their digest was removed since."""
         recent = (each for each in self._replaced | self._retained if each.name.repository == repository)
         return [each for each in recent if not self.is_removed_by_digest(each)]
 
@@ -325,7 +326,7 @@ class Catalog:
         return [record for record, copies in self._copies.get(name, {}).items() if copies.offering]
 
     def losers(self, name: Name) -> list[Record]:
-        """The replaced records of a name that members still report."""
+        """The superseded records of a name that members still report."""
         return [each for each in self._copies.get(name, ()) if each.version and each != self.winners.get(name)]
 
     def is_forgotten(self, record: Record) -> bool:

@@ -1,4 +1,4 @@
-"""The blocking registry client of `skvaller load`, `save` and `remove`. It talks to one agent."""
+"""A blocking client for one agent's registry API. Commands such as `skvaller load`, `save` and `remove` use it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ class RegistryError(Exception):
 
 
 class RegistryClient:
-    """Talks to the agent at `url`. All methods can raise `RegistryError`."""
+    """Talks to the agent at `url`. All methods can raise `RegistryError`.
+
+    `token` is the push token, and `silence_s` is the timeout for each read and write.
+    """
 
     def __init__(self, url: str, token: str = "", silence_s: float = SILENCE_S_MAX) -> None:
         self._url = url.rstrip("/")

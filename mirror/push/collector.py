@@ -1,9 +1,12 @@
 """Garbage collection for pushed images: applies `mirror.push.lifetimes` to replaced, removed and expired images.
 
 When a user removes an image, the node that got the request removes the image's referrers (signatures and the like) at
-once. Expired images and other referrers without a subject are removed by a vote, normally of two nodes
-(`mirror.push.expiry`). A subject is always removed before its referrers, so that a failure never leaves an image
-unsigned.
+once.
+
+An expired image is removed by a vote, normally of two nodes (`mirror.push.expiry`). So is a referrer that has lost its
+subject in any other way.
+
+A subject is removed before its referrers, so that a failure does not leave an image unsigned.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class Collector:
         self._expiry = expiry
         self._timing = timing
         self._now = now
-        self._ended: dict[Record, float] = {}  # the time from which this node votes to remove each
+        self._vote_from: dict[Record, float] = {}  # the time from which this node votes to remove each
         self._changed = asyncio.Event()
         self._keeping = asyncio.Lock()
         directory.watch(lambda _: self._changed.set())
@@ -70,6 +73,7 @@ class Collector:
                 self._changed.set()  # a container may have started
                 ended = (each for each in placement.catalog.winners.values() if _has_expired(each, now))
                 used = {each: self._expiry.may_be_used(each, self._directory.manifests(each)) for each in ended}
+                # Search again only if the records or their use have changed, or once per `sweep_s`.
                 if seen != (seen := (placement.catalog.revision, used, monotonic() // self._timing.sweep_s)):
                     await self._find_removable(placement, used)
                 await self._vote()
@@ -132,7 +136,8 @@ class Collector:
     async def before_removal(self, repository: Repository, records: list[Record], *, is_forced: bool) -> list[Image]:
         """Collect the manifests of these records for `orphans`, because they cannot be read after the removal.
 
-        `is_forced` means that the images are removed even if containers use them.
+        Returns an empty list if the repository has no referrers. `is_forced` means that the images are removed even if
+        containers use them.
         """
         images = []
         for record in records if any(map(subject_of, self._repositories.records(repository))) else ():
@@ -177,15 +182,16 @@ class Collector:
         for each in placement.catalog.winners.values():
             if each.digest and (each in expired or follows_subject(each)) and placement.votes(self._reports.me, each):
                 candidates.setdefault(each.name.repository, []).append(each)
-        before, self._ended = self._ended, {}
+        before, self._vote_from = self._vote_from, {}
         for repository, records in candidates.items():
             with suppress(SourceError):  # it is tried again, and until then everything stays
                 stay = await self._staying(repository, expired)
                 for each in (each for each in records if each not in stay):
                     pause_s = self._timing.orphaned_s if subject_of(each) else 0
-                    self._ended[each] = before.get(each, monotonic() + pause_s)
+                    self._vote_from[each] = before.get(each, monotonic() + pause_s)
 
     async def _staying(self, repository: Repository, expired: Mapping[Record, bool]) -> set[Record]:
+        """Return the records of a repository that must be kept. `expired` is described at `_find_removable`."""
         images, catalog = await self._images(repository), self._reports.catalog
         # A replaced image stays for `REPLACED_S`. Until then, a record under its digest does not expire either.
         recent = {each.digest for each in catalog.replaced_in(repository)}
@@ -206,12 +212,14 @@ class Collector:
         return stay | staying(map(with_expiry, subjects))
 
     async def _vote(self) -> None:
+        """Publish this node's votes, and write a tombstone for each image whose votes suffice."""
         me, catalog = self._reports.me, self._reports.catalog
-        votes = [each for each, at in self._ended.items() if at <= monotonic() and catalog.find(each.name) == each]
+        votes = [each for each, at in self._vote_from.items() if at <= monotonic() and catalog.find(each.name) == each]
         self._reports.publish(None, "votes", [Report(State.EXPIRES, me, each) for each in votes])
         for record in votes:
             name = record.name
             if catalog.find(name) == record and self._expiry.is_agreed(self._reports.placement().voters(record), me):
+                # One version higher: the tombstone beats this record, but no later push (`VERSION_STEP`).
                 tombstone = Record(name, None, pushed_at=int(self._now()), version=record.version + 1)
                 try:
                     await self._directory.save(tombstone, ())

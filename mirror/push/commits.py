@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 OFFERS_PER_STEP: Final = 32
-"""Each time the number of names with a push or removal under way grows by this much, the interval at which they poll
-for confirmation grows by one step.
+"""The number of names with a push or removal under way that adds one step to the interval of their polls. Many
+concurrent pushes therefore poll for their confirmation less often.
 """
 _UNCHANGED: Final = "nothing was changed"
 _CHANGED: Final = "the name has changed, but only this node is known to have it"
 
 
 class UnconfirmedError(UnavailableError):
-    """A push or a removal was not confirmed by a second node. The message says whether the name has changed."""
+    """A push or a removal was not confirmed. The name is unchanged, unless the message says otherwise."""
 
 
 class MovedError(Exception):
@@ -114,6 +114,7 @@ class Commits:
             elif renews is None:
                 record = await self.record(offer, objects)
             elif self._reports.catalog.winners.get(offer.name) == renews:
+                # One version higher: the renewal beats the record, but no later push (`VERSION_STEP`).
                 record = await self._save(replace(offer, version=renews.version + 1), objects)
             else:
                 return []
@@ -191,7 +192,8 @@ class Commits:
     async def _confirmation(self, record: Record, outcome: str) -> list[str]:
         """Wait until a record or an offer is confirmed or superseded, and return its holders that keep copies.
 
-        `outcome` is appended to the message of an error, and says whether the name has changed.
+        Raises `NoSpaceError` if no further node can take a copy, and `UnconfirmedError` after a timeout. `outcome` is
+        appended to the error's message, and says whether the name has changed.
         """
         limit_s = self._timing.confirm_s + record.size / self._timing.confirm_bytes_per_s
         deadline = monotonic() + limit_s
@@ -212,6 +214,9 @@ class Commits:
             await self._pause()
 
     def _last_push_fact(self, name: Name) -> Fact | None:
+        """Return the fact that decides a tag in the cluster's tag index, if that fact comes from a push or a
+        removal.
+        """
         if not isinstance(name.reference, Tag):
             return None
         answer = self._tags.known(name.repository, name.reference, self._now()).answer

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mirror.push.timing import Timing
 
 REPAIRS_AT_ONCE: Final = 4
-"""The maximum number of images that this node copies at a time. Copies for an offer are exempt, because a client is
+"""The maximum number of images that this node copies at a time. The copies for a push are exempt, because a client is
 waiting for them.
 """
 SILENT_RETRIES: Final = 2
@@ -60,10 +60,10 @@ class Copier:
         self._repairs = asyncio.Semaphore(REPAIRS_AT_ONCE)
 
     def copy_only(self, name: Name, wanted: list[Record], offers: list[Record], tasks: asyncio.TaskGroup) -> None:
-        """Start copying the `wanted` records and offers of a name, and cancel the name's other copy tasks.
+        """Start copying the `wanted` records and offers of a name, and cancel the tasks that are no longer needed.
 
-        `offers` are all current offers for the name. This node keeps reporting that it is ready for an offer while the
-        offer is among them.
+        A task that is writing its record, or is downloading a wanted image, continues. `offers` are all current offers
+        for the name. This node keeps reporting that it is ready for an offer while the offer is among them.
         """
         copies, digests = self._copies.pop(name, {}), {each.digest for each in wanted}
         offered = {each.digest for each in copies if not each.version}
@@ -127,6 +127,7 @@ class Copier:
         self._publish(record.name)
 
     async def _take(self, record: Record, copy: _Copy) -> None:
+        """Make one attempt: fetch the objects, and then save the record or, for an offer, become ready."""
         if self._directory.files.problem:
             raise NoSpaceError(self._directory.files.problem)
         with self._directory.blobs.pinned() as pin:

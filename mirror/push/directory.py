@@ -123,7 +123,7 @@ class Directory:
         return [record.digest] if record.digest else []
 
     def usage(self) -> Usage:
-        """How full the node is, without the blobs that it can delete."""
+        """How full the node is, counting only the blobs of its current images."""
         needed: dict[Digest, int] = {}
         for record, stored in self._stored.items():
             if stored.objects and record not in self.replaced:
@@ -143,8 +143,9 @@ class Directory:
                 await self.files.change(self.files.write_record, stored, self.files.record(record.name))
                 self._supersede(record)
                 try:
+                    # An object may have been found damaged during the write. The record then stays in `broken`.
                     self.broken[record.name] = record
-                    self._sizes_of(sizes)  # one may have gone during the write
+                    self._sizes_of(sizes)
                     self._hold(stored)
                 finally:
                     self._notify(record.name)
@@ -214,6 +215,7 @@ class Directory:
                 await self.files.change(self.files.write_record, stored, self.files.replaced(stored.record))
 
     def _supersede(self, winner: Record) -> None:
+        """Release this node's record of the winner's name. An image that thereby loses its tag moves to `replaced`."""
         untagged = self._untagged_by(winner)
         self._forget(winner.name)
         if untagged:
@@ -222,6 +224,7 @@ class Directory:
                 self.removed.add(untagged.record)
 
     def _hold(self, stored: Stored) -> None:
+        """Enter a complete copy in `records`. From now on, the record's pins keep its blobs."""
         record = stored.record
         self.records[record.name], self._stored[record] = record, stored
         self.broken.pop(record.name, None)
@@ -231,6 +234,7 @@ class Directory:
         self.blobs.approve(stored.manifests)
 
     def _retain(self, stored: Stored) -> None:
+        """Enter an image in `replaced`. Its blobs are spare, so the node can delete them if it needs the space."""
         self.replaced[stored.record], self._stored[stored.record] = self._clock() + REPLACED_S, stored
         self.blobs.keep_spare(stored.objects, REPLACED_S)
         self.blobs.approve(stored.manifests)

@@ -1,7 +1,10 @@
 """The endpoint behind `skvaller drain`, on the client port. It needs the push token.
 
-`POST` makes the node stop keeping copies, and may be repeated. `DELETE` makes it keep copies again. Both respond with
-the names that still have too few copies on other nodes, and with whether it is safe to delete this node.
+`POST` makes the node stop keeping copies, and may be repeated. `DELETE` makes it keep copies again. Both respond with:
+
+- `waiting`: the names that still have too few copies on other nodes.
+- `safe`: whether this node can be deleted. Even if no name is waiting, that takes `Timing.emptying_s` after the first
+  `POST`, because the other nodes have to learn of the drain.
 """
 
 from __future__ import annotations

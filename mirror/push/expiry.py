@@ -2,12 +2,12 @@
 
 - One node's clock is not trusted. A node *votes* for an expiry when its own clock is past the date and it has seen no
   use for `UNUSED_S`, or for the image's lifetime if that is shorter. Two votes create an ordinary tombstone.
-- A single vote is enough if the node has never known other members, or has been alone for `ALONE_S`. In both cases its
-  clock must not have jumped within `STEADY_S`.
+- A node is *alone* if no other node keeps copies. Its single vote is enough if it has always been alone, or has been
+  alone for `ALONE_S`. In both cases its clock must not have jumped within `STEADY_S`.
 - A replaced image that containers use gets a record under its digest, which expires `UNUSED_S` after the original push.
   So the same vote removes it once it is no longer used.
 - The dates in a record come from the node that received the push. A node that confirms the push compares them with its
-  own clock.
+  own clock (`clock_problem`).
 
 `mirror.p2p.cluster.images_in_use` reports which images are in use. They are matched by digest, because a pod can name
 an image in many ways.

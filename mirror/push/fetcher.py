@@ -99,9 +99,9 @@ class Fetcher:
         return sizes
 
     async def gather_record(self, record: Record, pin: Callable[[Digest], None]) -> Collection[Digest]:
-        """Fetch the objects of a record and return their digests.
+        """Fetch the objects of a record or an offer, and return their digests. Raises what `gather` raises.
 
-        They come from the record's holders, or else from nodes that have pulled the image.
+        They come from the holders. If that fails for a record, they come from nodes that have pulled the image.
         """
         if record.digest is None:
             return ()
@@ -110,6 +110,7 @@ class Fetcher:
         for from_runtimes in (False, True) if may_repair else (False,):
             with suppress(*(NotFoundError, UnavailableError) if may_repair and not from_runtimes else ()):
                 sizes = await self.gather(repository, root, pin, partial=True, from_runtimes=from_runtimes)
+                # `partial` skips the platforms that no node has, so check that all pushed ones were found.
                 if sum(sizes.values()) >= record.size:
                     return sizes
         raise NotFoundError("no running node has all platforms of the image; push it again")
@@ -142,6 +143,7 @@ class Fetcher:
             self._fetching.pop(digest).set()
 
     async def _download(self, request: Request, source: Source, tried: list[str]) -> None:
+        """Make one attempt to download a blob. The node that serves it is appended to `tried`."""
         content = await source.open(request)
         tried.append(content.holder)
         upload = self._directory.begin(request.digest.algorithm)

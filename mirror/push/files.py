@@ -1,12 +1,12 @@
 """The files in `push_dir` and their formats.
 
-    blobs/<algorithm>/<hex>         verified content, as in an OCI image layout
-    records/<hash of the name>      a record, the digests of its objects and a checksum, as JSON
-    replaced/<the same>-<version>   the same for an image whose tag has moved
-    names                           the newest record of every name in the cluster, the marks, and a checksum
-    uploads/                        files that are being written; emptied at the start
-    lock-<inode>                    locked by the agent that uses the directory
-    draining                        exists after `skvaller drain`
+    blobs/<algorithm>/<hex>            verified content, as in an OCI image layout
+    records/<name's hash>              a record, the digests of its objects and a checksum, as JSON
+    replaced/<name's hash>-<version>   the record file of an image whose tag has moved
+    names                              the newest record of every name in the cluster, the marks, and a checksum
+    uploads/                           files that are being written; emptied at the start
+    lock-<inode>                       locked by the agent that uses the directory
+    draining                           exists after `skvaller drain`
 
 A blob is synced before it gets its name, and a record after its blobs, so a confirmed image survives a power cut.
 
@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 
 class NoSpaceError(SourceError):
-    """This node or the cluster cannot store the image, because it lacks space or cannot write to the directory."""
+    """This node or the cluster cannot store the image: it is full, or cannot write to the directory."""
 
 
 class Stored(NamedTuple):
@@ -185,7 +185,10 @@ class Files:
             (self.path / "draining").unlink(missing_ok=True)
 
     def _prepare(self) -> None:
-        """Raises `BlockingIOError` if another agent has the lock, and other `OSError`s."""
+        """Create and lock the directory, and empty `uploads/`.
+
+        Raises `BlockingIOError` if another agent has the lock, and other `OSError`s.
+        """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._lock is None:
             # The lock is a file, because NFS cannot lock a directory. Its name contains the directory's inode, so that

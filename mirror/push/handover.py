@@ -64,9 +64,9 @@ class Handover:
         return not self._keeps_copies and not self._node.members()
 
     def why_no_node_stores(self, placement: Placement) -> str:
-        """If no node keeps copies, return the reason and its remedy.
+        """If no node keeps copies, return the reason and its remedy. Otherwise return "".
 
-        Return "" if a node keeps copies, or if one did so recently and may only be restarting.
+        The result is also "" if another node kept copies recently and may only be restarting, unless a node is drained.
         """
         if placement.nodes:
             return ""
@@ -87,7 +87,10 @@ class Handover:
 
     @property
     def empties(self) -> bool:
-        """Whether this node has reported for `emptying_s` that it keeps no copies, so no other node relies on it."""
+        """Whether this node has kept no copies for `emptying_s`, so that no other node relies on it.
+
+        A shutdown does not count, because a node that only restarts keeps what it has.
+        """
         return monotonic() - self._kept_copies_at >= self._timing.emptying_s
 
     def left_behind(self) -> list[Record]:
@@ -98,7 +101,8 @@ class Handover:
     async def hand_over(self, within_s: float) -> None:
         """Stop accepting copies, and wait up to `within_s` until other nodes have taken over this node's copies.
 
-        The listeners keep serving meanwhile, so this time also counts towards the grace period of running pulls.
+        Returns early if no node can take them, and logs the images that are left behind. The listeners keep serving
+        meanwhile, so this time also counts towards the grace period of running pulls.
         """
         self.is_leaving = True
         self.announce()

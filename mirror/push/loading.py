@@ -80,13 +80,13 @@ def push_referrers(client: RegistryClient, repository: Repository, image: Image)
 
 
 def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | None, old: list[Variant]) -> Loaded:
+    """Point `name` to the image or, if some of the `old` variants stay, to an index that has those too."""
     repository, kept = name.repository, kept_variants(old, image.variants)
     replaces = str(earlier or "") if isinstance(name.reference, Tag) else None
     if earlier is None or not kept:
         _push(client, name, image, replaces)
-        present_variants = (
-            _variants(client, repository, image.root) if image.missing else []
-        )  # other archives may have the rest
+        # The platforms that this archive lacks may have been loaded from another one.
+        present_variants = _variants(client, repository, image.root) if image.missing else []
         return Loaded(
             name,
             image.root,
@@ -98,6 +98,7 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
     # name for that, because the combined index lists it.
     _push(client, Name(repository, image.root), image)
     data, is_partial = client.read(repository, Kind.MANIFEST, earlier), not all(each.is_present for each in old)
+    # If the earlier image already has all the new variants, it stays the image of the tag.
     if not {each.digest for each in image.variants if each.is_present} <= {each.digest for each in old}:
         client.push_manifest(Name(repository, earlier), data, is_partial=is_partial)
         data, is_partial = index_of([*kept, *image.variants]), False
@@ -106,6 +107,7 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
 
 
 def _push(client: RegistryClient, name: Name, image: Image, replaces: str | None = None) -> None:
+    """Push an image's manifests that the cluster lacks by digest, and then its root under `name`."""
     for digest, data in image.manifests.items():
         if digest == image.root:
             client.push_manifest(name, data, is_partial=bool(image.missing), replaces=replaces)

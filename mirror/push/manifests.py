@@ -31,6 +31,7 @@ from mirror.core.oci import (
 OBJECTS_MAX: Final = 4096
 """The maximum number of manifests and blobs in one image, over all its platforms."""
 _FIELDS: Final = frozenset({"config", "layers", "manifests", "digest", "mediatype", "urls"})
+"""The fields that decide which objects a runtime fetches, in lower case."""
 _INDEXES: Final = (OCI_INDEX, DOCKER_LIST)
 _BLOB_TYPES: Final = (
     "application/vnd.oci.image.layer.",
@@ -106,6 +107,7 @@ class _Object(dict[str, Any]):
 
 
 def _check_names(value: _Object) -> None:
+    """Raise `ValueError` if one of `_FIELDS` is repeated, or differs in case from the specification's spelling."""
     known = [name for name in value.names if name.casefold() in _FIELDS]
     if len(set(known)) < len(known) or any(name not in {*_FIELDS, "mediaType"} - {"mediatype"} for name in known):
         raise ValueError("a field is repeated, or its name has the wrong case")

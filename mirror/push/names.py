@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from mirror.push.replica import Replica
 
 REGISTRY: Final = "skvaller.internal"
+"""The registry name that always accepts pushes. `push_registries` adds further ones."""
 RENEWAL_SHARE: Final = 0.01
 """The share of an image's lifetime that must have passed before a skipped push restarts its expiry. A client skips a
 push when HEAD finds the manifest. Clients send several HEADs, and only the first should write a new record.
@@ -39,7 +40,10 @@ class InUseError(Exception):
 
 
 class Names:
-    """Pushes expire after `expiry_s`, or never if that is 0. `protects` says whether any registry is protected."""
+    """Pushes and removes names through this node's `replica`.
+
+    Pushes expire after `expiry_s`, or never if that is 0. `protects` returns whether any registry is protected.
+    """
 
     def __init__(self, replica: Replica, expiry_s: int, protects: Callable[[], bool]) -> None:
         self._replica = replica
@@ -65,7 +69,7 @@ class Names:
         renews: Record | None = None,
         replaces: str | None = None,
     ) -> tuple[Record, list[str]]:
-        """Point a name to the manifest `data`. Return the new record and its holders.
+        """Point a name to the manifest `data`. Return the new record, without its version, and its holders.
 
         - `is_abandoned` returns whether the client has disconnected. If it has, the push is not committed.
         - `partial` allows an index to list manifests that were not pushed, unless a registry is protected.
@@ -109,9 +113,11 @@ class Names:
         return record, holders
 
     async def skip_push(self, name: Name) -> bool:
-        """Whether a pushing client may skip this manifest.
+        """Prepare for a pushing client that sent a HEAD for this manifest, and will skip the push if the HEAD succeeds.
 
-        If so, the image's expiry restarts as if it had been pushed again.
+        The image's expiry restarts as if it had been pushed again (but see `RENEWAL_SHARE`). Returns False if the HEAD
+        must get 404, so that the client pushes. Returns True if the HEAD can be answered like a pull, which fails for
+        an unknown tag.
         """
         await self._reports.joined.wait()
         repository, reference = name.repository, name.reference
@@ -166,7 +172,8 @@ class Names:
     async def keep_blob(self, repository: Repository, digest: Digest) -> bool:
         """Keep a blob that was pushed before, so that a manifest may list it.
 
-        Returns False if no node's push directory has the blob, even if a node has pulled it from a registry.
+        Returns False if no push directory that can be reached has the blob, even if a node has pulled it from a
+        registry.
         """
         with suppress(SourceError):
             await self._repositories.keep_blob(repository, digest)
@@ -192,13 +199,14 @@ class Names:
         self._blobs.sweep()
 
     async def _renew(self, record: Record) -> None:
-        """Restart the expiry of a record. Raises what `push` raises."""
+        """Restart the expiry of a record, if `RENEWAL_SHARE` of its lifetime has passed. Raises what `push` raises."""
         assert record.digest is not None
         if record.expires_at and self._replica.now() - record.pushed_at > RENEWAL_SHARE * self._expiry_s:
             data = await self._repositories.read(record.name.repository, record.digest)
             await self.push(record.name, data, partial=True, renews=record)
 
     def _is_used(self, digest: Digest) -> bool:
+        """Whether an image may need a blob. A blob that only other nodes have counts as needed."""
         if digest in self._blobs.sizes:
             return self._blobs.is_pinned(digest)
         return self._reports.exists(digest)
@@ -228,7 +236,7 @@ class Names:
 
 
 def with_library(repository: Repository) -> Repository:
-    """`docker.io/busybox` is `docker.io/library/busybox`, as for every runtime."""
+    """Add the `library/` that runtimes add: `docker.io/busybox` becomes `docker.io/library/busybox`."""
     is_official = repository.registry == DOCKER_HUB and "/" not in repository.name
     return Repository(DOCKER_HUB, f"library/{repository.name}") if is_official else repository
 

@@ -8,6 +8,8 @@ part. Up to `COPIES` nodes are *chosen* for an image, one at a time, by these pr
 3. A node that is less full.
 4. The node with the highest rendezvous hash of node and repository.
 
+A node that has declined the image is skipped.
+
 Preference 2 leaves copies where they are. While its holder keeps copies, a copy moves only to reach a new zone or on
 the holder's request. Preference 3 compares fullness in coarse steps, so that preference 4 usually decides. The images
 of a repository, which share layers, are therefore mostly on the same nodes.
@@ -44,7 +46,11 @@ _UNKNOWN: Final = Usage(0, 0)
 
 
 class Placement:
-    """Applies the placement rules to a catalog. `zones` has the zone of each member that is up, including this node."""
+    """Applies the placement rules to a catalog.
+
+    `zones` has the zone of each member that is *up*: this node, and the members that gossip neither hides nor ranks
+    last.
+    """
 
     def __init__(self, catalog: Catalog, zones: Mapping[str, str]) -> None:
         self.catalog = catalog
@@ -86,7 +92,7 @@ class Placement:
         return [name for name in self.catalog.copies(record).holders if name in self._up]
 
     def keepers(self, record: Record) -> list[str]:
-        """The holders that accept copies. Only they count towards the wanted number of copies."""
+        """The holders that keep copies. Only they count towards the wanted number of copies."""
         return [name for name in self.catalog.copies(record).holders if name in self._nodes]
 
     def is_alone(self, me: str) -> bool:
@@ -155,8 +161,8 @@ class Placement:
     def should_drop(self, me: str, record: Record, *, empties: bool) -> bool:
         """Whether the member `me` should delete its copy.
 
-        `empties` means that `me` has stopped keeping copies (`Handover.empties`). It may then delete its copy as soon
-        as all chosen members have the image and that confirms it.
+        `empties` means that `me` has stopped keeping copies (`Handover.empties`). It then does not wait for `COPIES`
+        other copies. It is enough that all chosen members have the image, and that `is_confirmed` is true.
         """
         winner = self.catalog.winners.get(record.name, record)
         if self.catalog.is_forgotten(winner):

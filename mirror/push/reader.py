@@ -97,10 +97,10 @@ class Reader:
             await self._check(digest, SCRUB_BYTES_PER_S)
 
     async def _check_before_serving(self, digest: Digest, size: int, status: os.stat_result) -> None:
-        """Check a blob's size, and hash it if that is due. Raises `NotFoundError` if the blob is damaged.
+        """Check a blob's size, and hash it if that is due. Raises `NotFoundError` if damage is found in time.
 
         A small blob is hashed before it is served, and a large one while it is served. A client that receives wrong
-        bytes notices the wrong digest, and its retry gets an intact copy.
+        bytes notices the wrong digest, and its retry is served from another node's copy.
         """
         if status.st_size != size:
             raise self._damaged(digest)
@@ -117,6 +117,7 @@ class Reader:
                 raise NotFoundError(f"this node no longer has {digest}")
 
     async def _check(self, digest: Digest, bytes_per_s: int = 0) -> None:
+        """Hash a blob, and delete it if it is damaged. `bytes_per_s` limits the rate, unless it is 0."""
         hashed, stamp = hashlib.new(digest.algorithm), self._blobs.hashed.get(digest)
         try:
             for start in range(0, self._blobs.sizes.get(digest, 0), HASH_BYTES):

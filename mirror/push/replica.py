@@ -107,6 +107,9 @@ class Replica:
         await asyncio.gather(self.handover.hand_over(within_s), self._save_names())
 
     async def _join(self, within_s: float) -> None:
+        """Wait up to `within_s` for another node that keeps copies and for all known members' keys, then set
+        `joined`.
+        """
         deadline = monotonic() + within_s
         while monotonic() < deadline:
             if self.catalog.accepting.keys() - {self._node.me.name} and not self._node.gauges().owners_behind:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 NAMES_PER_STEP: Final = 100
-"""How many names are reviewed before the loop yields to other tasks."""
+"""How many names are reviewed before the loop yields to other tasks. Names that a client waits for come on top."""
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +66,7 @@ class Replicator:
                 if self._pending or now - checked_at >= self._timing.members_s:
                     checked_at, placement = now, self._reports.placement()
                     self._handover.observe(placement)
+                    # If an input of all placements has changed, every name needs a review.
                     if seen != (seen := (placement.basis, self._handover.empties)):
                         self._pending |= dict.fromkeys(catalog.names())
                     awaited = [name for name in changed if catalog.offers(name)]  # a client waits for these
@@ -84,6 +85,7 @@ class Replicator:
         self._postponed = {}
 
     def _take(self, name: Name, placement: Placement, tasks: asyncio.TaskGroup) -> None:
+        """Start the copies that this node should make of a name's offers and of its winning record."""
         me, catalog = self._reports.me, placement.catalog
         winner, offers = catalog.winners.get(name), catalog.offers(name)
         wanted = [each for each in offers if placement.is_offered_to(me, each)]
@@ -94,6 +96,7 @@ class Replicator:
         self._copier.copy_only(name, wanted, offers, tasks)
 
     async def _drop(self, name: Name, placement: Placement) -> None:
+        """Delete this node's copy of a name if the placement says so, or if the copy is broken and superseded."""
         winner, held = placement.catalog.winners.get(name), self._directory.records.get(name)
         if winner is None:
             return

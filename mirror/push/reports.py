@@ -110,12 +110,13 @@ class Reports:
         """Publish all keys again if gossip has dropped any because this node had too many."""
         if self.is_index_full:
             self.is_index_full = False
-            self.accept(False)
+            self.accept(False)  # `Handover.announce` accepts copies again if all keys fit now
             self._add(map(object_key, self._directory.blobs.sizes))
             self._add(object_key(digest, Kind.MANIFEST) for digest in self._directory.blobs.manifests)
             self._add(chain.from_iterable(self._published.values()))
 
     def _publish_held(self, name: Name) -> None:
+        """Publish what this node's directory has for a name: its current record and its replaced images."""
         replaced = (each for each in self._directory.replaced if each.name == name)
         keys = {Report(State.RETAINS, "", each).key for each in replaced if each not in self._directory.removed}
         if (held := self._directory.records.get(name)) is not None:

@@ -49,11 +49,11 @@ class Repositories:
         self._reading = asyncio.Lock()
 
     def records(self, repository: Repository) -> list[Record]:
-        """The live records of a repository."""
+        """The current records of a repository, without tombstones."""
         return [record for each in _spellings(repository) for record in self._reports.catalog.in_repository(each)]
 
     def tagged(self, name: Name) -> list[Record]:
-        """The live records of a tag."""
+        """The current record of a tag, once for each spelling of its repository that has one."""
         found = (self._reports.catalog.find(Name(each, name.reference)) for each in _spellings(name.repository))
         return [record for record in found if record]
 
@@ -124,7 +124,10 @@ class Repositories:
         return found
 
     async def read(self, repository: Repository, digest: Digest) -> bytes:
-        """A manifest from this node or a holder. Raises `SourceError`."""
+        """Return a manifest from this node or a holder, and cache its children.
+
+        Raises `SourceError` and `InvalidManifestError`.
+        """
         content = await self._copies.open(Request(repository, Kind.MANIFEST, digest))
         data = await read_all(content.body, MANIFEST_BYTES_MAX)
         manifest = Manifest.parse(data)
@@ -141,11 +144,10 @@ class Repositories:
                 await self.read(repository, digest)
 
     async def keep_blob(self, repository: Repository, digest: Digest) -> None:
-        """Keep a blob so that a later manifest can list it, even if its image is removed meanwhile. Raises
-        `SourceError`.
+        """Keep a blob so that a later manifest can list it, even if its image is removed meanwhile.
 
-        If another node has the blob, this sends it a HEAD, which makes that node keep the blob
-        (`mirror.push.source.ForPeers`).
+        If only other nodes have the blob, this sends a HEAD to one of them, which then keeps the blob
+        (`mirror.push.source.ForPeers`). Raises `SourceError`.
         """
         if not self._reports.exists(digest):
             raise NotFoundError(f"{digest} was not pushed")
@@ -153,7 +155,7 @@ class Repositories:
         self._directory.blobs.touch(digest)
 
     async def keep_image(self, repository: Repository, root: Digest) -> None:
-        """Call `keep_blob` for a manifest and for all objects that it lists. Raises `SourceError`."""
+        """Call `keep_blob` for a manifest and for the pushed objects that it lists. Raises what `read` raises."""
         objects = {root}
         for digest in await self.below(repository, root):
             if self._reports.exists(digest, Kind.MANIFEST):

@@ -76,7 +76,10 @@ class _Copier:
         self.missing: list[str] = []
 
     def copy(self, root: Digest) -> Manifest | None:
-        """Write a manifest and all that it lists. Returns the image manifest for this machine, or else the first."""
+        """Write a manifest and all that it lists.
+
+        Returns the image manifest for this machine's platform, or else the first one, or None if there is none.
+        """
         self._write(root)
         present = []
         for entry, manifest in walk_all_images(self._write_if_present, root):

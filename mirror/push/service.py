@@ -1,4 +1,8 @@
-"""Puts the parts of this package together for `mirror.app`."""
+"""Builds the parts of this package, and offers them to `mirror.app`.
+
+`PushService` owns this node's directory and its replication. It provides the middleware that accepts pushes (`api` and
+`drain`), the sources that serve pushed images to clients and peers, and the list of images for the local API.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +139,7 @@ class PushService:
         await self.replica.hand_over(self._settings.grace_s)
 
     def upstream(self, *args: Any, **kwargs: Any) -> Upstream:
-        """Build an `Upstream` from these arguments, which serves the registries that accept pushes from the cluster."""
+        """Build an `Upstream` from these arguments. For a registry that accepts pushes, it reads from the cluster."""
         return PushedOrUpstream(self._images, *args, **kwargs)
 
     def for_clients(self, pull: Source, mirror: Source, lists: Lists) -> ForClients:
@@ -156,7 +160,10 @@ class PushService:
         return self._directory.reader
 
     def digest_of_tag(self, image: str) -> str | None:
-        """Return a pushed tag's digest on this node, "" if it is unknown, or None if the image is not a pushed tag."""
+        """Return the digest of a pushed tag, as far as this node knows.
+
+        Returns "" if the tag is unknown, and None if `image` names a digest or a registry that accepts no pushes.
+        """
         named, tag = parse_image_name(image)
         repository = self.registries.find(named)
         if repository is None or not isinstance(tag, Tag):

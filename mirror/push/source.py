@@ -118,6 +118,7 @@ class PushedImages:
             record = self._reports.catalog.find(name)
             if record is None or record.digest is None:
                 raise NotFoundError(f"{name} was not pushed, was removed or has expired; see `skvaller images`")
+            # Gossip may know of a newer push whose record this node lacks. Do not serve the older image then.
             if not self._reports.exists(record.digest) or self._commits.last_push_ms(name) > record.version:
                 raise UnavailableError(f"all nodes that hold {name} are down; start one of them or push it again")
             digest = record.digest
@@ -153,9 +154,9 @@ class PushedImages:
 
 
 class PushedOrUpstream(Upstream):
-    """An `Upstream` that serves the registries that accept pushes from the cluster.
+    """An `Upstream` that reads from the cluster's pushed images if the request's registry accepts pushes.
 
-    Their names are never looked up in DNS.
+    Requests for other registries go to those registries as usual.
     """
 
     def __init__(self, images: PushedImages, *args: Any, **kwargs: Any) -> None:
@@ -191,7 +192,11 @@ class PushedOrUpstream(Upstream):
 
 
 class ForClients:
-    """The client port's `Source` and `Lists`. Pushed names bypass the mirroring rules, which `mirror` applies."""
+    """The client port's `Source` and `Lists`.
+
+    A pushed image is read from this node's directory, or else through `pull`, and so bypasses the mirroring rules.
+    Requests for other registries go to `mirror`, which applies those rules, and to `lists`.
+    """
 
     def __init__(self, images: PushedImages, pull: Source, mirror: Source, lists: Lists) -> None:
         self._images = images

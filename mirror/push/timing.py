@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """All durations of replication, in seconds."""
+    """The intervals and timeouts of replication, in seconds."""
 
     poll_s: float = 0.1
     """How often the gossiped reports are checked for changes. A push waits for about four such checks."""
@@ -29,7 +29,7 @@ class Timing:
     confirm_s: float = 60.0
     """How long a push waits for a second copy, in addition to the time that `confirm_bytes_per_s` allows."""
     confirm_bytes_per_s: int = 2_000_000
-    """The assumed rate of copying. A push waits one more second for each this many bytes of the image."""
+    """The assumed rate of copying. The image's size divided by this rate is added to `confirm_s`."""
     removal_s: float = 2.0
     """The maximum time that a removal waits for all holders to delete the image."""
     joining_s: float = 5.0

@@ -10,6 +10,8 @@ replaces the realm with a URL on the agent. The agent then sees the credentials 
     other credentials in a form (POST)  redirects it
     other credentials in a header       fetches the token with them, since clients drop headers on a redirect
 
+The agent fetches a token only for a GET. It answers such a POST with 404, after which clients send a GET.
+
 The agent's URL contains the registry's realm and a MAC of it. So a client cannot make the agent contact a server of the
 client's choice, and the agent keeps no state that a restart could lose.
 
@@ -82,6 +84,7 @@ class TokenGuard:
         """Return the headers with a bearer challenge that names the agent's realm.
 
         The challenge is rebuilt rather than edited, because a client might find a second realm in the registry's text.
+        A bearer challenge that cannot be rebuilt is dropped.
         """
         bearers = [value for name, value in headers if name == _CHALLENGE and b"bearer" in value.lower()]
         others = [(name, value) for name, value in headers if name != _CHALLENGE or value not in bearers]
@@ -101,6 +104,7 @@ class TokenGuard:
         return [(_CHALLENGE, f"Bearer {text}".encode()), *others]
 
     async def _answer_token_request(self, http: Request) -> Response:
+        """Answer a request to the agent's realm, as the table in the module's docstring says."""
         mac, _, sealed = http.scope["path"].removeprefix(REALM_PATH).partition("/")
         if not any(hmac.compare_digest(mac.encode(), _mac(key, sealed).encode()) for key in self._keys):
             return _refusal(404, "no registry of this cluster has named this token server")

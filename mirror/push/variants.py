@@ -1,4 +1,7 @@
-"""The platforms of an image, and the indexes that `skvaller load` makes from them. Nothing here does I/O."""
+"""Lists the platforms of an image, and builds the indexes that `skvaller load` makes from them.
+
+A *variant* is one image manifest of an image: that of a platform, an attestation or an artifact. Nothing here does I/O.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ def variants(root: Digest, read: Callable[[Kind, Digest], bytes], has: Callable[
 
     found: dict[Digest, Variant] = {}
     for entry, manifest in walk_all_images(parse, root):
-        if entry.digest in found or (manifest and manifest.media_type in _INDEXES):  # such an index lists no image
+        if entry.digest in found or (manifest and manifest.media_type in _INDEXES):  # an index that lists nothing
             continue
         descriptor = dict(entry.descriptor or own)
         if manifest and not descriptor.get("platform"):
@@ -109,6 +112,7 @@ def subject_of_tag(tag: str) -> Digest | None:
 
 
 def _platform_field(manifest: Manifest, read: Callable[[Kind, Digest], bytes]) -> dict[str, Any]:
+    """Return a descriptor's `platform` field, read from the image's configuration, or {} if that names no platform."""
     config = manifest.parts[0]
     if manifest.document["config"].get("mediaType") in _CONFIGS and config.size <= MANIFEST_BYTES_MAX:
         with suppress(ValueError, RecursionError):

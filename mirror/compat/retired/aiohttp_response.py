@@ -1,4 +1,7 @@
-"""Reads an object from a response of aiohttp, through `mirror.compat.retired.streamed_body`."""
+"""Reads an object from a response of aiohttp, through `mirror.compat.retired.streamed_body`.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The state of one request while it looks for a source: how long it has waited, and which peers have failed it."""
+"""The state of one request while it looks for a source: how long it has waited, and which peers have failed it.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +53,7 @@ log = logging.getLogger("mirror.herd.source")
 class Attempt:
     """One request's search for a source.
 
+    - `object`, `known` and `absent` are passed to the coordinator (`mirror.p2p.coordination.messages.Claim`).
     - `offset` is the position in the object from which bytes are needed.
     - `begun_at` is the event loop's time when the request began.
     - `lost` maps each member that broke off or did not respond to the time when that was last seen.
@@ -133,7 +137,7 @@ class Attempt:
         self.idle_s = self.waited_s()
 
     def end(self, end: End, *, retry_s: float = 0.0, registry: bool = False) -> None:
-        """Release all leases. See `messages.Release` for the arguments."""
+        """Release all leases. See `mirror.p2p.coordination.messages.Release` for the arguments."""
         for lease in self.leases.values():
             lease.end(end, retry_s=retry_s, registry=registry)
         self.leases.clear()

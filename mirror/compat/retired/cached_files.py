@@ -5,6 +5,8 @@ RWF_NOWAIT reads only from the page cache. Both take a few microseconds, while u
 
 The functions return None if the data is not cached, or if the kernel or the container's seccomp filter is too old for
 these calls. The caller must then use a thread.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

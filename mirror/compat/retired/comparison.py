@@ -2,6 +2,8 @@
 
 A low rate alone proves little: this node's link may be full, its machine busy, or the whole network slow. A
 simultaneous download from another peer is affected in the same way, so it serves as the baseline.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

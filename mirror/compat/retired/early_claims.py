@@ -6,6 +6,8 @@ arrives, the verdict is already here or on its way, so the lease does not delay 
 A lease that no client uses within `EXPECTED_S` is released, because other nodes would otherwise wait for a leader that
 has not started. Callers should claim only small objects early. The download of a large object may have to queue, and
 all nodes would then depend on the first node that got the manifest.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

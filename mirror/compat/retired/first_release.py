@@ -130,7 +130,7 @@ class Metrics(metrics.Metrics):
 
 
 def crowded(self: Herd, request: Request | Digest | None = None, *, digest: Digest | None = None) -> bool:
-    """`Herd.has_few_holders`, which took a blob's digest in the first release."""
+    """`Herd.crowded`, the former name of `has_few_holders`. It also takes a blob's digest, as in the first release."""
     wanted = request or digest
     if isinstance(wanted, Digest):
         wanted = Request(Repository("docker.io", "any"), Kind.BLOB, wanted)  # holders are found by digest alone

@@ -3,6 +3,8 @@
 `asyncio.timeout` looks up the task and sets a timer up front, which takes as long as finding a blob in the store. Here
 the coroutine runs its first step without a timer. If it suspends, the rest runs under `asyncio.timeout`, with the same
 cancellation behaviour.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Entries are keyed by digest, so they never become stale. The caller must still check on every request that the store has
 the object and that the client may read it.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

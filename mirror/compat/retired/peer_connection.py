@@ -76,7 +76,10 @@ class Connection(Protocol):
 
 
 async def connect(place: Place, tls: ssl.SSLContext | None, within_s: float = CONNECT_S) -> Connection:
-    """Connect to the peer at the endpoint `place` within `within_s`. Raises `UnavailableError`."""
+    """Connect to the peer at the endpoint `place`. Raises `UnavailableError`.
+
+    `within_s` limits the TCP connect, and `HANDSHAKE_S` the TLS handshake.
+    """
     if place[0] == "https" and tls is None:
         raise UnavailableError("it speaks TLS, for which this agent has no certificate")
     plain = await open_socket(place, within_s)

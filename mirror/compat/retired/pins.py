@@ -1,4 +1,7 @@
-"""Methods with which earlier releases freed the space of pinned layers."""
+"""Released methods of the containerd store that freed the space of pinned layers. The agent no longer calls them.
+
+`mirror.compat.released.Method` attaches each function to the class of its `self`.
+"""
 
 from __future__ import annotations
 

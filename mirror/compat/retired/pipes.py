@@ -2,6 +2,8 @@
 
 Creating and enlarging a pipe costs more than relaying a small object, so idle pipes are reused. The pool is bounded
 because the kernel shrinks new pipes once a user's pipes exceed fs.pipe-user-pages-soft (64 MiB by default).
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 On slow links every connection has only a few bytes per tick. Handing each to a thread separately costs several times as
 much as processing the bytes. The thread runs only while there are jobs, and wakes the event loop once per batch.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

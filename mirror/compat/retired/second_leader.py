@@ -6,6 +6,8 @@ it renews its lease.
 
 Each node keeps its registry connection until it has bytes from its rival, so a failed attempt to switch loses nothing.
 A node reads nothing from the registry during an attempt. So if both try at once, only the node that is behind succeeds.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

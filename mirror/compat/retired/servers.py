@@ -5,10 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from mirror.app.agent import (
-    Agent,
-    Task,
-)
+from mirror.app.agent import Agent, Task
 from mirror.app.services import create_services
 from mirror.p2p.cluster.rejection_log import RejectionLog
 from mirror.p2p.discovery.join_diagnosis import JoinMonitor

@@ -7,6 +7,8 @@ node does request the object, there are two cases:
   again from its first byte, and the reader switches to that transfer. Otherwise the holder would send the whole object
   twice.
 - The node wants pieces. It gets the beginning elsewhere, and the rest of the object becomes a transfer.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ class StraightBody:
         self._began_at = asyncio.get_running_loop().time()
 
     def restart(self) -> Request | None:
-        """Return the request for a transfer from the first byte, or None if it is too late to restart."""
+        """Return the request for a transfer from the first byte, or None if it is too late or pieces are wanted."""
         stream, gaps = self._content.stream, self.request.gaps
         if stream is None or (gaps is not None and gaps.wanted):
             return None
@@ -153,4 +155,4 @@ class _PiecesBody:
             raise UnavailableError(self._piece.failure or "it was given up")
 
     async def aclose(self) -> None:
-        """Do nothing. Pieces may keep arriving until `Gaps.stop` is called."""
+        """Do nothing. Pieces may keep arriving until `PieceMap.stop` is called."""

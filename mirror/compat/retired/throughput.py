@@ -7,6 +7,8 @@ Spliced bytes never pass through Python. For them the watch reads the kernel's c
 Linux 4.1), and checks a moment later that they were consumed. Under TLS it adds up the sizes of the chunks.
 
 A `RateJudge` decides whether a rate is too low. A source that is too slow is ended as if it had broken off.
+
+The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     images           the images in an OCI layout or in Docker's older format, with their referrers
     tar              the table of contents of a tar file; nothing is ever extracted
-    temporary_copy   copies a pipe to a file, so that it can be read in any order
+    temporary_copy   copies a piped or compressed archive to a file, so that it can be read in any order
     compression      gzip, zstd, xz and bzip2
     writer           writes an archive
     limits           the limits on an archive's size and contents, and the errors of this package

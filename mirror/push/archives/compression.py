@@ -44,6 +44,7 @@ def decompressed(stream: IO[bytes]) -> IO[bytes]:
 
 
 def _checked(decompress: Callable[[IO[bytes]], Iterator[bytes]], stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield the decompressed chunks, and raise `ArchiveError` instead of each decompressor's own errors."""
     try:
         yield from decompress(stream)
     except EOFError as error:
@@ -59,7 +60,9 @@ def _chunks(file: Any) -> Iterator[bytes]:
         yield chunk
 
 
-def _with(opener: Callable[[IO[bytes]], Any]) -> Callable[[IO[bytes]], Iterator[bytes]]:
+def _decompressor(opener: Callable[[IO[bytes]], Any]) -> Callable[[IO[bytes]], Iterator[bytes]]:
+    """Turn a function such as `gzip.open` into one that yields the decompressed chunks of a stream."""
+
     def decompress(stream: IO[bytes]) -> Iterator[bytes]:
         with opener(stream) as file:
             yield from _chunks(file)
@@ -77,15 +80,16 @@ def _xz(stream: IO[bytes]) -> Iterator[bytes]:
                 raise EOFError
             yield decompressor.decompress(data, COPY_BYTES)
             data = b""
+        # Another xz stream may follow, after some padding of zeros.
         data = (decompressor.unused_data + stream.read(512)).lstrip(b"\0")
 
 
 _DECOMPRESSORS: Final[dict[str, Callable[[IO[bytes]], Iterator[bytes]]]] = {
     "": _chunks,
-    "gzip": _with(gzip.open),
-    "zstd": _with(zstd.open),
+    "gzip": _decompressor(gzip.open),
+    "zstd": _decompressor(zstd.open),
     "xz": _xz,
-    "bzip2": _with(bz2.open),
+    "bzip2": _decompressor(bz2.open),
 }
 
 
@@ -94,6 +98,8 @@ def _as_file(chunks: Iterator[bytes]) -> IO[bytes]:
 
 
 class _ChunkReader(io.RawIOBase):
+    """A readable file whose bytes come from an iterator of chunks."""
+
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = filter(None, chunks)
         self._rest = memoryview(b"")

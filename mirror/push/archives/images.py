@@ -1,7 +1,14 @@
-"""The images of an archive.
+"""Finds the images in an archive, with their names, manifests, blobs and referrers. Start at `read_archive`.
 
-An archive is an OCI image layout, as a directory or a tar file (Docker 25 and later, podman, buildx, `ctr export`,
-oras, `cosign save`), or has the older format of `docker save` (also crane, ko, kaniko, Jib and Bazel).
+An archive has one of two formats:
+
+- An OCI image layout, as a directory or a tar file, lists its images in `index.json`. Docker 25 and later, podman,
+  buildx, `ctr export`, oras and `cosign save` write it. The images keep their digests. Their manifests are verified
+  here, and their blobs by the agent that receives them.
+- The older format of `docker save` lists its images in `manifest.json`. crane, ko, kaniko, Jib and Bazel write it too.
+  It has no OCI manifests, so this module hashes the layers and builds a manifest for each image.
+
+An archive may come from anywhere, so `mirror.push.archives.limits` bounds the work that it can cause.
 """
 
 from __future__ import annotations
@@ -32,9 +39,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 NAME: Final = "io.containerd.image.name"
+"""The annotation in `index.json` with an image's full name."""
 REFERENCE: Final = "org.opencontainers.image.ref.name"
+"""The annotation with an image's tag. Some tools put the full name there."""
 SUBJECT: Final = "io.containerd.manifest.subject"
+"""The annotation with the digest of a referrer's subject."""
 _COSIGN_KINDS: Final = {"dev.cosignproject.cosign/sigs": "sig", "dev.cosignproject.cosign/atts": "att"}
+"""Maps the `kind` annotation of `cosign save` to the suffix of the tag under which cosign looks for the entry."""
 _LAYER: Final = "application/vnd.oci.image.layer.v1.tar"
 _REFERENCE_AT_END: Final = re.compile(r"(:[^:/@]*)?(@[^@]*)?$")
 _IMAGE_ID: Final = re.compile(r"(?:sha256:)?([0-9a-f]{64})(?:\.json)?")
@@ -137,6 +148,7 @@ class _Directory:
 
     def size(self, name: str) -> int | None:
         file = self._path / name
+        # Docker's manifest.json counts as missing, because the paths in it could lead out of the directory.
         return file.stat().st_size if name != "manifest.json" and file.is_file() else None
 
     def open(self, name: str) -> IO[bytes]:
@@ -148,15 +160,18 @@ class _MissingError(ArchiveError):
 
 
 class _Reader:
+    """Reads the images of one archive. `wanted` is described at `read_archive`."""
+
     def __init__(self, files: _Directory | Tar, wanted: Callable[[str], bool] | None) -> None:
         self._files = files
         self._wanted = wanted
         self._json = Budget(limits.JSON_BYTES_MAX, "bytes of manifests and configurations")
         self._unpacked = Budget(limits.LAYER_BYTES_FREE, f"bytes in layers that grow {limits.LAYER_RATIO_MAX}-fold")
         self._blobs: dict[str, Blob] = {}
-        self._layers: dict[str, tuple[Blob, str, str]] = {}
+        self._layers: dict[str, tuple[Blob, str, str]] = {}  # the result of `_layer` for each path
 
     def images(self) -> list[Image]:
+        """Return the wanted images. If the archive has both formats, the OCI layout takes precedence."""
         has_index, has_list = (self._files.size(name) is not None for name in ("index.json", "manifest.json"))
         if not (has_index or has_list):
             raise ArchiveError(
@@ -183,6 +198,10 @@ class _Reader:
     # An OCI layout.
 
     def _from_layout(self, entries: list[Any]) -> list[Image]:
+        """Return the wanted images among the `entries` of `index.json`.
+
+        An incomplete image is skipped if it is not wanted, or if it has no name and the archive has complete images.
+        """
         listed = _listed(entries)
         incomplete: dict[Digest, _MissingError] = {}
         for digest, image in listed.items():
@@ -202,8 +221,9 @@ class _Reader:
     def _add(self, image: Image, digest: Digest, depth: int, listed: Budget) -> Digest | None:
         """Add a manifest and all objects that it lists to `image`. Return the manifest's subject.
 
-        Raises `_MissingError` if the archive lacks the manifest or one of its blobs, or if an index has no complete
-        platform. `depth` is the number of nesting levels that are still allowed.
+        Raises `_MissingError` if the archive lacks the manifest or one of its blobs, or if an index lacks some
+        platforms and has no complete one. `depth` is the number of nesting levels that are still allowed, and `listed`
+        counts the entries of the image's indexes.
         """
         data = self._read(blob_path(digest))
         if not digest.matches(data) or not depth:
@@ -256,6 +276,7 @@ class _Reader:
                 images += self._from_docker([entry])
 
     def _from_docker(self, entries: list[Any]) -> list[Image]:
+        """Return the wanted images among the `entries` of `manifest.json`."""
         images = [Image([str(name) for name in each.get("RepoTags") or ()]) for each in entries]
         chosen = [(image, entry) for image, entry in zip(images, entries, strict=True) if self._select(image, None)]
         for image, entry in chosen:
@@ -299,6 +320,7 @@ class _Reader:
             if not compression:
                 return blob, _LAYER, str(blob.digest)
             file.seek(0)
+            # Each compressed byte raises the limit on the unpacked bytes.
             self._unpacked.spend(-size * limits.LAYER_RATIO_MAX)
             try:
                 diff_id, unpacked = _hash(decompressed(file), self._unpacked)
@@ -314,6 +336,7 @@ class _Reader:
     # Files.
 
     def _blob(self, path: str, digest: Digest, size: int) -> Blob:
+        """Return the `Blob` for a file. Raises `ArchiveError` if the file is missing or has another size."""
         files = self._files
         if (actual := self._size(path)) != size:
             raise ArchiveError(f"{digest} has {actual} bytes in the archive, not {size}")
@@ -329,6 +352,7 @@ class _Reader:
         return size
 
     def _read(self, path: str) -> bytes:
+        """Read a JSON file, within the limits on its own size and on that of all such files."""
         if (size := self._size(path)) > MANIFEST_BYTES_MAX:
             raise LimitError(f"{path} has more than {MANIFEST_BYTES_MAX:,} bytes, which is the limit")
         self._json.spend(size)
@@ -337,6 +361,7 @@ class _Reader:
 
 
 def _entries(listed: list[Any] | None) -> list[Any]:
+    """Return a JSON list that may be null. Raises `LimitError` if it has too many entries."""
     Budget(limits.LISTED_MAX, "names").spend(len(listed or ()))
     return listed or []
 
@@ -361,9 +386,10 @@ def _listed(entries: list[Any]) -> dict[Digest, Image]:
 
 
 def _with_referrers(listed: list[Image]) -> list[Image]:
-    """Return the top-level images among a layout's entries, with their referrers attached.
+    """Return the images to load among a layout's entries, with their referrers attached.
 
-    oras also lists each platform of an index, and each referrer, as an entry of its own.
+    oras also lists each platform of an index, and each referrer, as an entry of its own. Such an entry is returned only
+    if it has a name of its own, or if it is a referrer whose subject is not in the archive.
     """
     inner = {digest for each in listed for digest in each.manifests if digest != each.root}
     present = {digest for each in listed for digest in each.manifests}
@@ -375,6 +401,7 @@ def _with_referrers(listed: list[Image]) -> list[Image]:
     links = Budget(limits.LISTED_MAX, "referrers")
     for image in images:
         subjects, seen = list(image.manifests), {image}
+        # The loop extends its own list, so that it also reaches the referrers of referrers.
         for subject in subjects:
             for referrer in by_subject.get(subject, ()):
                 if referrer not in seen:
@@ -386,7 +413,8 @@ def _with_referrers(listed: list[Image]) -> list[Image]:
     for referrer in (each for each in listed if each.subject in present):
         for name in list(referrer.names):
             repository, _, tag = name.rpartition(":")
-            if subject_of_tag(tag) and repository in repositories:  # it follows its subject to another name
+            # Keep only the tag of a name such as app:sha256-HEX.sig, so that it moves with its subject.
+            if subject_of_tag(tag) and repository in repositories:
                 referrer.names.remove(name)
                 referrer.tags.append(tag)
         if referrer.names:
@@ -395,6 +423,7 @@ def _with_referrers(listed: list[Image]) -> list[Image]:
 
 
 def _hash(file: IO[bytes], budget: Budget) -> tuple[Digest, int]:
+    """Return the digest and the size of the rest of a file. Its bytes are counted against `budget`."""
     hasher, size = hashlib.sha256(), 0
     while chunk := file.read(limits.COPY_BYTES):
         budget.spend(len(chunk))

@@ -1,4 +1,8 @@
-"""The limits for reading an image archive. They keep `skvaller load` within the memory of the agent's container."""
+"""The limits for reading an image archive, and the errors of this package.
+
+`skvaller load` often runs in the agent's container. The limits keep a damaged or malicious archive from exhausting that
+container's memory, disk or CPU time.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +11,11 @@ from typing import Final
 COPY_BYTES: Final = 1024 * 1024
 """The number of bytes that are read or copied at a time."""
 UNPACKED_BYTES_MAX: Final = 1_000_000_000_000
-"""The maximum size of the temporary copy of a piped or compressed archive, unless the caller sets a lower limit."""
+"""The maximum size of an uncompressed tar archive. It is also the default limit for the archive's temporary copy."""
 ENTRIES_MAX: Final = 32_768
 """The maximum number of files, directories and links. Docker's older format has four entries for each layer."""
 PATH_BYTES_MAX: Final = 1024
+"""The maximum length of an entry's path, and of a link's target."""
 HEADER_BYTES_MAX: Final = 64 * 1024
 """The maximum size of one entry's tar headers, with long names, extended attributes and the map of a sparse file."""
 HEADERS_BYTES_MAX: Final = 48_000_000
@@ -26,13 +31,15 @@ LINKS_MAX: Final = 8
 WINDOW_BYTES_MAX: Final = 130 * 1024 * 1024
 """The memory limit of the xz decompressor, twice what `xz -9` needs. zstd has a similar limit of its own."""
 LISTED_MAX: Final = 8192
-"""The maximum number of entries in `index.json` or `manifest.json`."""
+"""The maximum number of entries in `index.json` or `manifest.json`, and of the referrers of all images together."""
 JSON_BYTES_MAX: Final = 64_000_000
 """The maximum total size of all manifests and configurations. One that is listed twice counts twice, because it is read
 twice.
 """
 LAYER_BYTES_FREE: Final = 2_000_000_000
-"""The total number of bytes that layers may unpack to, in addition to what `LAYER_RATIO_MAX` allows."""
+"""The total number of bytes that the layers in Docker's older format may unpack to, in addition to what
+`LAYER_RATIO_MAX` allows.
+"""
 LAYER_RATIO_MAX: Final = 1100
 """The factor by which compressed layers may grow when they are unpacked for verification. gzip reaches 1,032."""
 
@@ -53,7 +60,9 @@ class Budget:
         self.left = limit
 
     def spend(self, amount: int) -> None:
-        """Add `amount` to the total. Raises `LimitError` if the total is then above the limit."""
+        """Add `amount`, which may be negative, to the total. Raises `LimitError` if the total is then above the
+        limit.
+        """
         self.left -= amount
         if self.left < 0:
             raise LimitError(f"the archive has more than {self._limit:,} {self._what}, which is the limit")

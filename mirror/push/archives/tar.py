@@ -41,6 +41,7 @@ class Tar:
         except (tarfile.TarError, ValueError, OverflowError, IndexError, RecursionError) as error:
             is_cut = "unexpected end" in str(error) or "truncated" in str(error)
             raise ArchiveError(limits.CUT if is_cut else f"the tar archive is damaged: {error}") from error
+        # The limits of `_Headers` must not apply to the contents of the files.
         self._tar.fileobj = cast("Any", file)
         file.seek(end)
         self.is_cut = file.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE)
@@ -68,7 +69,10 @@ class Tar:
         return file
 
     def release(self, name: str, size: int) -> None:
-        """Free the first `size` bytes of a file in the temporary copy. The file cannot be opened again."""
+        """Free the first `size` bytes of a file in the temporary copy. The file cannot be opened again afterwards.
+
+        Does nothing for a sparse file, or if there is no temporary copy.
+        """
         member = self._find(name)
         if self._copy and member is not None and member.sparse is None:
             self._released.add(member.offset_data)
@@ -99,6 +103,7 @@ class Tar:
         return tar.offset
 
     def _find(self, name: str) -> tarfile.TarInfo | None:
+        """Return the entry of a regular file, following symbolic and hard links within the archive."""
         for _ in range(limits.LINKS_MAX):
             member = self._members.get(posixpath.normpath(name))
             if member is None or not (member.issym() or member.islnk()):
@@ -135,6 +140,7 @@ class _Headers:
 
 
 def _is_plain_file(stream: IO[bytes]) -> bool:
+    """Whether a stream can be read in place: it is seekable, at its start, and not compressed."""
     if not stream.seekable() or stream.tell():
         return False
     head = stream.read(MAGIC_BYTES)

@@ -1,8 +1,8 @@
 """Copies a stream to a temporary file, so that `skvaller load` can seek in it: most archives have the manifest last.
 
 The copy grows only as far as it is read, so a file that is not an archive is refused after its first block. The copy
-shrinks again as the layers are sent to the agent. The temporary copy and the agent's stored blobs therefore need little
-more than the archive's size together.
+shrinks again as the layers are sent to the agent (`release`). So the copy and the agent's blobs together need little
+more space than the uncompressed archive.
 """
 
 from __future__ import annotations
@@ -86,13 +86,14 @@ class TemporaryCopy:
                 pages.madvise(mmap.MADV_REMOVE)
 
     def _copy_until(self, end: int) -> None:
+        """Extend the copy to `end` bytes, or to the end of the stream if that comes first."""
         if end > self._bytes_max:
             raise LimitError(
                 f"the archive unpacks to more than {self._bytes_max:,} bytes, which is the limit; {_ADVICE}"
             )
         while self._length < end and (chunk := self._stream.read(min(COPY_BYTES, end - self._length))):
             try:
-                if self._length + len(chunk) > self._allowed:  # again for each megabyte, since others write too
+                if self._length + len(chunk) > self._allowed:  # Check once per megabyte: other programs write too.
                     self._guard.check(self._directory, end - self._length, files=0)
                     self._allowed = self._length + COPY_BYTES
                 rest = memoryview(chunk)
