@@ -1,8 +1,8 @@
 """The disk guard: how much the agent may write without harming the node.
 
-A kubelet evicts pods when its disk is short of space or inodes, and it cannot delete what the agent wrote. So every
-writer asks the guard first, and the guard keeps the amount in the setting `disk_free_min` free. The default is a share
-of the disk, slightly above a kubelet's default thresholds. Without a kubelet the default is at most
+A kubelet evicts pods when its disk is short of space or inodes, and it cannot delete what the agent wrote. So the agent
+asks the guard before it writes content, and the guard keeps the amount in the setting `disk_free_min` free. The default
+is a share of the disk, slightly above a kubelet's default thresholds. Without a kubelet the default is at most
 `FREE_BYTES_WITHOUT_KUBELET`, so that a large disk that is 90 % full stays usable.
 
 Measuring a directory calls `statvfs`, which can block. So code on the event loop runs `Disk.of` in a thread, and passes
@@ -41,8 +41,8 @@ _MB: Final = 1_000_000
 class DiskGuard:
     """Decides whether a write fits.
 
-    `free_min` is the setting `disk_free_min`. `kubelet` says whether this machine has a kubelet. If it is None, the
-    guard checks that at each call.
+    `free_min` is the setting `disk_free_min`. If it is 0, no inodes are kept free either. `kubelet` says whether this
+    machine has a kubelet. If it is None, the guard checks that at each call.
     """
 
     def __init__(self, free_min: FreeMin = "auto", *, kubelet: bool | None = None) -> None:

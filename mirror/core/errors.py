@@ -108,7 +108,7 @@ class FullError(UnavailableError):
 
 
 class OverQuotaError(UnavailableError):
-    """The registry is rate limiting: it sent 429, or 503 with Retry-After."""
+    """The registry is rate limiting: it sent 429, or a server error with Retry-After."""
 
 
 class NoSourceLeftError(UnavailableError):
@@ -147,7 +147,7 @@ class CorruptError(UnavailableError):
 
 @dataclass(eq=False)
 class RefusedError(SourceError):
-    """The registry refused this client. Its response is returned unchanged, and never shared with other clients.
+    """The registry refused this client. Its response is passed on to that client, and never shared with other clients.
 
     `headers` are those that the client needs to react, such as the complete WWW-Authenticate challenge.
     """

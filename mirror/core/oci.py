@@ -231,7 +231,9 @@ class ByteRange:
 
     @classmethod
     def parse(cls, header: str | None) -> ByteRange | None:
-        """Parse a Range header. Returns None for any that RFC 9110 lets a server ignore, such as multiple ranges."""
+        """Parse a Range header. Returns None if it is missing or invalid, or has several ranges. RFC 9110 lets a server
+        ignore such a header.
+        """
         unit, separator, spec = (header or "").partition("=")
         if unit.strip().lower() != "bytes" or not separator:
             return None
@@ -286,7 +288,7 @@ def check_json_size(data: bytes) -> bytes:
 
 
 def manifest_media_type(data: bytes) -> str | None:
-    """Return a manifest's media type from its bytes, or None if they are not a manifest.
+    """Return a manifest's media type from its bytes, or None if they do not show one.
 
     Content stores do not keep media types. The type comes from the `mediaType` field if there is one, and otherwise
     from the document's structure, as image-spec's "Compatibility" notes describe.

@@ -83,7 +83,7 @@ def read_address(text: str) -> str:
 
 
 def read_seed(text: str) -> str:
-    """Parse the address of another agent, and return it as `host:port`. The default port may be omitted."""
+    """Parse the address of another agent, and return it as `host:port`. If it has no port, `ROUTER_PORT` is added."""
     with suppress(ValueError):
         return f"[{IPv6Address(text[1:-1] if text.startswith('[') and text.endswith(']') else text)}]:{ROUTER_PORT}"
     if _HOST_NAME.fullmatch(text):

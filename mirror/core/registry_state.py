@@ -1,4 +1,4 @@
-"""Whether this node can pull from a registry."""
+"""The states that a registry can have, as seen from this node. They are defined here because metrics use them too."""
 
 from dataclasses import dataclass
 from enum import Enum

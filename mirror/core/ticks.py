@@ -12,8 +12,8 @@ from gossip.protocol.ticks import next_tick
 
 
 def to_tick(period_s: float) -> float:
-    """Return the seconds until the next multiple of `period_s` on the wall clock. Just after a multiple, that is a
-    whole period.
+    """Return the seconds until a coming multiple of `period_s` on the wall clock: between half a period and one and a
+    half.
     """
     now = time.time()
     return next_tick(now, period_s) - now

@@ -69,8 +69,8 @@ def is_refused(text: str) -> bool:
 class AddressGuard:
     """Resolves names in `resolve`, and checks the resulting addresses in `open_socket`.
 
-    `configured` returns the URLs that the operator set, and is called for each decision. aiohttp can use the guard too,
-    through `resolver` and the middleware `check_request`.
+    `configured` returns the URLs that the operator has currently set. `resolver` and `check_request` let aiohttp use
+    the guard. Only code written for earlier releases does that.
     """
 
     def __init__(self, configured: Callable[[], Iterable[str]]) -> None:

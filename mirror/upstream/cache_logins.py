@@ -3,9 +3,11 @@
 A *cache* is a configured endpoint of a registry on another host than the registry's own. The agent logs in there on
 behalf of clients that bring no credentials, so every client on the node can pull whatever that login may pull.
 
-The password and its tokens go only to the cache. A token server on another host or port gets the password only if the
-file has the same login for that server. The login is never used for a protected registry (one that authorizes each
-client), for a cache on the host of such a registry, or to prove that an object is public.
+The password goes only to the cache and its token server, and the tokens only to the cache. A token server on another
+host or port gets the password only if the file has the same login for that server.
+
+The login is never used for a protected registry (one that authorizes each client), for a cache on the host of such a
+registry, or to prove that an object is public.
 """
 
 from __future__ import annotations
@@ -76,7 +78,7 @@ class CacheLogins:
 
     @property
     def refusing(self) -> list[str]:
-        """The hosts of the caches whose latest answer was a refusal for lack of a login."""
+        """The hosts of the caches that count as refusing the agent for lack of a login (see `refused`)."""
         return [host for host, cache in self._caches.items() if cache.refuses]
 
     def served(self, endpoint: Endpoint) -> None:

@@ -1,8 +1,9 @@
-"""A DNS cache for registry names, so that unresponsive name servers delay only one pull.
+"""A DNS cache for registry names, so that unresponsive name servers do not delay every pull.
 
-The first request waits up to `ANSWER_S_MAX`, and the lookup continues in the background. Until a lookup ends, later
-requests get the last known addresses immediately, or fail immediately if there are none. The runtime then uses its own
-resolver, which may work.
+A request waits up to `ANSWER_S_MAX` for a lookup, which then continues in the background. The request gets the last
+known addresses, or fails if there are none. After a failure the runtime uses its own resolver, which may work.
+
+Once a lookup has been too slow, further requests for that name do not wait for it at all.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ The reader sees one ordered body. A download starts as a *stream*: the single re
 
 | event | the download |
 |---|---|
-| the stream reaches the first range | closes the stream, if the range has begun and their overlapping bytes match |
+| the stream reaches the first range | closes the stream, or drops the ranges if they cannot replace it |
 | the ramp is back at one connection, or no memory is left | continues in one stream after the last range |
 | a range lags far behind the others | requests the rest of that range again, on another connection |
 | all ranges together are slower than the stream was | drops them, and continues in one stream |

@@ -100,6 +100,7 @@ def moved(piece: Chunk) -> int:
 
 async def read_piece(piece: Chunk) -> AsyncGenerator[bytes, None]:
     """Read a chunk into memory, and yield it in parts. The chunk's `sent` counts the bytes that the consumer has taken.
+    The chunk must not be a `PieceMapChunk`.
 
     If the source ends early, this sets the chunk's `failure` and returns without an exception. The body's generator
     detects the failure when it continues.

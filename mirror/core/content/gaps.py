@@ -31,7 +31,10 @@ class GapFile(Protocol):
 
 
 class PieceMap:
-    """The pieces of an object of `size` bytes, and the file that they go into."""
+    """Records which pieces of a blob of `size` bytes are in `file`, and where they came from.
+
+    The piece downloader, the transfer's writer and its readers share one piece map, and wake each other through it.
+    """
 
     wanted = False
     """Whether many nodes want the blob, so that pieces are better than a stream from one peer."""
@@ -43,11 +46,14 @@ class PieceMap:
         self.pieces = Pieces(size)
         self.closed = False
         self.in_order = False
-        """Whether a single response delivers the rest of the blob in order, so that no pieces are requested."""
+        """Whether no pieces are requested, because a single response delivers the rest of the blob or the map is
+        closed.
+        """
         self.on_wanted: Callable[[], None] = lambda: None
         self.sources: dict[int, str] = {}
         """For each piece that is arriving, the peer that sends it."""
         self.last_source = ""
+        """The peer that most recently began to send a piece."""
         self.givers: dict[int, Sequence[str]] = {}
         """For each piece, the members from which its bytes originate, as its sender reports them."""
         self.relays: set[str] = set()
@@ -99,7 +105,7 @@ class PieceMap:
         self.ring()
 
     def want(self) -> None:
-        """Record that other nodes want the blob too, and that no peer streams it to them."""
+        """Record that another node wants pieces of the blob. The first call also calls `on_wanted`."""
         if not self.wanted:
             self.wanted = True
             self.on_wanted()
@@ -129,11 +135,13 @@ class PieceMap:
 
     def resume(self) -> None:
         """Accept pieces again after `stop`."""
+        # The stream that has ended left its last piece marked as arriving (`written`).
         if self.in_order and self.pieces.first in self.pieces.coming:
             self.pieces.end(self.pieces.first)
         self.in_order = False
 
     def _has(self, piece: int) -> int:
+        """Return the position in the blob up to which a piece has arrived."""
         pieces, start = self.pieces, piece * self.pieces.piece_bytes
         if piece >= pieces.count or pieces.here >> piece & 1:
             return start + (pieces.size_of(piece) if piece < pieces.count else 0)

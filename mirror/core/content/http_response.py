@@ -143,7 +143,9 @@ def read_descriptor(request: Request, response: Head) -> Descriptor | None:
 
 
 def read_media_type(request: Request, response: Head) -> str:
-    """Return the media type that the server reports for a manifest. A blob is always `OCTET_STREAM`."""
+    """Return the media type that the server reports for a manifest, or `OCTET_STREAM` if it is invalid. A blob is
+    always `OCTET_STREAM`.
+    """
     media_type = response.headers.get("Content-Type", "").partition(";")[0].strip()
     return OCTET_STREAM if request.kind is Kind.BLOB or not _MEDIA_TYPE.fullmatch(media_type) else media_type
 

@@ -16,7 +16,7 @@ from mirror.core.oci import Digest, InvalidReferenceError, Kind, check_json_size
 
 
 class Listed(NamedTuple):
-    """An object that a manifest lists. `size` is in bytes, or None if the manifest states no valid size.
+    """An object that a manifest lists. `size` is in bytes, or None if the manifest states no positive size.
 
     If `elsewhere` is true, the object has URLs of its own and may be missing from the manifest's repository.
     """

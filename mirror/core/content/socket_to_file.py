@@ -3,8 +3,8 @@
 Waking the event loop, a thread and each reader for every few packets would cost more CPU than moving the bytes. So the
 bytes are moved in batches, in two steps:
 
-1. *Gather.* The event loop waits until many bytes have collected in the socket, or until `GATHER_S` has passed and
-   there is at least one (`readable`). So no thread waits for a slow source.
+1. *Gather.* The event loop waits until many bytes have collected in the socket, or until about `GATHER_S` has passed
+   and there is at least one (`readable`). So no thread waits for a slow source.
 2. *Move.* A thread moves the collected bytes (`receive` or `splice`). If it empties the socket of a fast source, it
    *pauses* for `PAUSE_S` and tries again, which is cheaper than returning to the event loop.
 
@@ -36,9 +36,9 @@ BATCH_S: Final = 0.02
 GATHER_BYTES: Final = 1024 * 1024
 """How many bytes collect in a connection before a thread is started to move them."""
 GATHER_S: Final = 0.2
-"""The time after which a thread is started even if fewer than `GATHER_BYTES` have arrived.
+"""The average time after which a thread is started even if fewer than `GATHER_BYTES` have arrived.
 
-Each node of a chain delays the bytes by up to this time, but less at the start and end of a blob (`worth_waking`). At
+Each node of a chain delays the bytes by about this time, but less at the start and end of a blob (`worth_waking`). At
 50 Mbit/s, a value of 0.03 s would cost three times the CPU.
 """
 GATHER_BYTES_MIN: Final = 64 * 1024

@@ -3,8 +3,8 @@
 - `resolve` returns the `Descriptor` of the object that a reference names, as a HEAD does.
 - `open` returns the `Content` with the object's bytes or a range of them, as a GET does.
 
-Policies are sources that combine other sources, such as `FirstOf` and `mirror.pull.sources.Pull`. Only
-`mirror.pull.oci_api` knows the server side of HTTP.
+Policies are sources that combine other sources, such as `FirstOf` and `mirror.pull.sources.Pull`. A source does not
+send responses: `mirror.pull.oci_api` turns its results and errors into HTTP.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Request:
 
     | field | meaning |
     |---|---|
-    | `authorization` | the client's header, which is sent only to the repository's registry and is never logged |
+    | `authorization` | the client's header, which is meant for the registry or its cache, and is never logged |
     | `left_out` | the peers that failed during this response, and are avoided for the rest of it |
     | `slow` | those peers in `left_out` that were only slow |
     | `missed` | the peers that were tried without success; all copies of a request share the set |
@@ -141,7 +141,7 @@ class Content:
     | `positions` | the byte range of the body; None if the size is unknown, and the body is then the whole object |
     | `origin` | the kind of source: `store`, `peer` or `upstream` |
     | `holder`, `zone` | the name and the zone of the peer, if the source is one |
-    | `source` | the label in metrics: `origin`, `in_flight` (a transfer here) or `peer_in_flight` (a peer's) |
+    | `source` | the label in metrics: as `origin`, or `in_flight` (a transfer here) or `peer_in_flight` (a peer's) |
     | `givers` | the members or sources from which the bytes originate; a resume adds to the list |
     | `relays` | the peers that only passed the bytes on; a resume adds to the list |
     | `lineage` | the peers that the bytes pass through now, nearest first |
@@ -190,7 +190,9 @@ class Source(Protocol):
     async def open(self, request: Request) -> Content:
         """Open an object, or the part of it that `request.range` names. Raises `SourceError`.
 
-        This returns only when the first bytes have arrived, so until then the caller can still choose another source.
+        This normally returns only when the first bytes have arrived, so until then the caller can still choose another
+        source. It may return sooner if those bytes are waiting for their turn in a download that is running.
+
         The result's `positions` are empty if the range lies outside the object (416). With `request.gaps`, they may
         start later than requested, after the pieces that have arrived in the meantime.
         """

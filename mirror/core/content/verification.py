@@ -34,7 +34,7 @@ VERIFY_FIRST_BYTES_MAX: Final = 8 * 1000 * 1000
 each request and delays the first byte.
 """
 IN_MEMORY_BYTES_MAX: Final = 256 * 1024
-"""A blob up to this size is kept in memory instead of a file. Nodes pass it on only when they have all of it."""
+"""A blob up to this size is kept in memory instead of a spool file. Nodes pass it on only when they have all of it."""
 SIZED_S: Final = 5.0
 """How long a blob that may be small is read into memory before it is streamed instead. A higher value verifies more
 slow blobs, but uses more of the time that a client waits for a response (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`).
@@ -49,7 +49,7 @@ def is_hashed_in_transit(request: Request, size: int | None) -> bool:
 
 
 async def open_verified(open_: Callable[[Request], Awaitable[Content]], request: Request) -> Content:
-    """Open an object by digest through `open_`. A small object is verified in memory, unless the caller hashes it.
+    """Open an object by digest through `open_`, and verify it in memory if the module's rules call for that.
 
     Raises `CorruptError` for wrong bytes, and `UnavailableError` for a manifest above the size limit.
     """

@@ -1,6 +1,7 @@
 """Writes requests and parses responses, without I/O. The parser is llhttp, through httptools.
 
-It accepts what Go's client accepts, because a registry that works with containerd must work through the agent.
+The parser tolerates the common faults that Go's client tolerates, because a registry that works with containerd must
+work through the agent.
 
 Source: RFC 9112 sections 6.3 (message body length) and 9.3 (persistence); Go's net/http, `fixLength`.
 """
@@ -52,7 +53,7 @@ class ResponseParser:
         self.status = 0
         self.headers = Headers()
         self.length: int | None = None
-        """The length of the body, if the head states it."""
+        """The length of the body, or None if the head does not show it."""
         self.is_complete = False
         self.keeps_connection = False
         """Whether the connection can be used again after the exact end of this response."""

@@ -49,11 +49,11 @@ class Pool:
         *,
         reuse: bool = True,
     ) -> T:
-        """Run `exchange` on an idle connection to `server`, or on a new one from `connect`. If `exchange` raises, the
-        connection is closed.
+        """Run `exchange` on an idle connection to `server`, or on a new one from `connect`. Without `reuse`, the
+        connection is always new. If `exchange` raises, the connection is closed.
 
         The server may have closed an idle connection just before it was reused. So if a reused connection breaks, the
-        exchange is repeated once on a new one. A timeout or an invalid response is not repeated.
+        exchange is repeated once on a new one. After a timeout or an invalid response, it is not repeated.
         """
         connection = self._take(server) if reuse else None
         while True:

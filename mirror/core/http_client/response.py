@@ -31,8 +31,8 @@ GATHER_BYTES: Final = 512 * 1024
 """How many bytes of a body collect in the socket before they are read, because frequent wake-ups cost more CPU than the
 reading.
 
-The number is lower at both ends of a body, and the wait lasts at most `mirror.core.content.socket_to_file.GATHER_S`. A
-higher value would fill the TCP receive window, which would slow down a distant registry.
+The number is lower at both ends of a body, and the wait ends after about `mirror.core.content.socket_to_file.GATHER_S`.
+A higher value would fill the TCP receive window, which would slow down a distant registry.
 """
 READ_AHEAD_BYTES: Final = 1024 * 1024
 """The size of each read when a blob is fetched as several parallel ranges. It can exceed `GATHER_BYTES` because each

@@ -1,13 +1,13 @@
 """ASGI extensions that let an app send bytes from a file or a socket without reading them.
 
 If `scope["extensions"]` has the name `ZERO_COPY_SEND` or `SPLICE`, the app may send a message of that type instead of
-`http.response.body`. The response must have a Content-Length, and ends with a final `http.response.body`.
+`http.response.body`. The response must have a Content-Length. As usual, it ends with the first message that does not
+set `more_body`.
 
 `ZERO_COPY_SEND` is ASGI's standard "Zero Copy Send". Its keys are:
 
 - `file`: a file descriptor, or an object that has one;
 - `offset` and `count`: the range to send, by default from the file's position to its end;
-- `more_body`: whether more of the body follows;
 - `is_kept`: this project's addition (see `mirror.core.content.chunks.FileChunk`).
 
 `SPLICE` is this project's own extension. Its keys are:
@@ -16,7 +16,7 @@ If `scope["extensions"]` has the name `ZERO_COPY_SEND` or `SPLICE`, the app may 
 - `count`: the number of bytes to send;
 - `silence_s`: how long the socket may deliver nothing while the client is ready for more.
 
-For both types, `send` returns once the kernel has all the bytes, or raises one of the errors below. After
+For both types, `send` returns once it has passed on all the bytes, or raises one of the errors below. After
 `EndedEarlyError` the response is correct so far, and can continue from another source.
 
 `scope["extensions"][SPLICE]` has two functions, which apply to messages of both types:

@@ -31,7 +31,7 @@ UNSEEN_MAX: Final = 4096
 limit, the open descriptors are really counted.
 """
 CONNECTIONS_SHARE: Final = 8
-"""One listener may have at most the descriptor limit divided by this number of connections."""
+"""A listener's connections are limited to the descriptor limit divided by this number."""
 
 log = logging.getLogger("mirror.server.descriptors")
 
@@ -45,8 +45,8 @@ def descriptor_limit() -> int:
 class Descriptors:
     """Tracks how many file descriptors are open.
 
-    Counting them is slow. So this class adds `ANSWER_DESCRIPTORS` to an estimate for each response, and counts only
-    when the estimate is near the limit.
+    Counting them is slow. So this class adds `ANSWER_DESCRIPTORS` to an estimate for each response, and never subtracts
+    from it. When the estimate comes near the limit, a real count replaces it.
     """
 
     def __init__(self) -> None:

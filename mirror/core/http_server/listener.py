@@ -120,7 +120,10 @@ class HttpServer:
             self._zero_copy.close()
 
     def stop(self, grace_s: float | None = None) -> None:
-        """Stop accepting connections, so that `serve` returns. `grace_s` overrides the grace period."""
+        """Make `serve` return after the grace period at the latest. `grace_s` overrides that period.
+
+        The port closes at once, unless the server `drains`.
+        """
         if grace_s is not None:
             self._server.config.timeout_graceful_shutdown = max(1, round(grace_s))
         self._server.stop()

@@ -1,12 +1,14 @@
 """Limits the size of requests, the time that they take to arrive, and the number of connections of a listener.
 
-httptools accepts a request head of any size at any speed. uvicorn waits forever for a client that sends nothing, or
-that stops reading, even during a close. `LimitedProtocol` adds these limits, and `mirror.core.http_server.zero_copy`
-builds on it.
+uvicorn's parser, httptools, accepts a request head of any size at any speed. uvicorn waits forever for a client that
+sends nothing, or that stops reading, even during a close. `LimitedProtocol` adds the missing limits, and
+`mirror.core.http_server.zero_copy` builds on it.
 
 A request that exceeds a limit gets an error response if that is still possible. Its connection is closed, and an
-observer counts it. A full listener closes the connection that has been idle longest, so that idle clients cannot block
-new requests. A few connections are reserved for `/livez` and `/readyz`.
+observer counts it. A request that arrives too slowly is closed and counted without a response.
+
+A full listener closes the connection that has been idle longest, so that idle clients cannot block new requests. A few
+connections are reserved for `/livez` and `/readyz`.
 
 Source: RFC 9110 sections 15.5.14 (413) and 15.5.15 (414), RFC 6585 section 5 (431).
 """

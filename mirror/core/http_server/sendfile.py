@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from mirror.core.content.chunks import FileChunk, SocketChunk
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""The most bytes that are sent in one iteration of the event loop, which takes 0.3 to 0.6 ms.
+"""The most bytes that one sender passes to sendfile(2) in one iteration of the event loop, which takes 0.3 to 0.6 ms.
 
 A higher value delays other requests. Half of this value costs a tenth more CPU per byte, because each send pushes the
 interpreter out of the processor's cache.
@@ -148,7 +148,7 @@ class Sender:
         """Move the bytes that the source has ready into the pipe, and wait if there are none. Return their number.
 
         On a slow link, waking up for each packet would waste CPU. So the first wait lasts until many bytes have
-        arrived, or for `GATHER_S`.
+        arrived, or for `GATHER_S`. Later waits end with the first byte.
         """
         left = piece.length - self.sent
         waited_s = 0.0

@@ -1,9 +1,8 @@
 """An agent's Prometheus metrics. Each agent has its own collector registry, so one test process can run many.
 
-Observers update the metrics: `ListenerObserver` for each HTTP listener, `QuarantineObserver` for suspect content, and
-others for the store, the event loop and the gossip node. A new event needs a counter here, an observer method, and a
-line in `docs/reference/metrics.md`, which a test compares with what an agent exports. The label `face` names the
-listener.
+Other parts report events through the methods of `Metrics`, or through an observer, such as the `ListenerObserver` of
+each HTTP listener. The label `face` names that listener. A new metric also needs a line in `docs/reference/metrics.md`,
+which a test compares with what an agent exports.
 
 Cardinality is bounded: nothing is labelled by peer, image or digest, and at most `REGISTRIES_MAX` registries get a
 label of their own.
@@ -185,7 +184,7 @@ class Metrics:
         return Histogram(f"skvaller_{name}", help_text, labels, buckets=tuple(buckets), registry=self.registry)
 
     def face(self, name: str) -> ListenerObserver:
-        """The observer of one HTTP listener: `client` or `peer`."""
+        """The observer of one HTTP listener, such as `client` or `peer`."""
         return self._listeners.setdefault(name, ListenerObserver(self, name))
 
     def quarantine(self) -> QuarantineObserver:
@@ -411,7 +410,7 @@ def _is_image(answer: ResponseRecord) -> bool:
 
 
 class QuarantineObserver:
-    """Counts suspect and corrupt objects (a `mirror.p2p.peers.quarantine.SuspicionObserver`)."""
+    """Counts the suspect and corrupt objects that `mirror.p2p.peers.quarantine` reports."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics

@@ -1,4 +1,4 @@
-"""The state of each registry (`mirror.upstream.health`), as metrics."""
+"""Exports the state of each registry (`mirror.core.registry_state`) as metrics."""
 
 from __future__ import annotations
 

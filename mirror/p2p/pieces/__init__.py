@@ -12,8 +12,8 @@ spread first without a global plan. It also forwards a piece that it is still re
 the usual rate. Each response names other participants.
 
 **Invariants.** A node uploads a piece only if it has more bytes of that piece than the downloader, so bytes never flow
-in a circle. No uploader waits for a downloader, and no downloader depends on a single uploader. A node always asks for
-the first piece that it lacks.
+in a circle. An uploader does not queue requests, and no downloader depends on a single uploader. Each request for a
+blob includes the node's first missing piece, unless that piece is already arriving.
 
 Pieces are used when all of these conditions hold. Other blobs are streamed from one peer, which costs less CPU.
 

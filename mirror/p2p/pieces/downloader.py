@@ -245,7 +245,9 @@ class PieceDownloader:
         return sorted(downloads, key=lambda each: (len(each.gaps.pieces.coming), each.active_at))
 
     def _ask(self, name: str, downloader: Downloader, requested: _Requested) -> asyncio.Event:
-        """Fetch a piece from a member in the background. The event is set once the member has answered."""
+        """Fetch a piece from a member in the background. The returned event is set once the member has answered, or the
+        request has failed.
+        """
         answered = self._unanswered[name] = asyncio.Event()
 
         def answer() -> None:
@@ -466,7 +468,9 @@ def _read_piece_head(response: PeerResponse, requested: _Requested) -> tuple[_Do
 async def put_into(
     gaps: PieceMap, position: int, answer: Body, gather_s: float = GATHER_S
 ) -> AsyncGenerator[int, None]:
-    """Write a body to the file from `position` on, and yield the length of each write. Raises `OSError`."""
+    """Write a body to the file from `position` on, and yield the length of each write. Raises `OSError`, and what the
+    body raises.
+    """
     async with aclosing(answer.pieces()) as parts:
         async for part in parts:
             if not isinstance(part, SocketChunk):

@@ -1,17 +1,20 @@
-"""The wire format of a request for a piece, and of its response.
+"""The HTTP request with which a node asks a peer for a piece, and the peer's response.
 
     GET /-/pieces?w=registry.test/lib/app@sha256:...,1073741824,12,ffe3,12-524288
 
-A request has one `w` parameter for each of up to `OBJECTS_MAX` blobs, the most needed first. After the repository and
-the digest come these fields (see `mirror.core.content.piece_state.Wanted`):
+The downloader lists the pieces that it lacks, and the uploader picks one of them. A request has one `w` parameter for
+each of up to `OBJECTS_MAX` blobs, the most needed first. After the repository and the digest come these fields (see
+`mirror.core.content.piece_state.Wanted`):
 
 - the blob's size;
 - the number of the first missing piece;
 - a hexadecimal bit mask of the wanted pieces, whose lowest bit stands for that first piece;
-- `piece-offset` for each piece whose download broke off, so that it resumes at that offset;
-- an optional `!`, which marks the first missing piece as urgent.
+- for up to `BEGUN_MAX` pieces whose download broke off, the piece's number and the offset at which to resume
+  (`12-524288`);
+- an optional `!` at the end, which marks the first missing piece as urgent.
 
-`offers=1` says that the downloader has a free upload slot. Everything is in the URL, so the request's MAC covers it.
+A final `offers=1` says that the downloader has a free upload slot. Everything is in the URL, because the signature of a
+peer's request covers the URL (`mirror.p2p.peers.mac`).
 
 The response is a 206 with a range of one blob. `Skvaller-Piece` has that blob's position in the request, from 0. Other
 responses carry no piece:
@@ -20,7 +23,7 @@ responses carry no piece:
 - 503: the uploader has no free upload slot;
 - 410, or any other status: the uploader cannot serve pieces of these blobs, so the downloader should ask for a stream.
 
-Each response names other participants, in `Skvaller-Alternatives`.
+With or without a piece, the uploader names other nodes that take part in the exchange, in `Skvaller-Alternatives`.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class WantedObject:
 
 
 def write_question(objects: Iterable[WantedObject], *, offers: bool) -> str:
-    """The path and query of the request."""
+    """Return the path and query of a request for a piece. `offers` says that this node has a free upload slot."""
     wanted = "&".join("w=" + quote(_write(each), safe="/@:,-!") for each in objects)
     return f"{PATH}?{wanted}{OFFERS if offers else ''}"
 

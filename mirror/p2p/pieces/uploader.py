@@ -86,6 +86,8 @@ class PieceUploader:
     The exception is a request for a popular blob (`STREAMS_MAX`), which gets a 503 that tells it to use pieces.
 
     - `blobs` is the app that serves ranges of blobs.
+    - `supply` finds the pieces that this node has.
+    - `pace` and `contacts` are shared with this node's downloader (`mirror.p2p.pieces.download_policy`).
     - `near` says whether a member is in this node's zone.
     - `chains` says whether the zone is small enough for chains, in which case no member is told to use pieces.
     """

@@ -42,8 +42,8 @@ the manifest.
 class Image:
     """Tracks how far a client has got with the objects of one image.
 
-    `sizes` has the size of each object, in the order in which runtimes request them. `at` is when the manifest was
-    served.
+    `sizes` has the size of each object, in the order in which runtimes request them. `at` is only stored. It exists
+    because code written for earlier releases passes it.
     """
 
     def __init__(self, sizes: Mapping[Digest, int], at: float = 0.0) -> None:

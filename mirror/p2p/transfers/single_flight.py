@@ -58,7 +58,8 @@ them.
 """
 
 WINDOW_FROM_BYTES: Final = 64 * 1000 * 1000
-"""The minimum size of a blob that gets only a window although the spool has space for all of it.
+"""The minimum size of a blob that gets only a window even if the spool has space for all of it. That requires the
+runtime's own file, from which readers get the older bytes (`mirror.p2p.transfers.runtime_copy`).
 
 The file of a smaller blob is usually deleted before the kernel writes it to disk, so keeping it whole is cheap.
 """
@@ -233,7 +234,7 @@ class Transfers:
 
         - `alone` serves the requests that no transfer can serve. These include a range request that finds no transfer.
         - With `verify`, the object is always hashed, a range request starts a transfer too, and `UnavailableError` is
-          raised instead of using `alone`. Without `verify`, only small objects are hashed.
+          raised instead of using `alone`. Without `verify`, a large blob is hashed only if the store keeps it.
 
         If its source fails, the transfer continues from another one. If the transfer itself fails, the returned body
         raises.
@@ -278,7 +279,7 @@ class Transfers:
 
         | the object | goes to |
         |---|---|
-        | is a blob that the store keeps | the store's file |
+        | is one that the store keeps | the store's file |
         | is tiny and verified | memory |
         | comes from a holder that serves no other node, and needs no hash | a relay |
         | is large, and the runtime's file can be read | a window, usually in memory |
@@ -415,9 +416,8 @@ class Transfers:
     async def _file_with_gaps(self, request: Request) -> Ingest | None:
         """Return the file for a blob that may arrive in pieces, or None if the blob must arrive in order.
 
-        In small zones the `pieces` callback returns False,
-        because pieces take up to 18 % longer for 8 nodes (`python -m tests.benchmark.herd_simulation --nodes 8
-        --pieces`).
+        In small zones the `pieces` callback returns False, because pieces take up to 18 % longer for 8 nodes (`python
+        -m tests.benchmark.herd_simulation --nodes 8 --pieces`).
         """
         size = request.size
         if size is None or size < PIECES_FROM_BYTES or is_hashed_in_transit(request, size) or not self._pieces():

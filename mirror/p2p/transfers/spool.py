@@ -346,7 +346,9 @@ class SpoolFile:
         return await in_thread(self._file.write_from, connection, wanted)
 
     def take_from(self, connection: socket.socket, wanted: int) -> int:
-        """Append bytes as `write_from` does, but in the caller's thread."""
+        """Append bytes as `write_from` does, but in the caller's thread. Only code written for earlier releases calls
+        it.
+        """
         return self._file.write_from(connection, wanted)
 
     def skip(self, position: int) -> None:

@@ -11,8 +11,8 @@ waits for a follower.
 `Window` is for a blob that outgrows the spool when the runtime's file is not available. It drops the bytes that all
 readers have passed, so the writer waits for the slowest reader:
 
-- A slow reader is waited for. A node that serves several peers has less bandwidth for each of them than its own client
-  could use, so being slow is no fault.
+- A slow reader is waited for. This node shares its link among the peers that it serves, so a peer may be slower than
+  the local client without being at fault.
 - A reader that stands still for `HELD_UP_S` while another one waits for new bytes is *left behind*. The window moves on
   without it, and it must continue from another source.
 - A sole reader is never left behind, because it delays no other reader.
@@ -164,8 +164,8 @@ class BackedWindow(Window):
     async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
         """Wait until the file has space for the next write. The arguments are those of `Window.make_room`.
 
-        This waits for at most a quarter of the window to be free, so a larger write may exceed the window. The window
-        might never become empty enough for such a write.
+        A write that is larger than a quarter of the window waits only for that quarter, because more might never become
+        free. The file then briefly holds more than its room.
         """
         while written + min(length, self._file.room // 4) - self.start > self._file.room:
             if await self._follow_runtime(written, length):

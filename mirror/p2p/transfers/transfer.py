@@ -290,7 +290,7 @@ class Transfer:
 
     @property
     def fetched(self) -> int:
-        """How many bytes have arrived."""
+        """The same as `written`, under the name that reports use."""
         return self.written
 
     @property
@@ -486,8 +486,10 @@ class Transfer:
         return any(isinstance(reader, TransferBody) and reader.gathers for reader in self._readers)
 
     def gather_s(self) -> float:
-        """Return how long bytes may collect in the connection before they are written. A peer that follows a small blob
-        shortens this time.
+        """Return how long bytes may collect in the connection before they are written.
+
+        The time is shorter while a reader wants every byte at once, as a follower does, unless the blob exceeds
+        `FOLLOWED_BYTES_MAX`.
         """
         is_followed = any(isinstance(reader, TransferBody) and not reader.gathers for reader in self._readers)
         return FOLLOWED_S if is_followed and self.size <= FOLLOWED_BYTES_MAX else GATHER_S

@@ -6,7 +6,7 @@ a change of source. The body yields three kinds of chunk:
 | chunk | from | the writer |
 |---|---|---|
 | bytes | the registry, or a peer over TLS | collects them while a thread writes the previous ones |
-| `SocketChunk` | a peer | splices the bytes from the connection into the file |
+| `SocketChunk` | a peer without TLS | moves the bytes from the connection into the file |
 | `PieceMapChunk` | many peers | counts the bytes up to the first missing piece as written |
 
 In the last case `mirror.p2p.pieces.downloader` writes the pieces into the file.
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mirror.stores import Ingest
 
 GATHERED_BYTES_MAX: Final = 2 * 1024 * 1024
-"""The maximum number of bytes that wait in memory for the disk."""
+"""Once this many bytes wait in memory for the disk, the writer stops reading from its source."""
 END_S: Final = 1.0
 """How long the writer waits for the body to end after its last byte."""
 
@@ -146,7 +146,7 @@ class Writer:
                 await gaps.changed()
 
     async def _splice(self, piece: SocketChunk) -> None:
-        """Move bytes from a connection into the file without copying them through Python.
+        """Move bytes from a connection into the file. They pass through Python only if the file is hashed.
 
         If the connection fails, set `piece.failure` and return early. Raises `UnavailableError` if the file cannot be
         written.
