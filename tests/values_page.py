@@ -21,17 +21,21 @@ def table() -> str:
     return HEAD + "".join(_rows(yaml.compose(text), yaml.safe_load(text), text.splitlines(), ""))
 
 
-def _rows(mapping: yaml.MappingNode, values: dict, lines: list[str], prefix: str) -> list[str]:
+def _rows(mapping: yaml.MappingNode, values: dict, lines: list[str], prefix: str, heading: str = "") -> list[str]:
+    """The rows of a mapping. `heading` is the comment above it, which also describes a first key that has none."""
     rows: list[str] = []
-    meaning = ""
     for key, node in mapping.value:
         name, comment = prefix + key.value, _comment_above(lines, key.start_mark.line)
+        default = _default(values[key.value])
+        if heading and not rows and comment:
+            rows.append(f"| `{prefix.rstrip('.')}` | | {heading} |\n")
         if _has_comments(node, lines):
-            rows += [f"| `{name}` | | {comment} |\n"] if comment else []
-            rows += _rows(node, values[key.value], lines, f"{name}.")
-        else:
-            meaning = comment or meaning  # one comment can describe several keys
-            rows.append(f"| `{name}` | {_default(values[key.value])} | {meaning} |\n")
+            rows += _rows(node, values[key.value], lines, f"{name}.", comment)
+        elif comment or not rows:
+            rows.append(f"| `{name}` | {default} | {comment or heading} |\n")
+        else:  # one comment describes several keys, which then share a row
+            assert f" | {default} | " in rows[-1], f"{name} has another default, so it needs its own comment"
+            rows[-1] = rows[-1].replace(" | ", f", `{name}` | ", 1)
     return rows
 
 

@@ -52,7 +52,7 @@ every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.re
 def code(page: Path) -> list[str]:
     """The lines of code of a page: in blocks, with those that are continued joined, and in backquotes."""
     text = page.read_text()
-    blocks = re.findall(r"^```(?!mermaid|toml|yaml)[^\n]*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    blocks = re.findall(r"^```(?!toml|yaml)[^\n]*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     rest = re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
     return [
         *(line for block in blocks for line in re.sub(r"\\\n", " ", block).splitlines()),
@@ -133,7 +133,8 @@ def test_the_page_of_commands_has_every_command_with_its_flags() -> None:
 def test_the_page_of_values_has_every_value_of_the_chart() -> None:
     assert values_page.table() in values_page.PAGE.read_text(), "run `python -m tests.values_page`"
     ports = {f"ports.{name}" for name in DEFAULTS["ports"]}  # they share one row
-    assert leaves(DEFAULTS) <= set(re.findall(r"^\| `(\S+)`", values_page.table(), re.MULTILINE)) | ports
+    first_cells = "".join(re.findall(r"^\| (`.*?) \|", values_page.table(), re.MULTILINE))
+    assert leaves(DEFAULTS) <= set(re.findall(r"`(.+?)`", first_cells)) | ports
 
 
 def test_every_port_is_in_the_list_of_ports() -> None:
