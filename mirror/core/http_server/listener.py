@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uvicorn.config import Config
 from uvicorn.server import Server, ServerState
 
+from mirror.core.http_server.backlog import Backlog
 from mirror.core.http_server.draining import RangedPulls
 from mirror.core.http_server.request_limits import LimitedProtocol
 from mirror.core.http_server.zero_copy import MISMATCH, ZeroCopy
@@ -72,6 +73,8 @@ class HttpServer:
         if MISMATCH:
             log.error("bytes are copied, which takes several times the CPU: this uvicorn has no %s", MISMATCH)
             protocol = partial(LimitedProtocol, observer)
+        self._backlog = Backlog(protocol, tls)
+        protocol = self._backlog.protocol
         pulls = RangedPulls(app) if drains else None
         config = Config(
             pulls or app,
@@ -108,7 +111,7 @@ class HttpServer:
                 f"cannot listen on {self.address} port {self.port}: {error.strerror}; "
                 "is another agent running, or is the address not this machine's?"
             ) from error
-        self.socket = listener
+        self.socket = self._backlog.listener = listener
         return listener
 
     async def serve(self) -> None:
