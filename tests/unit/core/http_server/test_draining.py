@@ -6,10 +6,13 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import aiohttp
+import pytest
 from starlette.responses import Response
+from uvicorn.config import Config
 
 from mirror.core.http_server import draining
-from mirror.core.http_server.listener import HttpServer
+from mirror.core.http_server.draining import RangedPulls
+from mirror.core.http_server.listener import HttpServer, _Server
 from tests.ports import free_port
 from tests.serving import HOST
 
@@ -54,3 +57,15 @@ async def test_other_requests_do_not_keep_the_port_open(monkeypatch):
     async with client_port(grace_s=60) as (server, get):
         assert await get("/v2/app/blobs/a") == await get("/v2/app/blobs/a", "bytes=0-1") == 200
         server.stop()
+
+
+@pytest.mark.parametrize("iterations", range(3))
+async def test_a_cancellation_at_the_end_of_draining_is_not_lost(iterations):
+    server = _Server(Config(Response(), timeout_graceful_shutdown=60, log_config=None), RangedPulls(Response()))
+    server.stop()
+    running = asyncio.create_task(server.main_loop())
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    was_running = running.cancel()
+    await asyncio.wait([running])
+    assert running.cancelled() == was_running
