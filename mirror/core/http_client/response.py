@@ -177,7 +177,7 @@ class Response:
         """Yield the body, or the range of it that `open` selected. Raises `UnavailableError` if it ends early."""
         left = self._wanted
         while left != 0:
-            if left and self.splices and self._connection.is_plain and not self._buffered:
+            if left and self.splices and self._connection.is_plain and not (self._buffered or self._skip):
                 assert self.silence_s is not None
                 piece = SocketChunk(self._connection.socket, left, self.silence_s)
                 yield piece

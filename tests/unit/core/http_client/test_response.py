@@ -79,6 +79,13 @@ async def test_skipped_bytes_are_empty_pieces_so_that_a_server_that_ignores_rang
     assert (pieces[0], b"".join(pieces)) == (b"", DATA[-PART:])
 
 
+async def test_a_body_is_not_spliced_before_the_unwanted_bytes_are_skipped():
+    async with sent(HEAD, DATA[:PART], DATA[PART:]) as (_, response):
+        response.splices = True
+        content = await response.open(BLOB.in_part(ByteRange.starting_at(len(DATA) - PART)), "peer", 5)
+        assert await read_all(content.body, PART) == DATA[-PART:]
+
+
 async def test_the_late_end_mark_of_a_chunked_body_of_known_size_keeps_the_connection():
     async with sent(CHUNKED, b"2\r\nab\r\n", b"0\r\n\r\n", pause_s=0.02) as (client, response):
         request = Request(BLOB.repository, Kind.BLOB, Digest.of(b"ab"), size=2)
