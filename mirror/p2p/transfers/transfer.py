@@ -13,7 +13,8 @@ arriving.
 The file of a large blob may be a window, which holds only the newest bytes (`mirror.p2p.transfers.spool_window`).
 
 If the file is hashed, its last `HELD_BACK_BYTES` are withheld until the hash has been verified, so that a response with
-a wrong blob never completes. A range within one piece (`_PieceBody`) is exempt, and is sent as it arrives.
+a wrong blob never completes. Only a peer's request within one piece is exempt (`_PieceBody`), so that the last piece
+spreads like any other. The peer or its runtime verifies the whole blob.
 
 A failed transfer must not make a pull fail. Its readers get an `UnavailableError` at the offset where it ended, and
 continue from another source (`mirror.core.content.resuming`). What happens to the transfer depends on the failure:
@@ -186,7 +187,9 @@ class Transfer:
         content = self.content
         if not positions:
             return Content(content.descriptor, range(0), MemoryBody(b""), content.origin, content.holder)
-        if self.joinable and request.range is not None and request.range.last is not None:
+        # A `_PieceBody` does not wait for the hash, so a local client gets none while the hash is pending.
+        waits_for_hash = verified and not self._verified
+        if self.joinable and request.range is not None and request.range.last is not None and not waits_for_hash:
             in_piece = self._open_in_piece(positions)
             if in_piece is not None:
                 return in_piece
@@ -290,7 +293,7 @@ class Transfer:
 
     @property
     def fetched(self) -> int:
-        """The same as `written`, under the name that reports use."""
+        """An alias of `written`, for reports on the transfer's progress."""
         return self.written
 
     @property
@@ -564,7 +567,7 @@ class TransferBody(_ReaderBody):
 
 
 class _PieceBody(_ReaderBody):
-    """A response body that sends a range within one piece to a peer.
+    """A response body that sends a range within one piece as it arrives, usually to a peer.
 
     Its bytes are never dropped, because a file with a piece map is never a window.
     """

@@ -8,13 +8,15 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import pytest
+
 from mirror.compat.retired.rest import open_rest
 from mirror.core.content.chunks import Chunk, PieceMapChunk
 from mirror.core.content.gaps import PieceMap
 from mirror.core.content.piece_state import Pieces
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import Content, Request, read_all
-from mirror.core.errors import UnavailableError
+from mirror.core.errors import CorruptError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.p2p.transfers.spool import Spool
 from mirror.p2p.transfers.transfer import Transfer
@@ -138,3 +140,28 @@ async def test_a_reader_whose_first_piece_comes_last_is_not_sent_to_a_source_of_
         await put(gaps, piece)
     assert await reading == DATA
     await transfer.aclose()
+
+
+async def test_only_a_peer_gets_the_last_piece_of_a_hashed_blob_before_the_hash(tmp_path, monkeypatch):
+    monkeypatch.setattr("mirror.p2p.transfers.transfer.QUEUED_S", 0.01)
+    file = Spool(tmp_path, 2 * len(DATA)).take(Digest.of(b"another blob"), len(DATA), verify=True)
+    gaps = PieceMap(file, len(DATA))
+    gaps.pieces = Pieces(len(DATA), EACH)
+
+    class InPieces(InOrder):
+        async def pieces(self):
+            yield PieceMapChunk(gaps, len(DATA))
+
+    content = Content(Descriptor(OCTET_STREAM, BLOB.digest, len(DATA)), range(len(DATA)), InPieces(0), "peer")
+    transfer = Transfer(content, file, lambda _: None, gaps)
+    for piece in range(1, gaps.pieces.count):
+        await put(gaps, piece)
+    end = BLOB.in_part(ByteRange(10 * EACH, len(DATA) - 1))
+    try:
+        assert await read_all((await transfer.open(end, verified=False)).body, EACH) == DATA[10 * EACH :]
+        for_client = await transfer.open(end, verified=True)
+        await put(gaps, 0)
+        with pytest.raises(CorruptError):
+            await read_all(for_client.body, EACH)
+    finally:
+        await transfer.aclose()
