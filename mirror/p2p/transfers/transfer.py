@@ -91,7 +91,12 @@ extra wake-ups.
 HELD_BACK_BYTES: Final = 64 * 1024
 """How many bytes at the end of a hashed blob are withheld from a `TransferBody` until the hash is verified."""
 FIRST_BYTES_S: Final = 10.0
-"""How long a new reader waits for its first byte. After that, its request is served from another source."""
+"""How long a reader that starts in the middle of a blob waits for its first byte. After that, its request is served
+from another source.
+
+A reader at the start has no such limit. The source has already sent those bytes, so only this node can be late with
+them, and a second download would slow it down further.
+"""
 QUEUED_S: Final = 2.5
 """How long a new reader waits for its first byte if the blob arrives in pieces, or the request is an open-ended range.
 
@@ -239,13 +244,14 @@ class Transfer:
         return replace(self.content, positions=positions, body=body, source="in_flight", givers=origins)
 
     async def _reach_start_in_time(self, position: int, *, is_open_ended: bool) -> None:
-        """Wait for a new reader's first byte, and raise `TimeoutError` after `FIRST_BYTES_S`.
+        """Wait for a new reader's first byte. Raises `TimeoutError` as `FIRST_BYTES_S` describes.
 
         For an open-ended range, or a blob that arrives in pieces, wait at most `QUEUED_S` and then return without an
         error.
         """
+        limit_s = QUEUED_S if is_open_ended or self._comes_in_pieces() else FIRST_BYTES_S if position else None
         try:
-            async with asyncio.timeout(QUEUED_S if is_open_ended or self._comes_in_pieces() else FIRST_BYTES_S):
+            async with asyncio.timeout(limit_s):
                 await self.reach(position)
         except TimeoutError:
             if not (is_open_ended or self._comes_in_pieces()):

@@ -100,6 +100,23 @@ async def has_given(source: FakeRegistry, given: int) -> None:
     await until(lambda: source.given >= given)
 
 
+async def test_a_node_that_writes_the_first_bytes_late_does_not_fetch_the_blob_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = spool.SpoolFile.write
+
+    async def write_late(file: spool.SpoolFile, chunks: list[bytes]) -> bool:
+        await asyncio.sleep(0 if file.written else 10 * transfer.FIRST_BYTES_S)
+        return await write(file, chunks)
+
+    monkeypatch.setattr(transfer, "FIRST_BYTES_S", 0.01)
+    monkeypatch.setattr(spool.SpoolFile, "write", write_late)
+    source = FakeRegistry(DATA, len(DATA))
+    async with place(tmp_path) as here:
+        assert await here.read(source) == DATA
+    assert len(source.opened) == 1
+
+
 async def test_an_object_is_fetched_once_for_all_requests(tmp_path: Path) -> None:
     source = FakeRegistry(SMALL, len(SMALL))
     async with place(tmp_path) as here:
