@@ -98,7 +98,8 @@ class ImagesInUse:
                 await refresh()
                 await asyncio.sleep(LIST_INTERVAL_S_MIN)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(changed.wait(), LIST_INTERVAL_S_MAX)
+                    async with asyncio.timeout(LIST_INTERVAL_S_MAX):
+                        await changed.wait()
                     changed.clear()  # before the pause, because an event during it needs another listing
                     await asyncio.sleep(SETTLE_S)
         finally:

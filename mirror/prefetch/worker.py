@@ -194,8 +194,7 @@ class Worker:
 
     async def run(self) -> None:
         """Run jobs until cancelled. The next agent resumes an interrupted pull if it has a job for the same image."""
-        with suppress(TimeoutError):  # loading the puller would slow down the agent's start
-            await asyncio.wait_for(self._woken.wait(), START_S)
+        await _wait(self._woken, START_S)  # loading the puller would slow down the agent's start
         puller = await self._open()
         is_clean = False
         while True:
@@ -209,8 +208,7 @@ class Worker:
             pause = min(self._expire_at - time.monotonic(), math.inf if is_clean else AGAIN_S)
             if (again_s := self._jobs.next_in_s()) is not None:
                 pause = min(pause, again_s)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._woken.wait(), None if pause == math.inf else pause)
+            await _wait(self._woken, pause)
 
     async def _open(self) -> Puller:
         while True:
@@ -325,8 +323,7 @@ class Worker:
 
     async def _wait_for_pods(self, image: str, seconds: float) -> None:
         self._jobs.waits(image, "a pod pulls an image")
-        with suppress(TimeoutError):  # wake up for a new job, whose image may be present
-            await asyncio.wait_for(self._woken.wait(), seconds)
+        await _wait(self._woken, seconds)  # wake up for a new job, whose image may be present
 
     def _end_as_present(self, image: str) -> None:
         self._jobs.ends(image)
@@ -361,7 +358,8 @@ class Worker:
         if repository.registry in self._skipped_until:
             return False
         try:
-            await asyncio.wait_for(self._dependencies.check_public(repository, reference), PUBLIC_S_MAX)
+            async with asyncio.timeout(PUBLIC_S_MAX):
+                await self._dependencies.check_public(repository, reference)
         except (UnavailableError, TimeoutError):
             self._skipped_until[repository.registry] = now + REGISTRY_BACKOFF_S
             return False
@@ -453,8 +451,7 @@ class Worker:
                 control.pause()
                 if not control.awaited.is_set():
                     self._dependencies.end_unread(registry, self._dependencies.arrivals.objects)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(control.idle.wait(), PAUSED_POLL_S)
+                await _wait(control.idle, PAUSED_POLL_S)
             if control.idle.is_set():
                 control.pause()
                 raise _PreemptedError
@@ -523,3 +520,10 @@ async def _measure(puller: Puller) -> Disk:
         return await in_thread(Disk.of, await puller.directory())
     except OSError as error:
         raise UnavailableError(f"the disk cannot be checked: {error}") from error
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    """Wait until `event` is set or `seconds` have passed. No other task gets to run if the event is already set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None if seconds == math.inf else seconds):
+            await event.wait()

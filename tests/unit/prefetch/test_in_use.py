@@ -74,3 +74,26 @@ def test_containers_are_listed_again_after_every_event_has_settled(announced_s: 
 
     run(ImagesInUse(Path(), print, print)._watch(SimpleNamespace(events=events), look))
     assert looks[-1] >= announced_s + SETTLE_S
+
+
+@pytest.mark.parametrize("iterations", range(6))
+def test_a_cancellation_that_arrives_with_an_event_stops_the_watch(iterations: int) -> None:
+    async def scene():
+        happened = asyncio.Event()
+
+        async def events(*_):
+            await happened.wait()
+            yield "a container"
+            await asyncio.Event().wait()
+
+        watch = ImagesInUse(Path(), print, print)._watch(SimpleNamespace(events=events), lambda: asyncio.sleep(0))
+        watching = asyncio.create_task(watch)
+        await asyncio.sleep(2 * LIST_INTERVAL_S_MIN)
+        happened.set()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        watching.cancel()
+        await asyncio.sleep(LIST_INTERVAL_S_MIN)
+        return watching.cancelled()
+
+    assert run(scene())

@@ -153,6 +153,18 @@ async def test_credentials_are_read_for_each_pull(scene, tmp_path, caplog):
     assert "first" not in caplog.text
 
 
+@pytest.mark.parametrize("iterations", range(6))
+async def test_a_cancellation_that_arrives_with_a_job_stops_the_worker(scene, iterations):
+    async with scene.working() as worker:
+        await asyncio.sleep(0)
+        scene.wishes.add(JobRequest(PINNED, Source.COPIES))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        worker.cancel()
+        await until(worker.done, 10)
+        assert worker.cancelled()
+
+
 async def test_stopping_the_worker_cancels_the_pull(scene):
     scene.images.gate.clear()
     async with scene.working():

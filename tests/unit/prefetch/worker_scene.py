@@ -142,7 +142,7 @@ class Scene:
         )
         task = asyncio.create_task(Worker(self.wishes, self.open, dependencies).run())
         try:
-            yield
+            yield task
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
