@@ -30,17 +30,18 @@ async def follow_configuration(wishes: JobQueue, images: Callable[[], Sequence[s
     """Add and withdraw jobs so that they match `images()`, until cancelled."""
     await asyncio.sleep(START_S)
     known: tuple[str, ...] = ()
-    added_at = float("-inf")
+    all_added_at = float("-inf")
     clock = asyncio.get_running_loop().time
     while True:
         current = tuple(images())
         for image in known:
             if image not in current:
                 wishes.withdraw(JobRequest(image, Source.CONFIGURED))
-        if current != known or (current and clock() >= added_at + AGAIN_S):
-            for image in current:
-                if image not in known or clock() >= added_at + AGAIN_S:
-                    wishes.add(JobRequest(image, Source.CONFIGURED))
-            added_at = clock()
+        is_due = clock() >= all_added_at + AGAIN_S
+        for image in current:
+            if is_due or image not in known:
+                wishes.add(JobRequest(image, Source.CONFIGURED))
+        if is_due:
+            all_added_at = clock()
         known = current
         await asyncio.sleep(to_tick(POLL_INTERVAL_S))

@@ -8,6 +8,7 @@ import time
 from mirror.prefetch import configured
 from mirror.prefetch.configured import follow_configuration
 from mirror.prefetch.jobs import JobQueue, State
+from tests.simulated_time import run
 from tests.waiting import until
 
 WITHIN_S = 5.0
@@ -34,3 +35,18 @@ async def test_jobs_follow_the_configured_list_and_are_added_again_periodically(
     assert wishes.get("a") is None
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
+
+
+def test_changes_to_the_list_do_not_postpone_the_check_of_the_other_images():
+    async def scene():
+        wishes, images = JobQueue(asyncio.get_running_loop().time), ["stays", "changes"]
+        following = asyncio.create_task(follow_configuration(wishes, lambda: images))
+        await asyncio.sleep(2 * configured.START_S)
+        wishes.ends("stays")
+        for number in range(3):
+            images[1] = f"changes:{number}"
+            await asyncio.sleep(configured.AGAIN_S / 2)
+        following.cancel()
+        return wishes.get("stays").state
+
+    assert run(scene()) is State.WAITING
