@@ -119,7 +119,7 @@ class JobQueue:
         failed job starts again at once only for a command; for other sources it waits for its retry time.
         """
         old = self._all.get(wish.image)
-        if not (old and wish.source in old.sources and not old.ended) and not self._has_capacity(wish.source):
+        if not (old and wish.source in old.sources and not old.ended) and not self._has_capacity(wish):
             return False
         before = old.sources - ({Source.COMMAND} if old.ended else set()) if old else frozenset()
         sources = before | {wish.source}
@@ -234,9 +234,10 @@ class JobQueue:
             self._all[image] = replace(old, state=state, since=self._clock(), **changes)  # type: ignore[arg-type]
             self._forget()
 
-    def _has_capacity(self, source: Source) -> bool:
-        if source is Source.CONFIGURED:
-            return sum(source in each.sources for each in self._all.values()) < CONFIGURED_MAX
+    def _has_capacity(self, wish: JobRequest) -> bool:
+        if wish.source is Source.CONFIGURED:
+            configured = {each.image for each in self._all.values() if Source.CONFIGURED in each.sources}
+            return wish.image in configured or len(configured) < CONFIGURED_MAX
         others = [each for each in self._all.values() if each.sources != {Source.CONFIGURED}]
         return sum(not each.ended for each in others) < JOBS_MAX
 

@@ -91,6 +91,8 @@ def test_a_full_queue_refuses_jobs_until_one_ends(wishes):
     assert wishes.add(JobRequest("more", Source.COMMAND))
     assert all(wishes.add(JobRequest(f"c{number}", Source.CONFIGURED)) for number in range(CONFIGURED_MAX))
     assert not wishes.add(JobRequest("one more", Source.CONFIGURED))
+    wishes.ends("c0")
+    assert wishes.add(JobRequest("c0", Source.CONFIGURED)), "a full list is checked again too"
 
 
 def test_finished_jobs_are_forgotten_beyond_a_limit_unless_they_are_configured(wishes, clock):
