@@ -38,8 +38,8 @@ class Inventory(NamedTuple):
     """What a store has of an image.
 
     - `platforms` has names such as `linux/amd64`. It is empty if the image runs anywhere, or on too many to list.
-    - `complete` tells whether the store has the image's config and every layer without external `urls`. It is also
-      true if the manifest cannot be read.
+    - `complete` tells whether the store has the image's config and every layer without external `urls`. It is false
+      if the manifest cannot be read.
     - `parts` are the objects that the image refers to. If one is added or removed, the inventory is out of date.
     """
 
@@ -78,9 +78,11 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         return all(each.descriptor.get("urls") or os.access(file_of(each.digest), os.F_OK) for each in objects)
 
     entries = [entry for entry, _ in islice(walk_all_images(step, root), ENTRIES_MAX)]
-    # `root` is a single manifest or cannot be read. The code after this block handles an image index.
+    if root not in steps:
+        return Inventory((), complete=False, parts=frozenset())
+    # `root` is a single manifest. The code after this block handles an image index.
     if not entries or entries[0].digest == root:
-        objects, platform = steps[root].objects if steps else [], ""
+        objects, platform = steps[root].objects, ""
         with suppress(ValueError):
             if objects and objects[0].role == "config":
                 platform = platform_of(orjson.loads(check_json_size(read(objects[0].digest))))

@@ -79,3 +79,10 @@ def test_a_nested_index_counts_as_the_images_in_it(blobs: Blobs) -> None:
     assert blobs.inventory(blobs.add({"manifests": [inner]})) == (("linux/mips",), False)
     inner = blobs.add({"manifests": [blobs.image(OWN), blobs.image({"architecture": "s390x"}, present=False)]})
     assert blobs.inventory(blobs.add({"manifests": [inner]})) == ((HERE,), True)
+
+
+def test_an_image_whose_manifest_cannot_be_read_is_incomplete(blobs: Blobs) -> None:
+    assert blobs.inventory(blobs.image(OWN, present=False)) == ((), False)
+    image = blobs.image(OWN)
+    (blobs.directory / Digest.parse(image["digest"]).hex).write_bytes(b"")
+    assert blobs.inventory(image) == ((), False)
