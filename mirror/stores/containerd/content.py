@@ -317,8 +317,8 @@ class ContentDirectory:
         changed_at = self._changed_at()
         if changed_at == self._listed and changed_at is not None and not self._damaged:
             return []
-        self._listed = changed_at
         listed = self._listing()
+        self._listed = changed_at  # only now, so that a listing that failed is repeated
         damaged = {digest for digest in self._damaged.copy() if digest.hex in listed[digest.algorithm]}
         damaged = {digest for digest in damaged if not self._is_repaired(digest)}
         gone = sorted(digest for digest in reported if digest.hex not in listed[digest.algorithm] or digest in damaged)

@@ -92,6 +92,22 @@ async def test_a_directory_in_which_nothing_changed_is_not_listed_again(
         assert await asyncio.wait_for(following, 5) == [ContentAdded(second)]
 
 
+async def test_a_listing_that_failed_is_repeated_although_nothing_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing(_directory: Path) -> set[str]:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(content, "POLL_INTERVAL_S", 0.01)
+    digest = add(tmp_path, b"a")
+    os.utime(tmp_path / "blobs" / "sha256", (0, 0))
+    async with aclosing(ContentDirectory(tmp_path, 60).changes()) as changes:
+        with monkeypatch.context() as shortage:
+            shortage.setattr(content, "names_in", failing)
+            assert await anext(changes) == []
+        assert await told_until(changes, ContentAdded(digest), 10) == [ContentAdded(digest)]
+
+
 async def test_renewing_the_watch_does_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
