@@ -198,10 +198,10 @@ class OciLayout:
         assert not isinstance(request.reference, Digest), "only tags change their meaning"
         name = (request.repository, request.reference)
         now = int(time.time())
+        self._awaited.pop(name, None)  # an earlier digest must not replace this one when its manifest arrives
         known = self._tags.get(name)
         if known is not None and known.digest == digest and now - known.at < TAG_REFRESH_S:
             return
-        self._awaited.pop(name, None)
         self._awaited[name] = TagRecord(digest, now)
         while len(self._awaited) > AWAITED_TAGS_MAX:
             del self._awaited[next(iter(self._awaited))]

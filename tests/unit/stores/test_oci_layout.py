@@ -494,6 +494,16 @@ async def test_a_moved_tag_resolves_to_the_new_manifest(tmp_path: Path) -> None:
     assert len(tags_on_disk(tmp_path)) == 1
 
 
+async def test_a_tag_that_moved_back_stays_when_the_other_manifest_arrives(tmp_path: Path) -> None:
+    store = OciLayout(tmp_path, 1000)
+    tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
+    await keep(store, manifest("good"))
+    for text in ("good", "rolled back", "good"):
+        await store.remember(tagged, Digest.of(manifest(text)))
+    await keep(store, manifest("rolled back"))
+    assert await read(store, tagged) == manifest("good")
+
+
 async def test_an_unchanged_tag_is_rewritten_only_after_the_refresh_interval(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
