@@ -1,8 +1,8 @@
-"""Measures how much of an image has arrived: the blobs that this node has, plus the bytes that the agent is sending
-now.
+"""Measures how much of an image has arrived, for the progress of a prefetch job.
 
-A runtime does not report the progress of a pull. If the runtime bypasses the mirror, a layer is counted only once it is
-complete.
+A runtime does not report the progress of a pull. So the progress is the size of the blobs that this node has, plus the
+bytes of other blobs that the agent has sent so far. If the runtime bypasses the mirror, a layer is counted only once it
+is complete.
 """
 
 from __future__ import annotations

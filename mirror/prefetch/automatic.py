@@ -150,6 +150,7 @@ class Automatic:
             self._advertised = in_use
 
     async def _join(self) -> None:
+        """Fetch the images that a new node needs, if the settings ask for that, and then set `joined`."""
         settings = self._settings()
         if settings.prefetch_join_percent:
             try:
@@ -162,6 +163,7 @@ class Automatic:
         self._joined_at = self._clock()
 
     async def _fetch_most_used(self, percent: int) -> None:
+        """Add a job for each image that `percent` of the similar nodes use, and wait until those jobs have ended."""
         startup_wait = StartupWait(self._clock())
         await _until(
             lambda: startup_wait.is_over(
@@ -181,6 +183,7 @@ class Automatic:
         await _until(lambda: self._wishes.is_settled(Source.JOIN))
 
     async def _make_copies(self) -> None:
+        """Count the copies of the images in use, and add or withdraw this node's jobs for missing copies."""
         copies = self._settings().prefetch_copies
         images: dict[Digest, str] = {}
         if copies:
@@ -192,18 +195,18 @@ class Automatic:
             self._keeps_layers = self._copies.keeps_layers(await self._objects(own))
         now = self._clock()
         names: dict[str, Digest] = {}
-        pinned = {digest: f"{parse_image_name(image)[0]}@{digest}" for digest, image in images.items()}
+        by_digest = {digest: f"{parse_image_name(image)[0]}@{digest}" for digest, image in images.items()}
         if self._keeps_layers:
             for digest in self._copies.look(await self._objects(images), copies, now):
                 if digest is not None:
-                    names[pinned[digest]] = digest
+                    names[by_digest[digest]] = digest
                 await asyncio.sleep(0)
-        self._needed = {pinned[digest] for digest in self._copies.needed if digest in pinned}
+        self._needed = {by_digest[digest] for digest in self._copies.needed if digest in by_digest}
         for status in self._wishes.all():
             if Source.COPIES not in status.sources:
                 continue
             has_arrived = status.state in {State.PRESENT, State.DONE}
-            if status.image in names and has_arrived:
+            if status.image in names and has_arrived:  # the job succeeded, but left no complete copy
                 self._copies.leave(names.pop(status.image), now)
             elif status.image not in names and not has_arrived:
                 self._wishes.withdraw(JobRequest(status.image, Source.COPIES))

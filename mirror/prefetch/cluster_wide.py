@@ -3,6 +3,9 @@
 The agent that received the command leads the prefetch. It sends the list of images to a limited number of nodes at a
 time, and polls their progress. If the leading agent stops, the nodes that already have the job continue. If another
 node's agent restarts, that node gets the job again.
+
+In this file, a `Rollout` is one such prefetch and a `Follower` is one of its nodes. They have nothing to do with the
+rollouts of workloads or the followers of a herd.
 """
 
 from __future__ import annotations
@@ -28,9 +31,9 @@ if TYPE_CHECKING:
     Ask = Callable[[str, bytes, float], Awaitable[bytes]]
 
 TURN_S: Final = 1.0
-"""The minimum pause between two rounds. In each round, every node that is working is polled once."""
+"""The usual pause between two rounds. In each round, every node that is working is polled once."""
 TURN_S_PER_NODE: Final = 0.005
-"""The pause between two rounds for each polled node, if the total exceeds the minimum: 5 s for 1,000 nodes."""
+"""The pause per polled node, which replaces `TURN_S` if the total is longer: 5 s for 1,000 nodes."""
 ANSWER_S_MAX: Final = 3.0
 """The timeout for one node's response."""
 AT_ONCE_MAX: Final = 64

@@ -1,6 +1,6 @@
 """Writes an image's layers into containerd one at a time, so that containerd's own pull finds them already there.
 
-containerd's pull would fetch three layers at once. From containerd 2.1 on, those downloads use up the node's three
+By default, containerd's pull fetches three layers at once. From containerd 2.1 on, they use up the node's three
 download slots (`max_concurrent_downloads`), so pods would have to wait. Layers that the agent writes use no slot.
 
 containerd identifies an unfinished write by a name, its *ref*. The agent uses the same refs as containerd's pulls, so
@@ -69,7 +69,7 @@ _LAYER_TYPES: Final = (
 class StoredImage(NamedTuple):
     """An image in containerd's content store.
 
-    - `manifests` has the index, if there is one, and then the manifest for this platform.
+    - `manifests` has the image's indexes, if any, and then the manifest for this platform.
     - `listed` has the configuration and the layers that this platform's manifest lists.
     - `config` is the content of the configuration.
     """
@@ -130,7 +130,7 @@ async def put_layers(
     unpacked = skipped([await containerd.unpacked(namespace, each, chain) for each in snapshotters])
     for each in listed:
         if each.role == "layer" and not _is_layer(each):
-            await writer.download("unknown", each)
+            await writer.download("unknown", each)  # containerd's refs start with this role for other media types
     if unpacking is None:
         await put_config(partial(_from, image.config))
     missing = {each.digest: each for each in list(filter(_is_layer, listed))[unpacked:]}
@@ -191,14 +191,20 @@ class _Writer:
             await self._put_blob(role, blob.digest, blob.size, read)
 
     async def put(self, role: str, digest: Digest, size: int | None, read: Read) -> None:
-        """Write an object, unless containerd has it or another pull is writing it."""
+        """Write an object, unless containerd has it or another pull is writing it.
+
+        An object without a size, or whose digest does not use `HASH`, is left to containerd's own pull.
+        """
         if size and digest.algorithm == HASH:
             labels = {f"{SOURCE_LABEL}{self._agent.repository.registry}": self._agent.repository.name}
             new = NewContent(f"{role}-{digest}", digest, size, labels)
             await self._containerd.write(self._namespace, self._lease, new, read)
 
     async def put_all(self, role: str, digest: Digest, size: int | None, read: Read) -> None:
-        """Write an object. If a pull is writing it, wait for that pull, and take over if it stops."""
+        """Write an object, and return once it is committed. If a pull is writing it, wait, and take over if it stops.
+
+        Raises ValueError for an object without a size, or whose digest does not use `HASH`.
+        """
         if not size or digest.algorithm != HASH:
             raise ValueError(f"only containerd's own pull can fetch {digest}")
         await self.put(role, digest, size, read)
@@ -212,7 +218,7 @@ class _Writer:
 def _is_layer(entry: Described) -> bool:
     """Whether containerd unpacks this entry of a manifest.
 
-    An entry of `layers` whose media type is not in `_LAYER_TYPES` is downloaded, but not unpacked.
+    An entry of `layers` that states a media type outside `_LAYER_TYPES` is downloaded, but not unpacked.
     """
     media_type = entry.descriptor.get("mediaType")
     return entry.role == "layer" and (media_type is None or str(media_type).startswith(_LAYER_TYPES))
@@ -221,7 +227,7 @@ def _is_layer(entry: Described) -> bool:
 def chain_ids(config: bytes) -> list[str]:
     """Return the chain ID of each layer: containerd's name for the result of unpacking it and all layers below it.
 
-    The list is empty if `config` is not an image configuration.
+    The list is empty if `config` lists no layers. Raises ValueError if `config` is not JSON or is too large.
 
     Source: OCI image-spec 1.1, config.md, "Layer ChainID".
     """

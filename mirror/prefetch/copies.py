@@ -2,10 +2,10 @@
 
 Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first those whose zone
 has the fewest copies, then by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N
-nodes fetch the image. Those nodes may fail, for example with full disks, so the next N nodes also fetch it after each
-`TURN_S` without a new copy.
+nodes fetch the image. Those nodes may fail, for example with full disks. So after each *round* of `TURN_S` without a
+new copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
 
-No copy is ever deleted here. During a partition both sides make copies, which is harmless.
+This module deletes no copy. During a partition both sides make copies, which is harmless.
 
 This module does no I/O: time is an argument, and the index is in memory.
 """
@@ -32,8 +32,9 @@ else:
     __getattr__ = released.names_of(__name__)
 
 MANY_HOLDERS: Final = 64
-"""The number of holders at which the count of copies is approximated. If every object of an image has this many
-holders, their holder lists are not intersected to find the complete copies.
+"""The number of holders that counts as plenty, or twice the wanted number of copies if that is more.
+
+If every object of an image has plenty of holders, their holder lists are not intersected to find the complete copies.
 """
 SHORTAGE_DELAY_S: Final = 120.0
 """How long a shortage of copies must last before a node acts on it. A holder that only restarts is back by then."""
@@ -59,10 +60,11 @@ class Copies:
         self._here: set[Digest] = set()
         self._not_before: dict[Digest, float] = {}
         self.needed: set[Digest] = set()
-        """The images that this node should keep, as of the last `look`.
+        """The images on this node that it should keep, as of the last `look`.
 
-        Other nodes have too few copies of them. Or several copies are wanted and all are in one zone, which is always
-        so in a cluster with a single zone.
+        Other nodes have too few copies of them. Or several copies are wanted and the other copies are all in one zone.
+        A cluster with a single zone therefore keeps surplus copies for as long as the image is in use. That costs disk
+        space, but the holders cannot all give up an image at the same moment.
         """
 
     def look(
@@ -88,6 +90,7 @@ class Copies:
     def _is_turn(
         self, image: Digest, objects: Collection[Digest], copies: int, candidates: Collection[LiveMember], now: float
     ) -> bool:
+        """Whether this node is among those that should fetch an image now."""
         holders = self._holders(objects, max(MANY_HOLDERS, 2 * copies))
         others = [each for each in candidates if each.name not in holders] if self._is_short(holders, copies) else []
         spread = Spread(content_key(image), copies, list(holders.values()), others)
@@ -121,7 +124,7 @@ class Copies:
         return len(holders) < copies or (copies > 1 and len({each.zone for each in holders.values()}) == 1)
 
     def _holders(self, objects: Collection[Digest], many: int) -> dict[str, LiveMember]:
-        """Return the other members that hold all `objects`.
+        """Return the other members that hold all `objects`, except for the agents of CI jobs.
 
         If every object has at least `many` holders, this returns the holders of one object as an approximation.
         """

@@ -46,8 +46,8 @@ class Login:
 def find_login(file: Path | None, repository: Repository, setting: str = "prefetch_auth_file") -> Login | None:
     """Return the credentials for a repository, or None. This blocks while it reads the file.
 
-    If the file or a matching entry cannot be used, a warning is logged. `setting` is the name of the setting that names
-    the file, for that warning.
+    A warning is logged if the file cannot be used, or if it mentions the registry but has no usable entry for it.
+    `setting` is the name of the setting that names the file, for that warning.
     """
     document = None if file is None else _read(file, setting)
     if document is None:
@@ -69,7 +69,7 @@ def find_login(file: Path | None, repository: Repository, setting: str = "prefet
 
 
 async def find_basic_header(file: Path | None, setting: str, repository: Repository) -> str | None:
-    """The Authorization header with a repository's credentials, or None. It reads the file in a thread."""
+    """Return the Authorization header with a repository's credentials, or None. The file is read in a thread."""
     login = await in_thread_or_here(find_login, file, repository, setting) if file else None
     return f"Basic {base64.b64encode(f'{login.username}:{login.password}'.encode()).decode()}" if login else None
 

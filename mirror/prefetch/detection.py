@@ -7,8 +7,8 @@ The result is an *update*, which says that a new image replaces an old one. Ther
 - *Confirmed*: an image has come into use here, and another version of it has gone out of use. This is detected on each
   node once its new pod runs.
 
-Two images are *versions* of each other if they have the same repository and the same kind of tag (`kind_of`). Versions
-that run side by side cause no update: each is already in use, and none replaces another.
+Two different images are *versions* of each other if they have the same repository and the same kind of tag (`kind_of`).
+Versions that run side by side cause no update: each is already in use, and none replaces another.
 
 This module does no I/O: the time and the state of the cluster are arguments.
 """
@@ -71,8 +71,9 @@ class Detector:
 
 
 def kind_of(image: str) -> str:
-    """Return an image's name with its version numbers and commit hashes masked: `app:1.27-alpine` becomes
-    `app:#-alpine`.
+    """Return an image's name with its version numbers and commit hashes masked.
+
+    For example, the tag `1.27-alpine` becomes `#-alpine`. All digests of a repository are of one kind.
     """
     repository, reference = parse_image_name(image)
     if isinstance(reference, Digest):
@@ -87,7 +88,7 @@ def _are_versions(one: Use, other: Use) -> bool:
 def _may_be_older(old: Use, new: Use) -> bool:
     """Whether `old` can be an earlier version than `new`.
 
-    Commit hashes and digests have no order, so the result for them is always True.
+    The result is True if either has no version number, because commit hashes and digests have no order.
     """
     before, after = _version(old), _version(new)
     return not before or not after or before[: len(after)] <= after

@@ -109,8 +109,8 @@ def use_of(name: str, repo_digests: Iterable[str]) -> Use | None:
 
 
 def _is_stopped(socket: Path) -> bool:
-    """Whether the machine's Docker is stopped.
+    """Whether `socket` is the default socket of the machine's Docker, and that Docker is stopped.
 
-    The agent must not connect to the socket then, because systemd would start Docker on that connection.
+    The agent must not connect to the socket of a stopped Docker, because systemd would start Docker on that connection.
     """
     return socket == SOCKET and dockerd_arguments() is None

@@ -65,8 +65,8 @@ class RolloutFollower:
 
     - `repositories` returns the patterns of `prefetch_rollouts`.
     - `check_rules` raises `NotFoundError` for an image that must not be fetched.
-    - `count` is called with the outcome of a prediction: `hit`, `late` or `miss`.
-    - `vetting` checks each update before it is announced. Without it, all detected updates are announced.
+    - `count` is called with `hit` or `miss` for a staged image, and `late` if a pod needed it before it was staged.
+    - `vetting` checks each update before it is announced. Without it, updates are announced at once.
     """
 
     def __init__(
@@ -152,8 +152,10 @@ class RolloutFollower:
 
         This node has no credentials for the image. If it requested the object too early, it could become the leader
         that fetches the object from the registry for all nodes. The rollout's first pod would then wait until the
-        registry has refused this node. If `leaders` is given, the wait also ends when another node can serve the blob
-        while it is still downloading it.
+        registry has refused this node.
+
+        If `leaders` is given, the wait also ends when another node can serve the blob while it is still downloading it.
+        `HOLDER_S_MAX` limits the wait.
         """
         key, repository = content_key(request.digest), request.repository
         ask_at, pause_s, until = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX
@@ -175,6 +177,7 @@ class RolloutFollower:
                 return
 
     def _covers(self, use: Use) -> bool:
+        """Whether `prefetch_rollouts` includes an image, and the operator's rules allow fetching it."""
         if not (patterns := self._repositories()):
             return False
         repository, reference = parse_image_name(use.image)
@@ -195,6 +198,7 @@ class RolloutFollower:
         self._updates.announce(update, self._clock())
 
     def _apply(self, predictions: Iterable[Prediction]) -> None:
+        """Add a job for each new prediction. For each one that has ended, withdraw its job and count its outcome."""
         for prediction in predictions:
             job = JobRequest(prediction.image, Source.ROLLOUT)
             if prediction.outcome is Outcome.OPEN:

@@ -37,7 +37,7 @@ else:
 NAMESPACE: Final = "k8s.io"
 """The containerd namespace that the CRI plugin uses."""
 LIST_INTERVAL_S_MIN: Final = 10.0
-"""The minimum time between two listings of the containers, however often they change."""
+"""The pause after each listing of the containers, however often they change."""
 LIST_INTERVAL_S_MAX: Final = 300.0
 """The maximum time to wait for an event before the containers are listed anyway, in case an event was missed."""
 SETTLE_S: Final = 0.5
@@ -51,8 +51,9 @@ RETRY_S_MAX: Final = 300.0
 class ImagesInUse:
     """Lists the containers whenever they change, and calls `used` with all images in use.
 
-    `started` is called for each new container, with True if its image was on the node before its pod. In a `namespace`
-    other than `k8s.io`, containerd's own container records are read instead of the CRI's, and `started` is not called.
+    `started` is called for the containers that appear after the first listing (see `images_were_present`), with True if
+    the image was on the node before the pod. In a `namespace` other than `k8s.io`, containerd's own container records
+    are read instead of the CRI's, and `started` is not called.
     """
 
     def __init__(
@@ -140,7 +141,10 @@ async def _signal_events(containerd: Containerd, namespace: str, changed: asynci
 
 
 def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[Use]:
-    """Return the images that the containers use, under the names in their pods' specs."""
+    """Return the images that the containers use, under the names in their pods' specs.
+
+    If the CRI does not report that name, the image is listed under each of its tags, or else by digest.
+    """
     roots, names = _roots(images), dict[Digest, list[str]]()
     for image in images:
         with suppress(InvalidReferenceError):

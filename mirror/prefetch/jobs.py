@@ -138,7 +138,7 @@ class JobQueue:
         return True
 
     def withdraw(self, wish: JobRequest) -> None:
-        """Withdraw one source's request. A running pull continues until it is interrupted."""
+        """Withdraw one source's request. This does not stop a running pull."""
         old = self._all.get(wish.image)
         if old is None or wish.source not in old.sources:
             return
@@ -186,7 +186,7 @@ class JobQueue:
     # The worker reports a job's progress through the following methods.
 
     def waits(self, image: str, reason: str, again_s: float | None = None) -> None:
-        """Record that a job was interrupted or cannot start yet.
+        """Record that a job was interrupted or cannot start yet. A job that was withdrawn meanwhile is removed.
 
         If `again_s` is given, the job is skipped for that long.
         """

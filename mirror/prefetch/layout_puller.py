@@ -1,7 +1,7 @@
-"""Fetches images into the agent's own layout store. Used on nodes without containerd or Docker, such as podman hosts.
+"""Fetches images into the agent's own layout store, for example on a podman host.
 
-The puller requests the image through the agent's client listener, as a runtime would. The store keeps every object that
-the agent serves this way.
+The puller requests the image through the agent's client listener, as a runtime would. The store keeps the objects that
+the agent serves this way, if it has space for them.
 """
 
 from __future__ import annotations

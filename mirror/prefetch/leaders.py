@@ -1,8 +1,8 @@
 """Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.p2p.coordination`).
 
 A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator which
-node leads, and then asks that leader whether it is downloading. If it is, this node requests the lease. The
-coordinator then makes it a follower, unless the leader has stopped in the meantime.
+node leads, and then asks that leader whether it is downloading. If the leader can share its download, the caller goes
+on to request the blob. The coordinator then makes it a follower, unless the leader has stopped in the meantime.
 """
 
 from __future__ import annotations

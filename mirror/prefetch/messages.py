@@ -1,8 +1,8 @@
 """The JSON messages that members exchange about prefetching. They travel in gossip's encrypted `Question`.
 
 A request lists images. With `"wish": true` it adds jobs for them, and otherwise it only queries their state. An empty
-list queries all jobs of the node. The response has one report per image. Neither message contains credentials, and only
-a node with the cluster secret can send a request.
+list queries the node's latest jobs. The response is a list of reports, and a query gets none for an image without a
+job. Neither message contains credentials, and only a node with the cluster secret can send a request.
 
 A request to prefetch a pushed tag includes the digest that the tag has on the sender. The receiver may not know that
 push yet, or may still be pulling an earlier build. In both cases it adds no job and leaves the tag out of its response,
@@ -26,9 +26,7 @@ if TYPE_CHECKING:
     from mirror.prefetch.jobs import JobQueue, Status
 
     PushedDigest = Callable[[str], str | None]
-    """Returns the digest of a pushed tag on this node, "" if it is unknown, or None if the image is not a
-    pushed tag.
-    """
+    """Returns the digest of a pushed tag on this node, or "" if it is unknown. Other images get None."""
 
 REQUEST_PREFIX: Final = b"prefetch "
 """The prefix that identifies a prefetch request."""

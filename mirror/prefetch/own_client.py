@@ -71,7 +71,8 @@ class OwnClient:
 class OwnConnection:
     """A connection for one repository, from `OwnClient.connect`.
 
-    All methods can raise `PullFailedError` and `UnavailableError`.
+    The methods raise `PullFailedError` if the image is missing or refused, and `mirror.core.errors.SourceError` for
+    other failures. `manifests` also raises ValueError for an invalid manifest.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class OwnConnection:
         self._authorization: dict[str, str] = {}
 
     async def manifests(self, reference: Reference) -> list[Manifest]:
-        """Return an image's manifests for this platform: its index, if it has one, and then its manifest."""
+        """Return an image's manifests for this platform: its indexes, if it has any, and then its manifest."""
         request = Request(self.repository, Kind.MANIFEST, reference)
         with closing(await self._get("HEAD", request)) as response:
             root = read_descriptor(request, response)

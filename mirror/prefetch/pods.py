@@ -1,8 +1,8 @@
 """Detects that the runtime is pulling an image for a pod, so that prefetching can pause.
 
-The module observes the requests on the client listener. Any GET indicates a pull, and so does a HEAD for an image that
+The module observes the requests on the client listener. A GET indicates a pull, and so does a HEAD for an image that
 this node lacks. A HEAD for an image that is here only checks whether its tag has moved. Prefetching pauses as soon as a
-name is looked up (`Lookups`), before the response, because the registry's response would be slow on a saturated link.
+missing image's name is looked up (`Lookups`), because on a saturated link the registry's response would be slow.
 
 Prefetching's own requests must not count as a pod's. They come in two forms:
 
@@ -11,7 +11,7 @@ Prefetching's own requests must not count as a pod's. They come in two forms:
   Such a pull requests the image's name once by HEAD, and once by GET if the name is a digest. A further request for
   that name means that a pod wants the same image.
 
-If a pod requests the image that is being unpacked, the response waits until the current layer is unpacked
+If a pod requests the image that is being unpacked, the response waits for the current layer, for up to `HOLD_S_MAX`
 (`mirror.prefetch.job_control`). Otherwise the pod's pull would have to start that layer again.
 
 Pulls that bypass the mirror are not detected.
@@ -136,7 +136,7 @@ class PodPulls:
             self._lookups -= 1
 
     def resolved(self, request: Request, digest: Digest) -> asyncio.Event | None:
-        """Record that the runtime has resolved a name for a pod.
+        """Record that a name was resolved to `digest`, if the request is a runtime's request for a pod's manifest.
 
         If the name is the current job's image, return an event that is set when the job ends. Otherwise return None.
         """
@@ -180,6 +180,7 @@ class PodPulls:
         return self._own is not None and str(repository) in {str(self._own[0]), self._own[0].name}
 
     def _is_for_pod(self, answer: ResponseRecord) -> bool:
+        """Whether a response belongs to a pod's pull, by the rules in the module's docstring."""
         request = answer.request
         if request is None or request.user_agent == OWN_CLIENT:
             return False

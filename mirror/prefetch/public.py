@@ -1,7 +1,7 @@
-"""Checks whether an image is public. Automatic prefetching pulls only public images.
+"""Checks whether an image is public, because automatic prefetching gives only public images a name in the runtime.
 
-The check is an anonymous request to the registry. All images of a protected registry (`authorize = "upstream"`) are
-treated as private.
+The check is an anonymous request to the registry. An image is treated as private if its registry is protected
+(`authorize = "upstream"`), or if the agent always sends that registry the operator's headers or client certificate.
 """
 
 from __future__ import annotations
@@ -24,7 +24,11 @@ if TYPE_CHECKING:
 
 
 class PublicImages:
-    """Queries the `registries`. `policy` returns the current rules, and `endpoint` a registry's connection settings."""
+    """Asks registries whether an image is public, or whether it exists.
+
+    `registries` sends the requests. `policy` returns the current rules, and `endpoint` a registry's connection
+    settings.
+    """
 
     def __init__(
         self, registries: Authorizer, policy: Callable[[], Policy], endpoint: Callable[[str], Endpoint]

@@ -58,7 +58,7 @@ NAMESPACE: Final = unpacking.PODS
 LEASE: Final = "skvaller-prefetch-"
 """The prefix of the names of this module's leases."""
 IMAGE_LABEL: Final = "skvaller/image"
-"""The label of a lease that holds the name of the lease's image."""
+"""The lease label whose value is the name of the lease's image."""
 LEASE_S: Final = 24 * 3600.0
 """The lifetime of a new lease."""
 PULL_S_MAX: Final = LEASE_S / 2
@@ -146,12 +146,13 @@ class RuntimePuller:
             await containerd.delete_lease(self._namespace, lease)
 
     async def _pull(self, containerd: Containerd, unpacker: Unpacker, image: str, login: Login | None) -> None:
+        """Do the work of `pull` while the image's lease exists."""
         if self._namespace != NAMESPACE:
             await _record(unpacker, image, await self._fetch(containerd, unpacker, image, login))
             return
         try:
             await self._fetch(containerd, unpacker, image, login, runtime_unpacks=True)
-            await self.control.begin_unpacking()  # the runtime's pull only has to unpack now
+            await self.control.begin_unpacking()  # the runtime's pull only unpacks now, so a pod must not cancel it
         except (PullFailedError, UnavailableError) as error:
             log.debug("%s: the runtime fetches what is missing: %s", image, error)
             self.control.idle.set()
@@ -176,9 +177,9 @@ class RuntimePuller:
     ) -> StoredImage:
         """Put an image into the content store and unpack it. Raises `PullFailedError` and `UnavailableError`.
 
-        A runtime handler can have its own snapshotter, so the image is unpacked for each snapshotter that containers of
-        the same repository use here. If `runtime_unpacks` is true, the image is not unpacked for the default
-        snapshotter, because containerd's pull follows and does that.
+        A runtime handler can have its own snapshotter. So the image is unpacked for each snapshotter that containers of
+        the same repository use here, or else for the default one. Snapshotters that load layers lazily are left out. If
+        `runtime_unpacks` is true, so is the default snapshotter, because containerd's pull follows and unpacks for it.
         """
         repository, reference = parse_image_name(image)
         default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)

@@ -62,7 +62,10 @@ class RuntimeStager(RuntimePuller):
         await self._hold(containerd, unpacker, image, lease_name(image))
 
     async def expire(self, *, disk_full: bool) -> bool:
-        """Release the staged images that are no longer needed, or all if the disk is full. Returns whether any stay."""
+        """Release the staged images that were pulled or are no longer needed, or all if the disk is full.
+
+        The leases of the images that are still needed are renewed. Returns whether any image stays.
+        """
         async with connect(self._socket) as containerd, self._unpacker() as unpacker:
             staged = await self._staged(containerd)
             pulled = {each.target.digest for each in await containerd.images(self._namespace)} if staged else set()
@@ -79,9 +82,7 @@ class RuntimeStager(RuntimePuller):
             return kept
 
     async def _hold(self, containerd: Containerd, unpacker: Unpacker, image: str, source: str) -> None:
-        """Copy the lease `source` to a new one that lasts `STAGED_S`, because the expiry of a lease cannot be
-        changed.
-        """
+        """Copy the lease `source` to a new one that lasts `STAGED_S`, because a lease's expiry cannot be changed."""
         lease = f"{STAGED_LEASE}{lease_name(image).removeprefix(LEASE)}-{time.time_ns()}"
         await containerd.create_passing_lease(self._namespace, lease, {IMAGE_LABEL: image}, time.time() + STAGED_S)
         await unpacker.copy_lease(source, lease)

@@ -1,9 +1,12 @@
 """Runs the prefetch jobs of this node, one at a time, and lets the pulls of pods go first.
 
-A job whose image is already present ends at once. Otherwise the job starts when the disk has free space and no pod is
-pulling. If a pod starts to pull, the job's downloads stop immediately and resume afterwards. A layer that is being
-unpacked is finished first (`mirror.prefetch.job_control`). A job fails if it would use too many of the disk's bytes or
-inodes. The space that it needs is estimated when the manifest arrives, and the disk is checked while it fills.
+A job whose image is already present ends at once, unless a command names a pushed tag, which may have moved.
+
+A job starts when no pod is pulling. If a pod starts to pull another image, the job's downloads stop immediately and
+resume afterwards. A layer that is being unpacked is finished first (`mirror.prefetch.job_control`).
+
+A job fails if it would use too many of the disk's bytes or inodes. The space that it needs is estimated when the
+manifest arrives, and the disk is checked while it fills.
 
 An image is *pulled* if an operator requested it or if it is public. Other images are only *staged*: they get no name in
 the runtime (`mirror.prefetch.pullers.Stager`). An image that only a rollout requested is staged even if it is public.
@@ -11,9 +14,8 @@ Staging needs a stager and the image's digest. Without them, a public image is p
 
 A very slow download takes turns with the other jobs, so that it does not block the queue.
 
-If a prefetched image disappears, most likely a kubelet deleted it. Jobs for configured images and for copies do not
-fetch it again within `DELETED_S`, because the kubelet would only delete it again, for a full disk or for
-`imageMaximumGCAge`.
+If a pulled image disappears, most likely a kubelet deleted it. Jobs for configured images and for copies do not fetch
+it again within `DELETED_S`, because the kubelet would only delete it again, for a full disk or for `imageMaximumGCAge`.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ jobs go first.
 PUBLIC_S_MAX: Final = 3.0
 """The time limit for checking with the registry whether an image is public, if the image could also be staged."""
 REGISTRY_BACKOFF_S: Final = 60.0
-"""How long a registry is not queried after such a check failed or timed out. Its images are staged meanwhile."""
+"""How long that check is skipped for a registry that was unavailable or too slow. Its images are staged meanwhile."""
 EXPIRE_S: Final = 10.0
 """How often staged images are checked, while there are any."""
 STAGED_MARGIN_PERCENT: Final = 5
@@ -91,7 +93,7 @@ STOP_DOWNLOADS_ATTEMPTS: Final = 100
 PAUSED_POLL_S: Final = 0.05
 """How often a paused job checks whether the pods' pulls are over."""
 DELETED_S: Final = 12 * 3600.0
-"""The minimum time between two fetches of an image that was deleted after the first."""
+"""How long after its pull a deleted image is not fetched again for the settings' list or as a copy."""
 
 log = logging.getLogger("mirror.prefetch")
 
@@ -102,8 +104,8 @@ class Observer(Protocol):
     def ended(self, result: str, size: int) -> None:
         """Count a finished job.
 
-        `result` is `present`, `pulled` (with `size` bytes), `refused`, `disk` (too little free space), or `deleted`
-        (the image was deleted after an earlier pull).
+        `result` is `present`, `pulled` (pulled or staged, with `size` bytes), `disk` (too little free space), `deleted`
+        (the image was deleted after an earlier pull), or `refused` for every other failure.
         """
         ...
 
@@ -293,6 +295,7 @@ class Worker:
         self._dependencies.observer.ended(result, 0)
 
     async def _run_job(self, puller: Puller, status: Status) -> None:
+        """End a job whose image is present, make it wait for pods, or fetch its image. Raises what `_try` handles."""
         image, pods = status.image, self._dependencies.pods
         if not self._may_have_moved(status) and await puller.has(image):
             self._end_as_present(image)
@@ -337,9 +340,9 @@ class Worker:
         if status.with_credentials:
             return puller, status.image
         repository, reference = parse_image_name(status.image)
-        pinned = _by_digest(status)
+        staged_name = _by_digest(status)
         try:
-            if self._stager is None or pinned is None:
+            if self._stager is None or staged_name is None:
                 await self._dependencies.check_public(repository, reference)
                 return puller, status.image
             self._dependencies.check_rules(repository, reference)
@@ -349,7 +352,7 @@ class Worker:
             raise PullFailedError(f"it is not public: {error}") from error
         if status.sources != {Source.ROLLOUT} and await self._is_public(repository, reference):
             return puller, status.image
-        return self._stager, pinned
+        return self._stager, staged_name
 
     async def _is_public(self, repository: Repository, reference: Reference) -> bool:
         """Whether the registry confirms within `PUBLIC_S_MAX` that anonymous clients may pull an image."""
@@ -368,6 +371,7 @@ class Worker:
         return True
 
     async def _fetch(self, puller: Puller, status: Status, name: str) -> None:
+        """Pull or stage the image `name`, while two guards watch the pods and the disk. Either can stop the job."""
         image, pods, staged = status.image, self._dependencies.pods, puller is self._stager
         repository, reference = parse_image_name(name)
         self._jobs.pulls(image)
@@ -472,6 +476,7 @@ class Worker:
                 self._check_space(disk, 2 * max(0, size), 2 * max(0, inodes))
 
     def _check_deleted(self, status: Status) -> None:
+        """Raise `_DeletedError` for a configured image or a copy that was already pulled within `DELETED_S`."""
         now = time.monotonic()
         self._fetched_at = {image: at for image, at in self._fetched_at.items() if at > now - DELETED_S}
         if status.image in self._fetched_at and status.sources <= {Source.CONFIGURED, Source.COPIES}:
@@ -498,7 +503,10 @@ class _TimeSlice:
         self._done_before: int | None = None
 
     def is_too_slow(self, arrived: Arrived | None) -> bool:
-        """Whether the time slice is over and, at its rate so far, the download needs more than `SLOW_S` to finish."""
+        """Whether the time slice is over and, at its rate so far, the download needs more than `SLOW_S` to finish.
+
+        A download whose manifest has not arrived by then counts as too slow.
+        """
         if arrived and self._done_before is None:
             self._done_before = arrived.done
         seconds = time.monotonic() - self._began_at

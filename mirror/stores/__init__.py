@@ -44,7 +44,10 @@ class ContentRemoved:
 
 @dataclass(frozen=True, slots=True)
 class TagSet:
-    """A tag in the store points to a manifest. `at` is when the store learned that, in seconds of Unix time."""
+    """A tag in the store points to a manifest.
+
+    `at` is when the store learned that, in seconds of Unix time, or 0 if another program wrote the tag into a layout.
+    """
 
     repository: Repository
     tag: Tag
@@ -121,7 +124,10 @@ class Ingest(Protocol):
         ...
 
     async def commit(self) -> bool:
-        """Verify and keep the object. Returns whether it is in the store. Raises `CorruptError` for wrong bytes."""
+        """End the write, and keep the object if `keeps` is true. Returns whether the object is in the store.
+
+        If `verifies` is true, this raises `CorruptError` for bytes that do not match the digest.
+        """
         ...
 
     async def abort(self) -> None:
@@ -172,9 +178,7 @@ class Store(LocalContent, NoteStore, Protocol):
         ...
 
     async def ingest(self, request: Request, size: int) -> Ingest | None:
-        """Start to store an object of `size` bytes that the agent is downloading. Returns None if the store
-        declines.
-        """
+        """Start to store an object of `size` bytes that the agent is downloading, or return None to decline it."""
         ...
 
     async def remember(self, request: Request, digest: Digest) -> None:

@@ -235,7 +235,7 @@ class LayoutFiles:
     open_cached = released.Method("cached_objects.open_in_layout")
 
     def describe_manifest(self, digest: Digest) -> Descriptor | None:
-        """Return a manifest's descriptor, with the media type from its bytes, or None if it cannot be read."""
+        """Return a manifest's descriptor, or None if the blob cannot be read or is no manifest."""
         try:
             opened = self.open(digest, Kind.MANIFEST)
         except OSError as error:

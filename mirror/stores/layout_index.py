@@ -75,9 +75,7 @@ class LayoutIndex:
 
     @cached_property
     def tags(self) -> Mapping[TagName, TagRecord]:
-        """The digest and time of each entry that has a full image name. Other entries can only be requested by
-        digest.
-        """
+        """The digest and time of each entry that has a full image name. Other entries are served only by digest."""
         found: dict[TagName, TagRecord] = {}
         for entry in self.document["manifests"]:
             name, digest = _name_of(entry), _digest_of(entry)

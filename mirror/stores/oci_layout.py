@@ -159,7 +159,7 @@ class OciLayout:
 
         Returns None in these cases:
 
-        - The object is too large for the store or for the disk.
+        - The object is too large for the store or for the disk, or the disk cannot be measured.
         - The object is already stored for this repository, or is already being written.
         - `INGESTS_MAX` other objects are being written.
         """
@@ -342,6 +342,8 @@ class OciLayout:
     # Changes to the directory. They run one at a time, and are shielded from cancellation.
 
     async def _change(self, steps: Coroutine[None, None, T]) -> T:
+        """Run `steps` after all earlier changes, and to their end even if the caller is cancelled."""
+
         async def exclusively() -> T:
             async with self._changing:
                 return await steps

@@ -7,8 +7,8 @@ It has two independent halves:
   unpacked. The watch also shows what garbage collection deletes, for which containerd sends no event.
 - `names` follows containerd's image records over gRPC (`client`), and maps tags to manifests.
 
-As a result, the content of all containerd namespaces is served by digest, even while containerd is down. Tags come only
-from the configured namespaces. While containerd is down, the store uses the last tags that it saw.
+As a result, the content of all containerd namespaces is served by digest, and still is after containerd has gone down.
+Tags come only from the configured namespaces. While containerd is down, the store uses the last tags that it saw.
 
 The store changes two things in containerd:
 

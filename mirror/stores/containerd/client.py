@@ -1,6 +1,7 @@
 """A typed client for the parts of containerd's gRPC API that the agent uses.
 
-A failed call raises `UnavailableError` with a one-line message from containerd or the socket.
+Unless a method says otherwise, a failed call raises `UnavailableError` with a one-line message from containerd or the
+socket.
 
 In this file, a *lease* is containerd's kind of lease: a named list of objects that its garbage collection must keep.
 """
@@ -200,7 +201,7 @@ class Containerd:
         return labels
 
     async def content_size(self, namespace: str, digest: Digest) -> int | None:
-        """How many bytes an object had when it was committed; None when it is not in the namespace."""
+        """How many bytes an object had when it was committed; None when it is empty or not in the namespace."""
         size: int = (await self._info(namespace, digest, SIZE_TIMEOUT_S)).size
         return size or None
 
@@ -220,7 +221,10 @@ class Containerd:
         new: NewContent,
         read: Callable[[int], AsyncGenerator[bytes]],
     ) -> None:
-        """Write an object into a namespace under a lease. Does nothing if it exists or another client is writing it.
+        """Write an object into a namespace under a lease.
+
+        Does nothing if the object exists, if another client is writing it, or if containerd is down from the start. The
+        last two cases have the same gRPC status.
 
         `read(offset)` must yield the object's bytes from that offset on. If the write is cancelled, containerd keeps
         the bytes so far for as long as the lease exists, and the next writer with the same `new.ref` continues from
@@ -251,7 +255,9 @@ class Containerd:
                             async for chunk in chunks:
                                 answer = await send(WRITE, offset=answer.offset, data=chunk)
                 except UnavailableError:
-                    if answer.offset < VERIFY_FIRST_BYTES_MAX:  # the source may have failed its verification
+                    # A small blob may have broken off because it failed the agent's verification. Discard the bytes
+                    # so far, so that the next writer does not continue from wrong ones.
+                    if answer.offset < VERIFY_FIRST_BYTES_MAX:
                         await send(WRITE, offset=0)
                     raise
                 if answer.digest != str(new.digest):
@@ -361,9 +367,9 @@ class Containerd:
             await self._delete_resource(request, metadata=_in(namespace), timeout=CALL_TIMEOUT_S)
 
     async def events(self, kind: str, namespaces: Sequence[str]) -> AsyncGenerator[Envelope, None]:
-        """Yield an event for every record that is created, changed or deleted from now on, until containerd stops.
+        """Yield an event for every record that is created, changed or deleted from now on.
 
-        `kind` is `images` or `containers`.
+        `kind` is `images` or `containers`. Raises `UnavailableError` when containerd stops.
         """
         filters = [f'namespace=="{namespace}",topic~="^/{kind}/"' for namespace in namespaces]
         with _translating_errors():

@@ -97,9 +97,7 @@ class ContentDirectory:
         self._warned = ""
         self._listed: dict[str, int] | None = None
         self.sizes: dict[Digest, int] = {}
-        """The sizes of objects that are known to be correct, because containerd or the agent has verified the
-        object.
-        """
+        """The sizes of the objects that containerd or the agent has verified, as far as they are known."""
         self._damaged: dict[Digest, _State] = {}  # each with its file's state when the damage was found
         self._verifying: dict[Digest, asyncio.Task[None]] = {}
         self._idle_timeout: asyncio.Timeout | None = None
@@ -211,7 +209,7 @@ class ContentDirectory:
             task.add_done_callback(lambda _: self._verifying.pop(digest))
 
     def withdraw(self, digest: Digest, reason: str, state: _State | None = None) -> None:
-        """Stop serving and advertising a damaged object, until its file has changed and matches its digest.
+        """Stop serving and advertising a damaged object, until its file is repaired or containerd commits a new one.
 
         `reason` is for the log. `state` describes the damaged file; by default, it is read from the file now.
         """
@@ -250,9 +248,7 @@ class ContentDirectory:
             _log.warning("containerd's file of %s could not be read, and cannot be checked now: %s", digest, error)
 
     async def changes(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """Yield the whole listing, which may be empty, and then every change. Never ends; disk errors are only
-        logged.
-        """
+        """Yield the whole listing, which may be empty, and then every change. Never ends, and only logs disk errors."""
         reported: set[Digest] = set()
         self._listed = None
         first = True

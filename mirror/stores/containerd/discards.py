@@ -116,9 +116,7 @@ class Discards:
                 self._reason, self._recovered_at = reason, math.inf
 
     async def _discarded(self, vanished: set[str]) -> set[str]:
-        """Return the digests in `vanished` that containerd discarded on purpose, for the newest manifest that
-        has any.
-        """
+        """Return the digests in `vanished` that containerd discarded on purpose, from the newest manifest with any."""
         for digest in list(reversed(self._arrived)):
             with suppress(SourceError):
                 data = await self._content.read(digest, MANIFEST_BYTES_MAX)

@@ -66,7 +66,7 @@ async def read_arrival(containerd: Containerd, namespaces: Sequence[str], tag: T
 
     containerd's source label (`SOURCE_LABEL`) only shows that some pull fetched the manifest from that repository. If
     the tag was written later than that pull, as after a pull by digest, then it comes from an import or from `ctr
-    images tag`.
+    images tag`. If no namespace has the manifest, the result has the tag's own time and counts as an import.
     """
     host = re.sub(r":\d+$", "", tag.repository.registry).strip("[]")  # the label has neither port nor brackets
     arrivals = []

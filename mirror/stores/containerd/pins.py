@@ -205,9 +205,7 @@ class Pins:
         return bool(oldest)
 
     def _bytes_over_image_gc(self, disk: Disk) -> int:
-        """Return how many bytes must be freed so that the kubelet deletes no images; negative if there is spare
-        space.
-        """
+        """Return how many bytes must be freed so that the kubelet deletes no images. Negative means spare space."""
         if self._image_gc_percent >= 100 or not self._guard.has_kubelet:
             return -UNLIMITED
         return disk.bytes_of(Share(100 - self._image_gc_percent + IMAGE_GC_MARGIN_PERCENT)) - disk.free.bytes

@@ -56,10 +56,10 @@ class ContainerdSettings:
     """
 
     pin_bytes_max: int | Share = 0
-    """The maximum size of the pinned layers, which containerd would otherwise discard
-    (`mirror.stores.containerd.pins`).
+    """The maximum size of the pinned layers (`mirror.stores.containerd.pins`).
 
-    A pinned layer stays on the disk even after its image is removed. 0 pins nothing, and releases earlier pins.
+    containerd would otherwise discard these layers. A pinned layer stays on the disk even after its image is removed. 0
+    pins nothing, and releases earlier pins.
     """
 
     image_gc_percent: int = IMAGE_GC_PERCENT
@@ -70,7 +70,9 @@ class ContainerdSettings:
 
 
 class ContainerdStore:
-    """The content and tags of this node's containerd. The store can serve them only while `watch` runs."""
+    """The content and tags of this node's containerd. Start `watch` first, which finds them and keeps them up
+    to date.
+    """
 
     def __init__(self, settings: ContainerdSettings, guard: DiskGuard | None = None) -> None:
         self._guard = guard
@@ -82,7 +84,11 @@ class ContainerdStore:
         self._pins: Pins | Unpinned | None = None
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. Raises `NotFoundError`, or `UnavailableError` if the disk fails."""
+        """Describe an object.
+
+        Raises `NotFoundError`, `CorruptError` for a damaged manifest, or `UnavailableError` if the content directory
+        cannot be read.
+        """
         digest = self._digest(request)
         if request.kind is Kind.BLOB:
             size = await self._content.size(digest)
@@ -92,7 +98,7 @@ class ContainerdStore:
         return descriptor
 
     async def open(self, request: Request) -> Content:
-        """Open an object. Raises the errors of `resolve`, and `CorruptError` for a damaged manifest."""
+        """Open an object. Raises the same errors as `resolve`."""
         digest = self._digest(request)
         if request.kind is Kind.MANIFEST:
             descriptor, data = await self._manifest(digest)
@@ -187,8 +193,9 @@ class ContainerdStore:
             return await labels.read_notes(containerd, self._settings.namespaces)
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
-        """Replace the notes of some manifests, and return the digests that containerd has. Raises
-        `UnavailableError`.
+        """Replace the notes of some manifests, and return the digests that containerd has.
+
+        Raises `UnavailableError`.
         """
         async with connect(self._settings.socket) as containerd:
             namespaces = self._settings.namespaces

@@ -95,7 +95,7 @@ class Unpacker:
         self._active: api.UsageRequest | None = None
 
     async def default_snapshotter(self) -> Snapshotter:
-        """The snapshotter that pulls in this namespace use. Others may be installed without being used."""
+        """The snapshotter that pulls in this namespace use. Outside `PODS`, `DEFAULT_SNAPSHOTTER` is assumed."""
         request = PluginsRequest(filters=[f"type=={_SNAPSHOTTER_TYPE}"])
         plugins = await self._call("introspection.v1.Introspection/Plugins", request, PluginsResponse)
         roots = {each.id: Path(each.exports["root"]) for each in plugins.plugins if each.exports.get("root")}
@@ -128,7 +128,8 @@ class Unpacker:
     async def unpack_layer(self, snapshotter: str, layer: Layer, parent: str, lease: str) -> None:
         """Make the snapshot of one layer, unless it exists. Raises `BadLayerError` or another `UnavailableError`.
 
-        `parent` is the chain ID of the layer below, or empty for the lowest layer.
+        `parent` is the chain ID of the layer below, or empty for the lowest layer. `lease` names the containerd lease
+        that holds the snapshot, even if the snapshot already existed.
         """
         # The key is random. With a fixed key, an agent that is being replaced could commit a snapshot that the new
         # agent has only begun to fill.
