@@ -114,17 +114,6 @@ class Unpacker:
         """The containers, each with the name of its image and the snapshotter of its runtime handler."""
         return (await self._call("containers.v1.Containers/List", Empty(), api.ContainerRecords)).containers
 
-    async def unpack(self, snapshotter: str, layers: Sequence[Layer], lease: str) -> None:
-        """Make a snapshot of each layer, from the lowest up.
-
-        `lease` names the containerd lease that holds the snapshots, including those that already existed. If this is
-        cancelled, the finished snapshots stay.
-        """
-        parent = ""
-        for layer in layers:
-            await self.unpack_layer(snapshotter, layer, parent, lease)
-            parent = layer.chain_id
-
     async def unpack_layer(self, snapshotter: str, layer: Layer, parent: str, lease: str) -> None:
         """Make the snapshot of one layer, unless it exists. Raises `BadLayerError` or another `UnavailableError`.
 
