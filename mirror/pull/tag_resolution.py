@@ -32,9 +32,9 @@ from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, Sour
 from mirror.core.oci import Descriptor, Digest, Tag
 from mirror.core.registry_state import State
 from mirror.p2p.coordination.tag_lookups import ResolvedTag
-from mirror.pull.outages.detection import Outages, UnansweredError
+from mirror.pull.outages.detection import Outages, Pull, UnansweredError, as_unanswered
 from mirror.pull.outages.token_servers import FRESH_S, TokenServers
-from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Verdict, decide
+from mirror.pull.outages.verdict import Verdict, decide
 from mirror.pull.outages.waiting import SharedRequests
 from mirror.pull.policy import Deleted, Refused, is_loopback
 from mirror.pull.policy import Tags as Rule
@@ -176,18 +176,17 @@ class Tags:
         if rule is Rule.CLUSTER and fresh and (log_in or self._authorization.admits(repository, request.authorization)):
             with suppress(SourceError):  # no node holds that image, and the registry may have a newer one
                 return await self._describe(request, fresh)
+        authenticated = request.authorization is not None or log_in is not None
         try:
-            return await self._ask(request, log_in)
+            return await self._ask(request, log_in, authenticated=authenticated)
         except UnansweredError as error:
             if not (log_in or self._authorization.admits_unasked(repository, request.authorization, error.failure)):
                 raise error.failure from error.failure.__cause__
-            return await self._serve_last_known(request, error.evidence, str(error), error.failure)
+            return await self._serve_last_known(request, error, error.failure, self._served_in_outage)
         except RefusedError as refusal:
-            return await self._handle_refusal(
-                request, refusal, is_anonymous=request.authorization is None and not log_in
-            )
+            return await self._handle_refusal(request, refusal, authenticated=authenticated)
 
-    async def _ask(self, request: Request, log_in: LogIn | None) -> Descriptor:
+    async def _ask(self, request: Request, log_in: LogIn | None, *, authenticated: bool) -> Descriptor:
         """Ask the registry, and repeat the request after a failure.
 
         If the tag has no last known image, the first failure is raised, and retrying is left to the runtime.
@@ -204,10 +203,12 @@ class Tags:
             verify = partial(self._verify, known=known, alone=alone)
             return self._requests.send(key, lambda: (log_in or _as_client)(verify, sent))
 
+        def ask() -> Coroutine[Any, Any, Descriptor]:
+            return outages.ask(Pull(repository, authenticated=authenticated, kept=kept), first, send)
+
         first = send(is_first=True)
-        authenticated = request.authorization is not None or log_in is not None
+        # Only a job's request can fail with a refusal of the token server, because the agent logs in for it.
         kept = log_in is not None and self._policy().of(repository.registry).refused is Refused.KEEP
-        ask = partial(outages.ask, repository, first, send, authenticated=authenticated, kept=kept)
         if self._known(request).last is None:
             await asyncio.wait([first])
             if isinstance(error := first.exception(), UnavailableError) and self._known(request).last is None:
@@ -222,40 +223,37 @@ class Tags:
             outages.diagnose(("tag", repository.registry), ask)
             raise
 
-    async def _handle_refusal(self, request: Request, refusal: RefusedError, *, is_anonymous: bool) -> Descriptor:
+    async def _handle_refusal(self, request: Request, refusal: RefusedError, *, authenticated: bool) -> Descriptor:
         """The last known image, if an outage or a rule overrides a refusal. Otherwise the client gets the refusal."""
         if refusal.status == 404 and (deletion := await self._judge_deletion(request)):
-            evidence = Evidence((Failure(Outcome.REFUSED),), kept=deletion.kept is not None)
-            return await self._serve_last_known(request, evidence, deletion.reason, refusal, self._kept)
-        is_lookup = is_signature_lookup(request)
-        is_known = is_lookup or self._known(request).last is not None
-        found = None
-        if self._token_servers:
-            is_fresh = self._known(request).fresh(self._clock(), FRESH_S) is not None
-            found = await self._token_servers.examine(
-                request, refusal, is_known=is_known, is_fresh=is_fresh, is_anonymous=is_anonymous
-            )
+            deleted = as_unanswered(deletion.reason, kept=deletion.kept is not None)
+            return await self._serve_last_known(request, deleted, refusal, self._kept)
+        if self._token_servers is None:
+            raise refusal
+        known, is_lookup = self._known(request), is_signature_lookup(request)
+        is_known, is_fresh = is_lookup or known.last is not None, known.fresh(self._clock(), FRESH_S) is not None
+        found = await self._token_servers.examine(
+            request, refusal, is_known=is_known, is_fresh=is_fresh, is_anonymous=not authenticated
+        )
         if found is None:
             raise refusal
         if is_lookup and decide(found.evidence) is Verdict.OUTAGE and self._known(request).last is None:
             raise found.failure  # `mirror.pull.docker_referrers` turns it into "no signatures"
-        return await self._serve_last_known(request, found.evidence, str(found), refusal)
+        return await self._serve_last_known(request, found, refusal, self._served_in_outage)
 
     async def _serve_last_known(
-        self,
-        request: Request,
-        evidence: Evidence,
-        reason: str,
-        otherwise: SourceError,
-        count: Callable[[str], None] | None = None,
+        self, request: Request, found: UnansweredError, otherwise: SourceError, count: Callable[[str], None]
     ) -> Descriptor:
-        """Describe the last known image if the evidence allows that, and raise `otherwise` if not."""
+        """Describe the last known image if the evidence in `found` allows that, and raise `otherwise` if not.
+
+        `count` is called with the registry if the image is served.
+        """
         last = self._known(request).last  # other nodes may have had an answer meanwhile
-        if last is None or decide(evidence) is not Verdict.OUTAGE:
+        if last is None or decide(found.evidence) is not Verdict.OUTAGE:
             raise otherwise from otherwise.__cause__
-        log.warning("serving the last known image of %s:%s: %s", request.repository, request.reference, reason)
+        log.warning("serving the last known image of %s:%s: %s", request.repository, request.reference, found)
         descriptor = await self._describe(request, last)
-        (count or self._served_in_outage)(request.repository.registry)
+        count(request.repository.registry)
         return descriptor
 
     async def _judge_deletion(self, request: Request) -> Deletion | None:

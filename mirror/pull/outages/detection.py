@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from mirror.core.content.http_response import reason
@@ -29,7 +30,7 @@ from mirror.core.registry_state import State
 from mirror.pull.outages.checks import Check
 from mirror.pull.outages.probes import Probe, Probes
 from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide, is_settled, needs_retry
-from mirror.pull.outages.waiting import STEP_S, wait_step
+from mirror.pull.outages.waiting import STEP_S, loop_time, wait_step
 from mirror.upstream.client import RedirectError, speaks_plain_http
 from mirror.upstream.connecting import ConnectError, ProxyRefusedError
 from mirror.upstream.endpoints import RuntimeTls
@@ -77,12 +78,17 @@ class UnansweredError(UnavailableError):
         self.failure, self.evidence = failure, evidence
 
 
+def as_unanswered(refusal: str, *, kept: bool) -> UnansweredError:
+    """Present a refusal as evidence. It counts as an outage only if the operator's rule says "keep" (`kept`)."""
+    return UnansweredError(UnavailableError(refusal), Evidence((Failure(Outcome.REFUSED),), kept=kept))
+
+
 @dataclass(slots=True)
-class _Pull:
+class Pull:
     """The progress of one pull's wait for a server.
 
-    `error` is the latest failure. `authenticated` is whether the request has credentials. `kept` and `is_overdue` are
-    as in `Evidence`.
+    The caller of `Outages.ask` sets the first four fields. `authenticated` is whether the request has credentials.
+    `error` is the latest failure. `kept`, `failures` and `is_overdue` are as in `Evidence`.
     """
 
     repository: Repository
@@ -96,14 +102,17 @@ class _Pull:
     is_overdue: bool = False
 
     def fail(self, error: UnavailableError) -> None:
+        """Record a failed request."""
         self.error, self.failures = error, (*self.failures, classify(error))
 
     @property
     def is_trying(self) -> bool:
+        """Whether the request is still being repeated."""
         return not self.is_overdue and needs_retry(self.failures)
 
     @property
     def symptom(self) -> tuple[Outcome, bool]:
+        """How the pull fails, and whether it does so at the token server. While it is trying, that is a timeout."""
         last = self.failures[-1] if self.failures and not self.is_trying else Failure(Outcome.TIMEOUT)
         return last.outcome, last.token or self.server is Server.TOKENS
 
@@ -130,10 +139,11 @@ class Outages:
         pulled_directly: Callable[[str, float | None], bool] = lambda *_: False,
     ) -> None:
         self._registries = registries
-        self.condition = registries.condition if registries else RegistryHealth(_now)
+        self.condition = registries.condition if registries else RegistryHealth(loop_time)
         self.probes = probes or Probes(None)
         self._pulled_directly = pulled_directly
-        self._checks: dict[tuple[str, Server], Check] = {}
+        # The latest check of each server, for the most recently used registries.
+        self._checks_of: Callable[[str], dict[Server, Check]] = lru_cache(REGISTRIES_MAX)(lambda _registry: {})
         self._tasks: dict[object, asyncio.Task[Any]] = {}
 
     async def aclose(self) -> None:
@@ -142,22 +152,13 @@ class Outages:
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    async def ask(
-        self,
-        repository: Repository,
-        first: asyncio.Task[T],
-        repeat: Send[T],
-        *,
-        server: Server = Server.REGISTRY,
-        authenticated: bool = False,
-        kept: bool = False,
-    ) -> T:
+    async def ask(self, pull: Pull, first: asyncio.Task[T], repeat: Send[T]) -> T:
         """Return the result of the request `first`, or of a repetition that `repeat` starts.
 
         Raises `UnansweredError` if no request got an answer. Any other error of a request, such as a refusal, is
-        propagated. `authenticated` is whether the request has credentials, and `kept` is as in `Evidence`.
+        propagated.
         """
-        pull, registry = _Pull(repository, server, authenticated, kept), repository.registry
+        registry, server = pull.repository.registry, pull.server
         request: asyncio.Task[T] | None = first
         repeat_at_s, judged = 0.0, None
         while True:
@@ -186,7 +187,7 @@ class Outages:
         """Whether a direct pull would fail too. This is for lists and authorizations, whose requests are not
         repeated.
         """
-        pull = _Pull(repository, is_overdue=True)
+        pull = Pull(repository, is_overdue=True)
         pull.fail(failure)
         self._start_check(pull)
         wait_s = min(CHECK_S, self.condition.wait_s(repository.registry))
@@ -201,8 +202,7 @@ class Outages:
 
     def resolved(self, registry: str) -> None:
         """Record that the registry has resolved a tag. Its outage is over, and its next failure needs a new check."""
-        for server in Server:
-            self._checks.pop((registry, server), None)
+        self._checks_of(registry).clear()
         self.condition.resolved(registry)
 
     def _start(self, work: Coroutine[Any, Any, T], key: object = None) -> asyncio.Task[T]:
@@ -210,7 +210,7 @@ class Outages:
         task.add_done_callback(lambda _: self._tasks.pop(key or work))
         return task
 
-    def _start_check(self, pull: _Pull) -> None:
+    def _start_check(self, pull: Pull) -> None:
         """Assign a check to the pull, if probes are possible and could change its verdict.
 
         The registry's latest check is reused if it still applies. Otherwise a new one starts.
@@ -218,7 +218,7 @@ class Outages:
         repository, registry, (outcome, _) = pull.repository, pull.repository.registry, pull.symptom
         if pull.check or not self._registries or outcome in {Outcome.RATE_LIMIT, Outcome.REFUSED}:
             return
-        old, now = self._checks.get((registry, pull.server)), _now()
+        old, now = self._checks_of(registry).get(pull.server), loop_time()
         if old and outcome is Outcome.TIMEOUT and self.condition.quiet_s(registry, pull.server) < now - old.begun_at:
             old = None  # the server has answered since that check began
         if old and old.applies(pull.symptom, now):
@@ -229,11 +229,9 @@ class Outages:
             agent, runtime = self._registries.probe(repository, probe.tag), self.probes.ask(probe, url)
             since = old.since if old and old.symptom == pull.symptom else now
             pull.check = Check(probe, now, self._start(agent), self._start(runtime), since)
-            self._checks[registry, pull.server] = pull.check
-            if len(self._checks) > REGISTRIES_MAX:
-                del self._checks[next(iter(self._checks))]
+            self._checks_of(registry)[pull.server] = pull.check
 
-    def _evidence(self, pull: _Pull) -> Evidence:
+    def _evidence(self, pull: Pull) -> Evidence:
         registry, check, health = pull.repository.registry, pull.check, self.condition
         mirrors = health.mirrors(registry)
         tls = self._registries.runtime_tls(registry) if self._registries else RuntimeTls()
@@ -262,7 +260,7 @@ class Outages:
             had_token_server=health.failing_s(registry, Server.TOKENS) is not None,
         )
 
-    def _time_out(self, pull: _Pull, request: asyncio.Task[T] | None, repeat: Send[T]) -> UnansweredError:
+    def _time_out(self, pull: Pull, request: asyncio.Task[T] | None, repeat: Send[T]) -> UnansweredError:
         """End a pull whose wait is over, and record what that says about the server."""
         registry, pull.is_overdue = pull.repository.registry, True
         if request:
@@ -281,7 +279,7 @@ class Outages:
             self.diagnose(("slow", registry), lambda: self._await_answer(pull, request or repeat(), repeat))
         return self._conclude(pull)
 
-    def _conclude(self, pull: _Pull) -> UnansweredError:
+    def _conclude(self, pull: Pull) -> UnansweredError:
         """Record the verdict in the registry's state, start the check's follow-up, and return the pull's error."""
         evidence = self._evidence(pull)
         registry, check, is_outage = pull.repository.registry, pull.check, decide(evidence) is Verdict.OUTAGE
@@ -296,7 +294,7 @@ class Outages:
                 self._start(self._follow_up(pull, check))
         return UnansweredError(error, evidence)
 
-    async def _follow_up(self, pull: _Pull, check: Check) -> None:
+    async def _follow_up(self, pull: Pull, check: Check) -> None:
         """Once both probes have ended, record whether the agent is cut off, and watch for the end of the failure."""
         assert self._registries is not None
         repository, registry = pull.repository, pull.repository.registry
@@ -327,7 +325,7 @@ class Outages:
                 self.resolved(repository.registry)
                 return
 
-    async def _await_answer(self, pull: _Pull, request: asyncio.Task[T], repeat: Send[T]) -> None:
+    async def _await_answer(self, pull: Pull, request: asyncio.Task[T], repeat: Send[T]) -> None:
         """Repeat a request in the background for as long as it times out.
 
         The pull has been left to the runtime by now. So only this request can show whether the registry is slow or
@@ -348,10 +346,6 @@ def _awaits_runtime(check: Check | None) -> bool:
     return check is not None and not (check.probe.has_begun or check.runtime.done())
 
 
-def _now() -> float:
-    return asyncio.get_running_loop().time()
-
-
 def classify(error: UnavailableError | None) -> Failure:
     """How and where a request failed."""
     if error is None:
@@ -359,7 +353,7 @@ def classify(error: UnavailableError | None) -> Failure:
     kinds = (
         (is_caused_by(error, OverQuotaError), Outcome.RATE_LIMIT),
         (is_caused_by(error, RefusedError), Outcome.REFUSED),
-        (is_caused_by(error, CutOffError), Outcome.NOT_SENT),
+        (is_caused_by(error, CutOffError), Outcome.UNREACHABLE),
         (error.retry_s > 0, Outcome.SERVER_ERROR),  # `mirror.upstream.error_responses` sets it for every such status
         (is_caused_by(error, TimeoutError), Outcome.TIMEOUT),
         (lacks_ca(error) or any(map(speaks_plain_http, causes(error))), Outcome.UNTRUSTED),

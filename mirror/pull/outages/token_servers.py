@@ -22,15 +22,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.core.registry_state import State
-from mirror.pull.outages.detection import CHECK_S, UnansweredError
-from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Verdict, decide
-from mirror.pull.outages.waiting import SharedRequests
+from mirror.pull.outages.detection import CHECK_S, Pull, UnansweredError, as_unanswered
+from mirror.pull.outages.verdict import Outcome, Verdict, decide
+from mirror.pull.outages.waiting import SharedRequests, loop_time
 from mirror.pull.policy import TAG_MOMENT_S, Refused
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import LoginMissingError, is_caused_by
@@ -83,7 +83,7 @@ class _Logins:
 
     @property
     def is_suspect(self) -> bool:
-        return _now() - self.challenged_at > TAG_MOMENT_S
+        return loop_time() - self.challenged_at > TAG_MOMENT_S
 
     def withholds_basic(self, *, is_fresh: bool) -> bool:
         """Whether a Basic challenge counts as a refusal, although the client might answer it with a password.
@@ -94,13 +94,13 @@ class _Logins:
         - The tag is fresh, and this node has never seen credentials for the registry. That avoids failing a pull only
           to learn that the client has no password.
         """
-        is_retry = self.is_suspect and _now() - self.challenged_at < RETRY_S_MAX
+        is_retry = self.is_suspect and loop_time() - self.challenged_at < RETRY_S_MAX
         if self.is_suspect:
             self.challenged_at = inf
         return is_retry or (is_fresh and self.worked_at == -inf)
 
     def worked(self) -> None:
-        self.challenged_at, self.worked_at = inf, _now()
+        self.challenged_at, self.worked_at = inf, loop_time()
 
 
 def rule_text(registry: str) -> str:
@@ -115,7 +115,7 @@ class TokenServers:
         self._registries = registries
         self._outages = outages
         self._policy = policy
-        self._logins: dict[str, _Logins] = {}
+        self._logins_of: Callable[[str], _Logins] = lru_cache(REGISTRIES_MAX)(lambda _registry: _Logins())
         self._tests: SharedRequests[None] = SharedRequests()
 
     def authenticated(self, registry: str) -> None:
@@ -135,20 +135,19 @@ class TokenServers:
         if refusal.status not in {401, 403} or self._policy().is_protected(registry):
             return None
         logins, kept = self._logins_of(registry), self._keeps(registry, refusal)
-        refused = UnansweredError(UnavailableError(str(refusal)), Evidence((Failure(Outcome.REFUSED),), kept=kept))
         found = None
         if not is_anonymous or not refusal.has_challenge:
-            found = refused
+            found = as_unanswered(str(refusal), kept=kept)
         elif (challenge := Challenge.find(refusal.headers)) is None:
             if kept and is_known and logins.withholds_basic(is_fresh=is_fresh):
-                return self._apply_rule(request, refused)
+                return self._apply_rule(request, as_unanswered(str(refusal), kept=kept))
         elif (is_known or logins.is_suspect) and self._is_due(registry, challenge, kept=kept):
             if is_known and (logins.is_suspect or not self._fails_agent(registry)):
                 found = await self._test(repository, challenge, kept=kept)
             else:
                 self._outages.diagnose(("token", registry), lambda: self._test(repository, challenge, kept=False))
         if is_anonymous:
-            logins.challenged_at = min(logins.challenged_at, _now())
+            logins.challenged_at = min(logins.challenged_at, loop_time())
         if is_known and found and found.evidence.last is Outcome.REFUSED:
             return self._apply_rule(request, found)
         return found
@@ -174,12 +173,12 @@ class TokenServers:
                 if error and (kept or not is_caused_by(error, RefusedError)):
                     logins.challenged_at = -inf
                     return
-            logins.challenged_at = min(logins.challenged_at, _now())
+            logins.challenged_at = min(logins.challenged_at, loop_time())
             raise
 
     def _is_due(self, registry: str, challenge: Challenge, *, kept: bool) -> bool:
         """Whether the token server should be tested now. A routine test is charged to the budget of tests."""
-        logins, now = self._logins_of(registry), _now()
+        logins, now = self._logins_of(registry), loop_time()
         if logins.is_suspect or self._tests.find(_key(registry, challenge, kept=kept)):
             return True
         if now - logins.worked_at < TAG_MOMENT_S or logins.test_at - now > (TESTS_BURST - 1) * TEST_INTERVAL_S:
@@ -188,10 +187,10 @@ class TokenServers:
         return True
 
     async def _test(self, repository: Repository, challenge: Challenge, *, kept: bool) -> UnansweredError | None:
-        logins, begun_at = self._logins_of(repository.registry), _now()
+        logins, begun_at = self._logins_of(repository.registry), loop_time()
         send = partial(self._send, repository.registry, challenge, kept=kept)
         try:
-            await self._outages.ask(repository, send(), send, server=Server.TOKENS, kept=kept)
+            await self._outages.ask(Pull(repository, Server.TOKENS, kept=kept), send(), send)
         except UnansweredError as error:
             logins.failed_at = begun_at
             # An outage keeps the server suspect, and any other verdict clears the suspicion.
@@ -204,9 +203,8 @@ class TokenServers:
 
         Pulls then do not wait for another test, unless the server is suspect.
         """
-        return (
-            self._outages.condition.quiet_s(registry, Server.TOKENS) >= _now() - self._logins_of(registry).failed_at > 0
-        )
+        failed_s = loop_time() - self._logins_of(registry).failed_at
+        return 0 < failed_s <= self._outages.condition.quiet_s(registry, Server.TOKENS)
 
     def _send(self, registry: str, challenge: Challenge, *, kept: bool) -> asyncio.Task[None]:
         async def request() -> None:
@@ -232,16 +230,11 @@ class TokenServers:
             reason = f"{refusal}, which counts as an outage because of {rule_text(registry)}"
             self._outages.condition.report(registry, State.DOWN, reason)
             return UnansweredError(UnavailableError(reason), refusal.evidence)
-        if _now() - self._logins_of(registry).advised_at > LATELY_S:  # refusals are routine for private images
-            self._logins_of(registry).advised_at = _now()
+        if loop_time() - self._logins_of(registry).advised_at > LATELY_S:  # refusals are routine for private images
+            self._logins_of(registry).advised_at = loop_time()
             advice = "%s:%s: %s. If the registry refuses everyone by mistake, set %s to serve the last known images"
             log.info(advice, request.repository, request.reference, refusal, rule_text(registry))
         return refusal
-
-    def _logins_of(self, registry: str) -> _Logins:
-        if registry not in self._logins and len(self._logins) >= REGISTRIES_MAX:
-            del self._logins[next(iter(self._logins))]
-        return self._logins.setdefault(registry, _Logins())
 
 
 def _key(registry: str, challenge: Challenge, *, kept: bool) -> tuple[str, object]:
@@ -251,7 +244,3 @@ def _key(registry: str, challenge: Challenge, *, kept: bool) -> tuple[str, objec
     apply to only one repository.
     """
     return registry, challenge if kept else challenge.realm
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -35,10 +35,8 @@ class Outcome(Enum):
     """The registry responded as a working one does: with content, a refusal or a 404. Only probes have this outcome."""
     REFUSED = auto()
     """The registry or its token server answered a client with 401, 403 or 404."""
-    NOT_SENT = auto()
-    """The request was not sent, because the agent is known to be cut off."""
     UNREACHABLE = auto()
-    """No connection was established."""
+    """No connection was established, or none was tried because the agent is known to be cut off."""
     UNTRUSTED = auto()
     """The agent rejected the certificate or cannot read its CA file, or the server speaks plain HTTP."""
     BROKEN = auto()

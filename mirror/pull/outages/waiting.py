@@ -18,15 +18,20 @@ STEPS_MIN: Final = 10
 """A late step counts as at most this fraction (one in `STEPS_MIN`) of the whole wait, or as two normal steps."""
 
 
+def loop_time() -> float:
+    """The event loop's clock, in seconds."""
+    return asyncio.get_running_loop().time()
+
+
 async def wait_step(tasks: Collection[asyncio.Task[Any]], wait_s: float, step_s: float = STEP_S) -> float:
     """Wait for `step_s`, or until one of the tasks ends. Return how much of the whole wait, `wait_s`, this used up.
 
     That is normally the elapsed time. But an agent that is short of CPU cannot receive an answer, and must not mistake
     its own delay for an outage. So a step that ends late counts only up to a limit.
     """
-    before = asyncio.get_running_loop().time()
+    before = loop_time()
     await (asyncio.wait(tasks, timeout=step_s, return_when=asyncio.FIRST_COMPLETED) if tasks else asyncio.sleep(step_s))
-    return min(asyncio.get_running_loop().time() - before, max(wait_s / STEPS_MIN, 2 * STEP_S))
+    return min(loop_time() - before, max(wait_s / STEPS_MIN, 2 * STEP_S))
 
 
 class SharedRequests(Generic[T]):
@@ -41,14 +46,14 @@ class SharedRequests(Generic[T]):
     def find(self, key: Hashable) -> asyncio.Task[T] | None:
         """The request that a pull may join."""
         begun_at, task = self._running.get(key, (0.0, None))
-        return task if task and not task.done() and task.get_loop().time() - begun_at < TAG_MOMENT_S else None
+        return task if task and not task.done() and loop_time() - begun_at < TAG_MOMENT_S else None
 
     def send(self, key: Hashable, request: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
         """Join a running request, or start one. The request continues even if all its pulls stop waiting."""
         if task := self.find(key):
             return task
         started = asyncio.create_task(request())
-        self._running[key] = started.get_loop().time(), started
+        self._running[key] = loop_time(), started
         started.add_done_callback(lambda _: self._ended(key, started))
         return started
 

@@ -63,7 +63,7 @@ def test_without_a_runtime_to_ask_an_unreachable_token_server_must_have_worked_b
 def test_a_pull_waits_only_for_a_probe_that_can_change_its_answer() -> None:
     assert not is_settled(failed(Outcome.UNREACHABLE, Outcome.UNREACHABLE))
     assert is_settled(failed(Outcome.SERVER_ERROR, runtime=Result.FAILED))
-    assert is_settled(failed(Outcome.NOT_SENT, runtime=Result.ANSWERED))
+    assert is_settled(failed(Outcome.UNREACHABLE, runtime=Result.ANSWERED))
 
 
 @pytest.mark.parametrize("failure", FAILURES)
