@@ -122,7 +122,9 @@ class PrivateImages:
     async def _check(self, request: Request, delay_s: float, hurry: asyncio.Event) -> None:
         repository, registry = request.repository, request.repository.registry
         with suppress(TimeoutError):
-            await asyncio.wait_for(hurry.wait(), delay_s)
+            # In Python 3.11, `wait_for` loses a cancellation that arrives together with the event.
+            async with asyncio.timeout(delay_s):
+                await hurry.wait()
         try:
             async with self._slots, asyncio.timeout(CHECK_S_MAX):
                 is_private = self._needs_check(registry) and await self._is_private(request)

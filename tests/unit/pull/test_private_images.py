@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from mirror.pull.policy import Policy
 from mirror.pull.private_images import PrivateImages
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
+from tests.simulated_time import run
 
 DIGEST = Digest.of(b"manifest")
 ANONYMOUS_JWT = "Bearer e30.eyJzdWIiOiIifQ.signature"  # its claims are {"sub":""}
@@ -56,3 +58,24 @@ async def test_a_repository_is_private_only_if_an_anonymous_client_is_denied(
             answer = await images.answer(None)
     assert answer == {"unprotected": {"registry.test": "team/app"} if is_reported else {}}
     assert bool(paths) == is_checked
+
+
+@pytest.mark.parametrize("iterations", range(5))
+def test_closing_cancels_a_check_that_is_just_being_hurried(iterations: int) -> None:
+    async def resolve(_: Request) -> Descriptor:
+        return Descriptor(OCI_INDEX, DIGEST, 8)
+
+    async def closing_s() -> float:
+        silent = SimpleNamespace(has_mirrors=lambda _: False, authorize=lambda _: asyncio.Event().wait())
+        images = PrivateImages(SimpleNamespace(resolve=resolve), silent, Policy)
+        repository = Repository("registry.test", "team/app")
+        await images.resolve(Request(repository, Kind.MANIFEST, DIGEST, authorization="Bearer opaque"))
+        await asyncio.sleep(1)
+        hurrying, begun_at = asyncio.create_task(images.answer(None)), asyncio.get_running_loop().time()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await images.aclose()
+        await hurrying
+        return asyncio.get_running_loop().time() - begun_at
+
+    assert run(closing_s()) == 0
