@@ -102,7 +102,8 @@ class Downloads:
     async def open(self, request: Request) -> Content:
         """Open an object, after waiting for a download slot if it needs one. Raises `SourceError`."""
         pauses_s = RETRY_PAUSES_S if request.kind is Kind.BLOB and stays_with_mirror(request) else ()
-        request = replace(request, user_agent="")  # with a runtime's User-Agent, `pull` would read ahead past the limit
+        # With a runtime's User-Agent, `pull` would read ahead, and those downloads would take no download slots.
+        request = replace(request, user_agent="")
         try:
             return await self._open(self._pull, request)
         except UnavailableError as error:
@@ -188,7 +189,8 @@ class _PassThrough:
         return await self._registries.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        request = replace(request, hashes=True)  # the client verifies it; here that would take 8 MB for each stream
+        # The client verifies the bytes. Hashing them here would take 8 MB for each stream.
+        request = replace(request, hashes=True)
         try:
             return await self._registries.open(request)
         except UnavailableError:

@@ -91,7 +91,7 @@ class WholeIndexes:
     async def _failure(self, manifest: Request) -> SourceError | None:
         """Fetch a manifest, and return the error if it is unavailable.
 
-        Returns None if the registry does not have the manifest either, or if the fetch times out.
+        Returns None if the registry refuses or lacks the manifest, or if the fetch times out.
         """
 
         async def fetch() -> None:

@@ -34,8 +34,10 @@ if TYPE_CHECKING:
     from mirror.upstream.source import Upstream
 
 RUNNING_MAX: Final = 192
-"""The maximum number of blob transfers that run at a time on one port. Further ones wait. The same limit applies
-separately to all other requests. Each transfer of an uncached blob takes more than 1 MiB of memory.
+"""The maximum number of blob transfers that run at a time on one port. Further ones wait.
+
+The same limit applies separately to all other requests. Each transfer of an uncached blob takes more than 1 MiB of
+memory.
 """
 RUNNING_PER_CLIENT_MAX: Final = 128
 """Like `RUNNING_MAX`, but for one client address."""

@@ -1,6 +1,4 @@
-"""The mirror port's rules that need no I/O: which names it serves, and which clients cannot fall back to the
-registry.
-"""
+"""The mirror port's rules that need no I/O: which names it serves, and which clients cannot fall back."""
 
 from __future__ import annotations
 
@@ -31,7 +29,11 @@ class JobRules:
     policy: Callable[[], Policy]
 
     def allows(self, repository: Repository, reference: Reference) -> bool:
-        """Whether the name is mirrored, and the agent reaches its registry without the operator's credentials."""
+        """Whether the mirror port may serve this name.
+
+        The registry must be listed, must not accept pushes, and the name must be mirrored. The registry's own endpoint
+        must have no configured headers or client certificates: with those, a private image could look public.
+        """
         registry = repository.registry
         if registry not in self.listed or registry in self.pushed:
             return False
@@ -41,5 +43,8 @@ class JobRules:
 
 
 def stays_with_mirror(request: Request) -> bool:
-    """Whether the client may be one that cannot fall back to the registry in the middle of an image."""
+    """Whether the client may be unable to fall back to the registry in the middle of an image.
+
+    Only Docker, containerd and BuildKit are known to be able to.
+    """
     return not request.user_agent.startswith(("docker/", "containerd/", "buildkit/"))

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ENTRIES_MAX: Final = 4096
-"""The maximum number of entries in one `ExpiringCache` cache. The oldest entry is evicted first."""
+"""The maximum number of entries in one `ExpiringCache`. The oldest entry is evicted first."""
 
 
 class SingleFlight(Generic[T]):

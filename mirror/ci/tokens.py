@@ -29,7 +29,10 @@ T = TypeVar("T")
 TOKEN_S_MAX: Final = 3600.0
 """How long a token is cached. A token is replaced earlier if the registry responds with 401."""
 LOGIN_PAUSE_S: Final = 300.0
-"""How long a password is not used after it failed. Registries lock an account that fails too often."""
+"""How long a password is not used after the token server issued no token for it.
+
+Registries lock an account that fails too often.
+"""
 
 log = logging.getLogger("mirror.jobs.tokens")
 

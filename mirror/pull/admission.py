@@ -108,9 +108,7 @@ class Admission:
             raise NotFoundError(f"{repository} is not mirrored")
 
     def _log_loopback(self, registry: str) -> None:
-        """Log once that a loopback registry is not mirrored. That is a default, which the operator's rules do
-        not show.
-        """
+        """Log once that a loopback registry is not mirrored, because the operator's rules do not show that default."""
         is_new = registry not in self._logged and len(self._logged) < REGISTRIES_MAX
         if is_new and is_loopback(registry) and not self._policy().of(registry).mirror:
             self._logged.add(registry)
@@ -136,8 +134,8 @@ class Switched:
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object for a peer.
 
-        For a protected registry only the store may answer, because the peer takes a positive answer as proof that the
-        object belongs to the requested repository.
+        If the peer protects the registry, it takes a positive answer as proof that the object belongs to the requested
+        repository. Only `store` checks that, so only `store` answers such a peer.
         """
         self._check(request)
         if self._store is not None and Protection.parse(request.protection).covers(request.repository.registry):

@@ -148,7 +148,7 @@ class Authorization:
         return descriptor
 
     def attested(self, repository: Repository, kind: Kind, digest: Digest) -> None:
-        """Record that the registry has an object in a repository."""
+        """Record that a repository has an object, so that admitted clients get it without another request."""
         self._attested.add((repository, kind, digest), self._clock() + YES_S)
 
     async def listing(self, request: Request, content: Content) -> Content:

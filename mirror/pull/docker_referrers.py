@@ -60,7 +60,8 @@ class DockerReferrersMiddleware:
     async def _try(self, scope: Scope, receive: Receive, send: Send) -> bool:
         """Let the app answer, and return whether its response was sent.
 
-        A 503 is held back, because Docker would fail at the registry too. It is sent if only the agent is cut off.
+        A 503 is held back, because Docker would fail at the registry too. If the agent alone is cut off from the
+        registry, the 503 is sent, so that Docker falls back.
         """
         is_sent = True
 

@@ -1,11 +1,11 @@
-"""Lists of tags and referrers while the registry is down, from what this node knows.
+"""Answers requests for lists of tags and referrers while the registry is down, from what this node knows.
 
 Tags are the mirrored ones that the cluster knows (`mirror.p2p.cluster.tags`). Referrers are the manifests in this
 node's store that belong to the repository. The registry may have more, so the response has a warning (distribution-spec
 1.1, "Warnings"). If nothing is known, the request fails instead of returning an empty list.
 
-Only authorized clients get the lists of a protected registry (`mirror.pull.authorization`). The tags that nodes know
-under a loopback name come from other registries, so they are never listed.
+A protected registry's lists go only to the clients that `Authorization.admits_unasked` accepts. The tags that nodes
+know under a loopback name come from other registries, so they are never listed.
 """
 
 from __future__ import annotations

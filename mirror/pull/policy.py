@@ -53,7 +53,7 @@ class Authorize(Enum):
     """Which clients get the images that nodes hold."""
 
     OPEN = "open"
-    """All clients, by digest. Also by tag, while the tag is cached or the registry is down."""
+    """All clients, by digest. Also by tag, if the answer is shared or cached, or if the registry is down."""
     UPSTREAM = "upstream"
     """Clients that the registry authorizes, under the image's own repository only (`mirror.pull.authorization`)."""
 
@@ -104,8 +104,7 @@ class RegistryPolicy:
     parallel_ranges: bool | None = None
 
     def mirrors(self, name: str, reference: Reference | None) -> bool:
-        """Whether an object of the repository `name` is mirrored. A `reference` of None stands for the repository's
-        lists.
+        """Whether an object of the repository `name` is mirrored. With a `reference` of None, whether its lists are.
 
         A digest does not show its tag. So in `include`, a pattern with a tag matches all digests of its repositories,
         and in `exclude` it matches none.
@@ -143,7 +142,7 @@ class Policy:
     own: Protection = field(init=False)
     """The registries that this node's rules protect."""
     protection: Protection = field(init=False)
-    """The union of `own` and `others`. Content of these registries is served only to clients that they authorize."""
+    """The union of `own` and `others`. Each of these registries has to authorize the clients that pull from it."""
 
     _of: Callable[[str], RegistryPolicy] = field(init=False, repr=False, compare=False)
 

@@ -68,9 +68,7 @@ class PrivateImages:
         self._found: dict[str, Repository] = {}  # one private repository of each registry
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. This also schedules a check, because containerd may send credentials only with
-        its HEAD.
-        """
+        """Describe an object, and schedule a check as `open` does: containerd may send credentials only with HEAD."""
         descriptor = await self._source.resolve(request)
         self._schedule_check(request, descriptor.digest)
         return descriptor
@@ -82,7 +80,10 @@ class PrivateImages:
         return content
 
     async def answer(self, _query: object) -> object:
-        """For the local API: run the pending checks now, and name one private repository of each open registry."""
+        """For the local API: run the pending checks now, and name the private repositories that were found.
+
+        The result has at most one repository for each registry that is still unprotected.
+        """
         if pending := [task for task in self._checks.values() if not task.done()]:
             hurry, self._hurry = self._hurry, asyncio.Event()
             hurry.set()

@@ -129,7 +129,9 @@ class Pull:
         await self._ahead.aclose()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. A manifest that no node has is fetched at once, because the client asks for it next."""
+        """Describe an object. A manifest that no node serves is downloaded at once, because the client asks for it
+        next.
+        """
         if request.kind is not Kind.MANIFEST:
             known = find_empty_config(request)
             sources = FirstOf([self._store, self._peers, self._upstream])

@@ -7,14 +7,16 @@ If the registry gives no usable answer, the agent may serve the tag's last known
 (`mirror.p2p.cluster.tag_precedence`). Only `Tags._serve_last_known` does this, and only if the pull's own requests show
 one of these cases (`mirror.pull.outages.verdict`):
 
-- The registry or its token server is down for the runtime too. For a protected registry, the client must be authorized.
+- The registry or its token server is down for the runtime too, or the registry keeps answering 429. For a protected
+  registry, `Authorization.admits_unasked` must also accept the client.
 - The registry refuses the client, and the rule is `refused = "keep"` (`mirror.pull.outages.token_servers`).
 - The registry answers 404, the rule is `deleted = "keep"`, and the registry lets the client see the repository.
 
 Nodes that want the same tag share one request to the registry, unless the registry is protected
 (`mirror.p2p.coordination.tag_lookups`). On one node, clients with the same request and credentials share a running
-request during its first second, unless the tag was invalidated in between. A loopback name means a different registry
-on each machine, so only that registry resolves its tags.
+request during its first second, unless the tag was invalidated in between.
+
+A loopback name means a different registry on each machine, so only that registry resolves its tags.
 """
 
 from __future__ import annotations
@@ -187,9 +189,11 @@ class Tags:
             return await self._handle_refusal(request, refusal, authenticated=authenticated)
 
     async def _ask(self, request: Request, log_in: LogIn | None, *, authenticated: bool) -> Descriptor:
-        """Ask the registry, and repeat the request after a failure.
+        """Ask the registry, and repeat the request after a failure. Raises `UnansweredError` if all requests fail.
 
-        If the tag has no last known image, the first failure is raised, and retrying is left to the runtime.
+        If the tag has no last known image, the first failure is raised as it is, and retrying is left to the runtime.
+        The repetitions then run in the background, only to find out whether the agent is cut off or the registry is
+        down.
         """
         repository, outages = request.repository, self._outages
 
@@ -275,9 +279,7 @@ class Tags:
         return descriptor
 
     async def _verify(self, request: Request, *, known: TagStatus, alone: bool) -> Descriptor:
-        """Ask the registry, and publish its answer. Unless `alone` is set, the request may be shared with other
-        nodes.
-        """
+        """Ask the registry, and publish its answer. Unless `alone` is set, other nodes may share the request."""
         repository, tag = request.repository, request.reference
         assert isinstance(tag, Tag)
         rules = self._policy().of(repository.registry)

@@ -156,7 +156,11 @@ class Client:
         return await self._follow(call._replace(headers=without(call.headers, wanted) + (wanted if part else [])))
 
     async def _send_tls_first(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
-        """Try an http URL with TLS. Fall back to plain HTTP only if the server has shown that it has no TLS."""
+        """Try an http URL with TLS first.
+
+        Plain HTTP is used if the handshake is answered in plain text, if the URL is for port 80 and the connection to
+        port 443 is refused, or if a plain connection to the server is already open.
+        """
         secured = url.origin.with_tls()
         if not self._is_connected(url, choices[0]):
             try:

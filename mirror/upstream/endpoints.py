@@ -4,8 +4,8 @@ A registry has a list of endpoints: its other mirrors, which are asked first, an
 from the configuration file (`mirror.config.settings.registry_table`), or else from the runtime's existing hosts.toml
 (`mirror.config.runtimes.existing_hosts`).
 
-A protected registry authorizes each client (`mirror.pull.authorization`). So it never gets an Authorization header that
-the operator configured, which would give every client the operator's permissions.
+A protected registry authorizes each client (`mirror.pull.authorization`). So an Authorization header in its hosts.toml
+is not sent to it, because that header would give every client the operator's permissions.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ class Registries:
             itself = replace(itself, is_proxy=urlsplit(itself.url).netloc.lower() not in usual)
         if (itself.headers or mirrors) and self._is_protected(name):
             itself = itself.without_credentials()
-            # clients log in only at the registry
+            # A protected registry must see the client's credentials, so the client must not log in at a mirror instead.
             mirrors = tuple(replace(mirror, lets_log_in=False) for mirror in mirrors)
         return (*mirrors, itself)
 
@@ -229,9 +229,7 @@ class Registries:
         )
 
     def is_cache(self, name: str, endpoint: Endpoint) -> bool:
-        """Whether an endpoint is on another host than the registry, and neither that host nor the registry is
-        protected.
-        """
+        """Whether an endpoint is a cache: a host other than the registry's. False if either of them is protected."""
         host = _host(endpoint)
         is_other = host not in {name, _host(usual_endpoint(name))}
         return is_other and not (self._is_protected(name) or self._is_protected(host))

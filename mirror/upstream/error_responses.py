@@ -1,8 +1,10 @@
-"""Classifies a registry's answers without content: a refusal, a rate limit, an error or an outage.
+"""Classifies a registry's answers without content: a refusal, a rate limit, an error or no answer.
 
-An *outage* is the absence of an answer: no connection, a timeout, or a gateway that reports one of these (502, 503 or
-504 without Retry-After). Any other status shows that the registry is up, and so does a redirect to another server, even
-if that server fails. `unreachable = "open"` does not apply in those cases.
+`OutageError` means that one request got no answer: no connection, a timeout, or a gateway that reports one of these
+(502, 503 or 504 without Retry-After). Any other status comes from a registry that answers, and so does a redirect to
+another server, even if that server fails. The rule `unreachable = "open"` applies only after an `OutageError`.
+
+Whether a registry is down, so that a tag gets its last known image, is decided in `mirror.pull.outages`.
 
 Source: RFC 9110 sections 10.2.3 (Retry-After) and 5.6.7 (dates); RFC 6585 section 4 (429).
 """
@@ -49,13 +51,11 @@ class OutageError(UnavailableError):
 
 
 class CutOffError(OutageError):
-    """The request was not sent, because the agent is known to be unable to reach a registry that the runtime
-    reaches.
-    """
+    """The request was not sent, because it is known that only the runtime reaches the registry."""
 
 
 class TokenServerError(UnavailableError):
-    """A registry's token server did not answer, or issued no token. The cause says why."""
+    """A registry's token server did not answer, or answered with a refusal, a rate limit or a server error."""
 
 
 class LoginMissingError(RefusedError):

@@ -14,6 +14,8 @@ registry's servers. The table applies to a *known* tag: one whose last known ima
 A *probe* is a request that only tests whether a server is up. A *real* answer is any response except a challenge (401)
 or the response to a probe. `SHORT_WAIT_S` applies only within `SILENT_S` of the last failure. It never applies while
 the agent is *cut off*, which means that the runtime reaches the registry and the agent does not.
+
+Without further failures, silent turns into failed after `SILENT_S`, and slow and hanging do so after `LATELY_S`.
 """
 
 from __future__ import annotations
@@ -159,7 +161,7 @@ class RegistryHealth:
         self._registries: OrderedDict[str, _Registry] = OrderedDict()
 
     def states(self) -> dict[str, Status]:
-        """The status of each registry. A failure that no request has confirmed for `LATELY_S` is left out."""
+        """The status of each registry. An outage or rate limit that was not confirmed for `LATELY_S` is left out."""
         return {name: status for name in self._registries if (status := self.status(name))}
 
     def status(self, name: str) -> Status | None:
@@ -250,7 +252,7 @@ class RegistryHealth:
         return SHORT_WAIT_S if is_down and is_recent and self._record(name).state is not State.CUT_OFF else WAIT_S
 
     def hangs(self, name: str, server: Server = Server.REGISTRY) -> bool:
-        """Whether real requests have had no answer for `HANGS_S`."""
+        """Whether a server has been slow or hanging for `HANGS_S`."""
         each = self._server(name, server)
         return each.needs_real_answer and self._clock() - each.since >= HANGS_S
 
@@ -330,7 +332,7 @@ class RegistryHealth:
         return {name: int(each.bytes_s) for name, each in self._registries.items() if each.slow_at > since}
 
     def _server(self, name: str, server: Server) -> _Server:
-        """Return a server's record. A silent, slow or hanging contact becomes failed if its last failure is old."""
+        """Return a server's record, after expiring its contact as the module docstring describes."""
         each = self._record(name).servers[server]
         lasts_s = LATELY_S if each.needs_real_answer else SILENT_S
         if each.contact is not Contact.ANSWERING and self._clock() - each.failed_at > lasts_s:

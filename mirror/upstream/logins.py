@@ -32,8 +32,9 @@ class Logins:
         return self._urls.get(self._hash(authorization)) if authorization is not None else None
 
     def claim(self, url: str, authorization: str | None) -> bool:
-        """Return whether the endpoint at `url` may see this Authorization header. An unassigned token is assigned to
-        it.
+        """Return whether the endpoint at `url` may see this Authorization header.
+
+        A token that has no endpoint yet is assigned to this one.
         """
         if authorization is None or is_basic(authorization):
             return True

@@ -227,8 +227,8 @@ class Upstream:
     async def try_token(self, registry: str, challenge: Challenge) -> str | None:
         """Test a token server by requesting an anonymous token.
 
-        Return None if the server sends no token or the agent may not contact it. Raises `TokenServerError` if the
-        server is down or answers 401, 403 or 429.
+        Raises `TokenServerError` if the server does not answer, or answers with 401, 403, 429 or a server error.
+        Returns None if there is no token for another reason, for example because the agent may not contact the server.
         """
         try:
             return await self.token(registry, challenge, None)
@@ -299,8 +299,8 @@ class Upstream:
     async def probe(self, repository: Repository, tag: Tag) -> UnavailableError | None:
         """Test the registry itself by requesting a tag that does not exist, with the same steps as a runtime.
 
-        The request is sent even while the agent is cut off. Return the failure, or None if the registry refused the
-        request as a working registry does.
+        The request is sent even while the agent is cut off. Return the failure, or None if the registry and its token
+        server answered as working ones do. A refusal or a rate limit counts as such an answer.
         """
         registry, failure = repository.registry, None
         try:
@@ -371,8 +371,9 @@ class Upstream:
         return False
 
     async def list(self, request: ListingRequest) -> Listing:
-        """Request one page of a list of tags or referrers. Raises `UnusableError` if the page is incomplete or too
-        large.
+        """Request one page of a list of tags or referrers.
+
+        Raises `SourceError`, which is an `UnusableError` if the page is incomplete or too large.
         """
         registry = request.repository.registry
         with inconclusive_unless_outage():
@@ -501,7 +502,7 @@ class Upstream:
             response = await self.caches.send(request.repository, endpoint, lambda login: send(login=login))
         else:
             response = await send()
-        # Docker Hub's rate limit counts these
+        # Docker Hub's pull limit counts only downloads of manifests.
         is_counted = itself and method == "GET" and request.kind is Kind.MANIFEST
         if response.status in OPENED:
             if is_counted:

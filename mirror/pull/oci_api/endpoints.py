@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.registry")
 
 ANSWER_S_MAX: Final = 25.0
-"""The time within which the agent sends a response's status line, or else a 503.
+"""The time within which the agent sends a response's status line, or else a 503. `create_registry` can adjust it.
 
 containerd 2.3 gives up after 30 s, and earlier versions wait forever.
 """

@@ -149,5 +149,5 @@ def has_already(headers: Mapping[str, str], digest: Digest) -> bool:
 
 
 def entity_tag(reference: Reference) -> str:
-    """An object's ETag, which is its digest. For a tag, the digest is not known yet, so the result matches no ETag."""
+    """An object's ETag, which is its digest in quotes. For a tag, the result equals no ETag that the agent sends."""
     return f'"{reference}"'

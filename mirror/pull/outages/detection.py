@@ -59,7 +59,7 @@ The time shrinks in proportion if the pull's whole wait is shorter than `WAIT_S`
 are merely slow more often. A higher one delays the first pull of an agent that is cut off.
 """
 CHECK_S: Final = 5.0
-"""The time allowed for a check.
+"""The time that a check is expected to need at most. The probes have longer timeouts of their own.
 
 A pull waits this long for a busy runtime to start its probe. A caller that does not repeat its request
 (`Outages.is_outage`) waits at most this long for the result.
@@ -184,9 +184,7 @@ class Outages:
             pull.waited_s += await wait_step([*pull.probes, *filter(None, [request])], wait_s, step_s)
 
     async def is_outage(self, repository: Repository, failure: UnavailableError) -> bool:
-        """Whether a direct pull would fail too. This is for lists and authorizations, whose requests are not
-        repeated.
-        """
+        """Whether a direct request would fail too. For lists and authorizations, which the agent does not repeat."""
         pull = Pull(repository, is_overdue=True)
         pull.fail(failure)
         self._start_check(pull)
@@ -196,12 +194,15 @@ class Outages:
         return decide(self._conclude(pull).evidence) is Verdict.OUTAGE
 
     def diagnose(self, key: object, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        """Run `work` in the background for its effect on a registry's state, unless it is running for this key."""
+        """Run `work` in the background, for its effect on a registry's state.
+
+        Nothing happens if work with this key is running, or if `TASKS_MAX` is reached.
+        """
         if key not in self._tasks and len(self._tasks) < TASKS_MAX:
             self._start(work(), key).add_done_callback(lambda task: task.cancelled() or task.exception())
 
     def resolved(self, registry: str) -> None:
-        """Record that the registry has resolved a tag. Its outage is over, and its next failure needs a new check."""
+        """Record that the registry works again, so that its next failure needs a new check."""
         self._checks_of(registry).clear()
         self.condition.resolved(registry)
 
@@ -242,7 +243,7 @@ class Outages:
             runtime = Result.UNKNOWN
         is_unclear = runtime in {Result.UNKNOWN, Result.LISTENING} or pull.symptom[0] is Outcome.UNTRUSTED
         if check and is_unclear and check.pulled_directly is None:
-            # slow: searches all tags
+            # This searches the registry's tags, which is slow, so it is done only if it can change the verdict.
             check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))
         return Evidence(
             pull.failures,
@@ -261,7 +262,11 @@ class Outages:
         )
 
     def _time_out(self, pull: Pull, request: asyncio.Task[T] | None, repeat: Send[T]) -> UnansweredError:
-        """End a pull whose wait is over, and record what that says about the server."""
+        """End a pull whose wait is over, and record what that says about the server.
+
+        After an outage, later pulls get the short wait. If the server is merely slow, the request continues in the
+        background.
+        """
         registry, pull.is_overdue = pull.repository.registry, True
         if request:
             server = f"the token server of {registry}" if pull.server is Server.TOKENS else registry
@@ -326,7 +331,7 @@ class Outages:
                 return
 
     async def _await_answer(self, pull: Pull, request: asyncio.Task[T], repeat: Send[T]) -> None:
-        """Repeat a request in the background for as long as it times out.
+        """Repeat a request in the background while it times out, for at most `LATELY_S`.
 
         The pull has been left to the runtime by now. So only this request can show whether the registry is slow or
         hangs.

@@ -125,9 +125,9 @@ class TokenServers:
     async def examine(
         self, request: Request, refusal: RefusedError, *, is_known: bool, is_fresh: bool, is_anonymous: bool
     ) -> UnansweredError | None:
-        """Return an error with the evidence for an outage behind a refusal, or None if there is no evidence.
+        """Look for an outage behind a refusal. Return an error with the evidence to judge, or None if there is none.
 
-        - `is_known` means that the tag has a last known image. Only such a pull waits for a test.
+        - `is_known` means that the agent could answer in an outage. Only such a pull waits for a test.
         - `is_fresh` means that the registry resolved the tag for some node within `FRESH_S`.
         - `is_anonymous` means that the refused request had no credentials.
         """
@@ -222,9 +222,7 @@ class TokenServers:
         return self._policy().of(registry).refused is Refused.KEEP and not isinstance(refusal, LoginMissingError)
 
     def _apply_rule(self, request: Request, refusal: UnansweredError) -> UnansweredError:
-        """With `refused = "keep"`, report the refusal as an outage. Otherwise suggest that rule in the log now and
-        then.
-        """
+        """With `refused = "keep"`, report the refusal as an outage. Otherwise suggest that rule in the log at times."""
         registry = request.repository.registry
         if refusal.evidence.kept:
             reason = f"{refusal}, which counts as an outage because of {rule_text(registry)}"

@@ -34,7 +34,7 @@ class Outcome(Enum):
     ANSWERED = auto()
     """The registry responded as a working one does: with content, a refusal or a 404. Only probes have this outcome."""
     REFUSED = auto()
-    """The registry or its token server answered a client with 401, 403 or 404."""
+    """The registry or its token server refused a request, for example with 401, 403 or 404."""
     UNREACHABLE = auto()
     """No connection was established, or none was tried because the agent is known to be cut off."""
     UNTRUSTED = auto()
@@ -48,8 +48,9 @@ class Outcome(Enum):
 
 
 class Failure(NamedTuple):
-    """A failed request. `token` is whether it failed at the token server. `text` is the error, with its status
-    if any.
+    """A failed request.
+
+    `token` is whether it failed at the token server. `text` is the error message, which tells one status from another.
     """
 
     outcome: Outcome
@@ -108,9 +109,7 @@ class Evidence:
     slow_mirror: bool = False
     """One of the runtime's other mirrors is up, but has not finished resolving a tag."""
     untrusted_mirror: bool = False
-    """The agent lacks the CA of another mirror. The probes test only the registry, and say nothing about that
-    mirror.
-    """
+    """The agent lacks the CA of another mirror. The probes say nothing about that mirror: they test the registry."""
     custom_tls: bool = True
     """The runtime may have TLS settings for this registry."""
     same_tls: bool = False
@@ -133,7 +132,8 @@ def needs_retry(failures: tuple[Failure, ...]) -> bool:
     *earlier, last = failures
     if last.outcome is Outcome.REFUSED or len(failures) >= TRIES_MAX:
         return False
-    # Any other failure is repeated until it occurs twice in a row.
+    # containerd repeats rate limits and broken connections. Other failures are repeated until one occurs twice in a
+    # row.
     return last.outcome in {Outcome.RATE_LIMIT, Outcome.BROKEN} or earlier[-1:] != [last]
 
 
