@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from typing import Final, cast
 
 LOOK_UP_S_MAX: Final = 5.0
-"""The timeout of `Resolver.look_up`, including the wait for the previous lookup."""
+"""The timeout of `Resolver.look_up`, including the wait for other lookups."""
 
 
 class Resolver:
@@ -33,7 +33,8 @@ class Resolver:
             ip_address(host)
             return [host]
         async with asyncio.timeout(LOOK_UP_S_MAX):
-            if self._running is not None:
+            # Another waiting task may have started the next lookup before this one wakes.
+            while self._running is not None and not self._running.done():
                 await asyncio.wait({self._running})
             loop = asyncio.get_running_loop()
             self._running = loop.create_future()
