@@ -396,8 +396,8 @@ class FailureDetector:
             if missing < 2:  # one may have failed together with the target
                 missing = 0
             # A random probe may have started before the neighbour was unresponsive. See "Stalls" in the module's
-            # docstring.
-            early = other.linked_at is not None and not self._membership.silent(other, probe.started)
+            # docstring. `_check_heartbeats` looks `TICK_S_MIN` ahead, and its probes must count.
+            early = other.linked_at is not None and not self._membership.silent(other, probe.started + TICK_S_MIN)
             inconclusive = early or self._isolated or (missing == HELPERS and self.health < HEALTH_WORST)
             self.health = min(HEALTH_WORST, self.health + missing)
             if not inconclusive:

@@ -147,6 +147,16 @@ def test_a_neighbour_is_suspected_only_by_a_probe_that_started_after_it_became_u
     assert bench.claims() == [bench.suspicion(0, "me")]
 
 
+def test_the_first_probe_counts_if_the_heartbeat_became_overdue_within_the_resolution_of_the_timer() -> None:
+    bench = Bench(linked=2)
+    bench.membership.hear("member0", TICK_S_MIN / 50)  # a heartbeat arrives just after the tick that sent it
+    bench.run(3.4, 1)
+    bench.now = 3.45
+    sent = bench.run(4.7, 1)
+    assert [at for at, _, message in sent if isinstance(message, Ping)] == [3.5]
+    assert bench.claims() == [bench.suspicion(0, "me")]
+
+
 def test_a_refutation_ends_the_suspicion() -> None:
     bench = Bench(linked=1, known=9)
     bench.learn(bench.suspicion(0, "accuser"))
