@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 RULES_BYTES_MAX: Final = 1000
 """The maximum size of the rules in one key. Gossip limits keys to 1024 bytes."""
 LISTS_MAX: Final = 64
-"""The maximum number of different rule lists that are enforced. Normally all members have the same list."""
-TEXT_CHARACTERS_MAX: Final = 16 * 1024
-"""The maximum length of the rules that a peer sends with a request. Longer text is truncated."""
-PARSED_MAX: Final = 256
+"""The maximum number of other members' protection keys that a node reads. Each has one rule list, or a part of a long
+one. Normally all members have the same list.
+"""
+PARSED_MAX: Final = 64
 """The number of parsed rule texts that are cached."""
 
 Rules = tuple[tuple[str, bool], ...]
@@ -62,8 +62,12 @@ class Protection:
 
     @classmethod
     def parse(cls, text: str) -> Protection:
-        """Parse the output of `str()`. Lists that protect nothing are ignored."""
-        return _parse(text[:TEXT_CHARACTERS_MAX])
+        """Parse the output of `str()`. Lists that protect nothing are ignored.
+
+        The text is never cut off, because a lost rule or exception would change which registries are protected. Its
+        length is already limited, as a gossip key or as a header of a request.
+        """
+        return _parse(text)
 
     def __str__(self) -> str:
         return " ".join(sorted(map(_write, self.lists)))
@@ -180,7 +184,7 @@ def _write(rules: Rules) -> str:
 @lru_cache(PARSED_MAX)
 def _parse(text: str) -> Protection:
     lists = set()
-    for part in text.split(" ")[:LISTS_MAX]:
+    for part in text.split(" "):
         rules = tuple(
             (unquote(entry.removeprefix("!")), not entry.startswith("!")) for entry in part.split(",") if entry
         )

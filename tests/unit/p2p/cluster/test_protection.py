@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from mirror.p2p.cluster.keys import PROTECTION_GROUP, TagKey, group_of
-from mirror.p2p.cluster.protection import RULES_BYTES_MAX, Protection, find_rule
+from mirror.p2p.cluster.protection import LISTS_MAX, RULES_BYTES_MAX, Protection, find_rule
 from mirror.p2p.cluster.protection_exchange import ProtectionExchange
 from tests.unit.p2p.cluster.test_tags import FakeNode
 
@@ -57,6 +57,18 @@ def test_a_protection_round_trips_through_its_string(rules: list[tuple[str, bool
     assert str(protection).isprintable()
     both = protection | CORP
     assert Protection.parse(str(both)) == both
+
+
+def test_a_very_long_list_keeps_its_last_rules() -> None:
+    rules = [(f"registry-{number}.corp", True) for number in range(1500)]
+    parsed = Protection.parse(str(Protection.of([("*.example", True), *rules, ("open.example", False)])))
+    assert parsed.covers("registry-1499.corp")
+    assert not parsed.covers("open.example")
+
+
+def test_a_nodes_own_list_survives_beside_the_most_lists_of_other_members() -> None:
+    protection = Protection(frozenset(((f"registry-{number}.corp", True),) for number in range(LISTS_MAX + 1)))
+    assert Protection.parse(str(protection)) == protection
 
 
 @pytest.mark.parametrize("text", ["", "!", ",", "!docker.io", " ", "!," * 20_000])
