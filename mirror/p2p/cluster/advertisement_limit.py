@@ -13,15 +13,18 @@ from typing import TYPE_CHECKING, Final
 
 from gossip.state.or_set import KEYS_PER_OWNER_MAX
 from mirror.p2p.cluster.images_in_use import USES_MAX
-from mirror.p2p.cluster.keys import UseFlag
 from mirror.p2p.cluster.tags import VERIFIED_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - 1 - USES_MAX - len(UseFlag)
+SPARE_KEYS: Final = 1024
+"""The number of keys that are reserved for protection rules, the kill switch, flags, rollouts and pushed images. Only
+pushed images can need more, and a node whose keys no longer fit stops accepting copies of them (`mirror.push.reports`).
+"""
+ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - USES_MAX - SPARE_KEYS
 """The maximum number of keys that a node advertises for its store. The rest of gossip's limit for one member is
-reserved for verified tags, the kill switch, and the images that the node's containers use.
+reserved for verified tags, the images that the node's containers use, and `SPARE_KEYS`.
 """
 
 

@@ -38,10 +38,9 @@ class ProtectionExchange:
             for key in self._advertised:
                 if key not in keys:
                     self._node.remove(key)
-            for key in keys:
-                if key not in self._advertised:
-                    self._node.add(key)
             self._own, self._advertised = own, keys
+        for key in self._advertised:  # also those added before, which gossip may have refused for lack of space
+            self._node.add(key)
         received = [key for key in self._node.keys_in_group(PROTECTION_GROUP) if key not in self._advertised][
             :LISTS_MAX
         ]

@@ -7,9 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.p2p.cluster.keys import PROTECTION_GROUP, TagKey, group_of
+from gossip import Config, Node
+from gossip.state import or_set
+from mirror.p2p.cluster.advertisement_limit import ELEMENTS_MAX
+from mirror.p2p.cluster.images_in_use import USES_MAX
+from mirror.p2p.cluster.keys import PROTECTION_GROUP, PUSH_GROUP, TagKey, UseFlag, group_of
 from mirror.p2p.cluster.protection import LISTS_MAX, RULES_BYTES_MAX, Protection, find_rule
 from mirror.p2p.cluster.protection_exchange import ProtectionExchange
+from mirror.p2p.cluster.tags import VERIFIED_MAX
 from tests.unit.p2p.cluster.test_tags import FakeNode
 
 CORP = Protection.of([("registry.corp", True)])
@@ -107,6 +112,26 @@ def test_a_member_with_the_same_rules_gets_no_new_rules_and_no_warning(caplog: p
     exchange(node).exchange(CORP)
     assert not exchange(node).exchange(CORP)
     assert not caplog.records
+
+
+def test_a_node_with_a_full_store_can_advertise_its_rules() -> None:
+    node = Node(Config("node"), group_of=group_of)
+    switch = 1
+    assert not node.add_all([b"%d" % n for n in range(ELEMENTS_MAX + VERIFIED_MAX + USES_MAX + len(UseFlag) + switch)])
+    ProtectionExchange(node).exchange(CORP)
+    assert node.keys_in_group(PROTECTION_GROUP) == [b"Pregistry.corp"]
+
+
+def test_rules_that_gossip_refused_are_advertised_once_they_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(or_set, "KEYS_PER_OWNER_MAX", 1)
+    node = Node(Config("node"), group_of=group_of)
+    ours = ProtectionExchange(node)
+    node.add(PUSH_GROUP)
+    ours.exchange(CORP)
+    assert not node.keys_in_group(PROTECTION_GROUP)
+    node.remove(PUSH_GROUP)
+    ours.exchange(CORP)
+    assert node.keys_in_group(PROTECTION_GROUP) == [b"Pregistry.corp"]
 
 
 def test_a_protection_key_has_its_own_group_and_is_not_a_tag_key() -> None:
