@@ -14,6 +14,7 @@ The drop-in must not change any other setting, which takes two precautions:
 
 from __future__ import annotations
 
+import os
 import re
 from functools import partial
 from pathlib import Path
@@ -57,6 +58,8 @@ _END: Final = "# <<< skvaller <<<\n"
 _WAS: Final = "# before: "
 _BLOCK = re.compile(re.escape(_BEGIN) + r"(?:# before: (?P<before>[^\n]*\n))?[^#]*" + re.escape(_END))
 _IMPORTS = re.compile(r"^imports[ \t]*=[ \t]*\[[^\]\n]*\][ \t]*(?:#[^\n]*)?\r?(?:\n|\Z)", re.MULTILINE)
+_OUR_IMPORT = re.compile(r"^[^#\n]*" + re.escape(NAME), re.MULTILINE)
+"""Matches a line that names the drop-in outside a comment."""
 
 
 def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> str:
@@ -93,10 +96,16 @@ def is_enabled(file: Path) -> bool:
 
 
 def disable(file: Path) -> list[Change]:
-    """Undo `enable`, and return a result for each file that it had changed."""
+    """Undo `enable`, and return the changes and failures.
+
+    The drop-in stays if its import cannot be removed, because containerd does not start without a file that it imports.
+    """
     drop_in = file.parent / NAME
-    # Remove the import first: containerd does not start if an imported file is missing.
-    changes = [guarded(file, partial(_remove_import, file)), guarded(drop_in, partial(_remove, drop_in))]
+    changes = [guarded(file, partial(_remove_import, file))]
+    if not changes[0].failed:
+        changes.append(guarded(drop_in, partial(_remove, drop_in)))
+    elif os.path.lexists(drop_in):
+        changes.append(Change(drop_in, Action.LEFT, f"run `skvaller cleanup` once {file} does not import it"))
     return [change for change in changes if change.action is not Action.UNCHANGED]
 
 
@@ -211,11 +220,11 @@ def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], ver
 
 def _remove_import(file: Path) -> Change:
     text = read(file)
-    if text is None or _BEGIN not in text:
+    if text is None or not (_BEGIN in text or _OUR_IMPORT.search(text)):
         return Change(file, Action.UNCHANGED)
     block = _BLOCK.search(text)
-    if block is None:
-        raise FileTextError("the comments that mark Skvaller's import are damaged; remove the import by hand")
+    if block is None:  # the operator added the import, or has edited the markers
+        raise FileTextError(f"remove the import of {NAME}, and any comments that mark it, by hand")
     rest = text[: block.start()] + (block["before"] or "") + text[block.end() :]
     if not rest and "version" in block[0]:
         remove(file, 0)
