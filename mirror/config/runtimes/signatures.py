@@ -40,11 +40,16 @@ _VALUE = re.compile(r" +(?P<text>[a-z-]+\s*:\s*\S.*)")
 
 
 def entries_in(registries_conf: Path) -> Entries:
-    """The entries of the registries.d beside a registries.conf, by registry or repository. Raises `FileTextError`."""
+    """Return the operator's entries in the registries.d beside a registries.conf, by registry or repository.
+
+    Raises `FileTextError` if a file cannot be parsed, or if a file of the operator's has the name of ours.
+    """
     found: Entries = {}
     for file in sorted((registries_conf.parent / DIRECTORY).glob("*.yaml")):
         if file.name != NAME:
             found |= _read(file, read(file) or "")
+        elif not (read(file) or "").startswith(MADE):
+            raise FileTextError(f"{file} exists, and `skvaller configure` did not write it; rename it")
     return found
 
 

@@ -436,3 +436,15 @@ def test_unparsable_signature_settings_leave_podman_unconfigured(tmp_path: Path)
     before = tree(tmp_path)
     assert [change.action for change in configure(RegistriesConf(conf, MIRROR, ["docker.io"]))] == [Action.FAILED]
     assert tree(tmp_path) == before
+
+
+def test_a_foreign_file_in_place_of_the_signature_settings_leaves_podman_unconfigured(tmp_path: Path) -> None:
+    conf = put_conf(tmp_path, "")
+    put(tmp_path, "registries.d/hub.yaml", SIGNED)
+    put(tmp_path, "registries.d/zz-skvaller.yaml", "docker:\n")
+    before = tree(tmp_path)
+    [change] = configure(RegistriesConf(conf, MIRROR, ["docker.io"], ports=[RegistryPort("docker.io", 29996)]))
+    assert change.failed
+    assert "zz-skvaller.yaml" in change.detail
+    assert cleanup(conf) == []
+    assert tree(tmp_path) == before
