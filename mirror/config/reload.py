@@ -134,7 +134,9 @@ class LiveSettings:
         await self._read_again(only_changes=True)  # the files may have changed while the agent started
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._reload_requested.wait(), to_tick(POLL_S))
+                # In Python 3.11, `wait_for` loses a cancellation that arrives together with the event.
+                async with asyncio.timeout(to_tick(POLL_S)):
+                    await self._reload_requested.wait()
             now = await in_thread_or_here(self._signature)
             if self._reload_requested.is_set() or now != seen:
                 self._reload_requested.clear()

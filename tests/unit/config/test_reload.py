@@ -194,3 +194,18 @@ async def test_the_kill_switch_holds_until_the_setting_itself_changes(stage: Sta
 
 def test_every_reloaded_name_is_a_setting() -> None:
     assert {setting.name for setting in fields(Settings)} >= RELOADED
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_a_cancellation_that_arrives_with_a_reload_is_not_lost(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, iterations: int
+) -> None:
+    monkeypatch.setattr(live_module, "POLL_S", 3600)
+    watching = asyncio.create_task(stage.live.watch())
+    await until(lambda: bool(stage.live._reload_requested._waiters))
+    stage.live.reload()
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    watching.cancel()
+    await until(watching.done)
+    assert watching.cancelled()
