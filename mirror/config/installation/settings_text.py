@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 HEAD: Final = """\
 # The settings of this machine's agent; `skvaller serve --help` explains them.
-# After a change, run `systemctl restart skvaller`.
+# After a change, restart the agent (with systemd: `systemctl restart skvaller`).
 """
 """The comment at the top of a new settings file."""
 _TABLE = re.compile(r"^[ \t]*\[", re.MULTILINE)
