@@ -99,6 +99,8 @@ def _pull_summary(answer: dict[str, Any]) -> Iterator[str]:
     requests = _latest_pull(answer)
     if not requests:
         yield "This node has not pulled the image through the mirror recently, so there are no timings."
+        if not answer["last"]:  # otherwise the runtime did ask the agent
+            yield "If you just pulled it here, run `skvaller doctor`. ctr bypasses the mirror without --hosts-dir."
         return
     total_s = max(_end(last) for _, last in requests) - min(last["at"] for _, last in requests)
     size = sum(last["bytes"] for _, last in requests)

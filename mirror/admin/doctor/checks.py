@@ -327,7 +327,8 @@ def check_hosts(facts: NodeFacts) -> Iterator[Finding]:
         yield from findings
         if not findings:
             good.append(file.directory)
-    if "_default" not in {file.directory for file in facts.hosts}:
+    default = next((file for file in facts.hosts if file.directory == "_default"), None)
+    if default is None:
         yield Finding(
             "hosts",
             Level.WARNING,
@@ -336,7 +337,13 @@ def check_hosts(facts: NodeFacts) -> Iterator[Finding]:
             "Run `skvaller configure` without --only-named to mirror all registries.",
         )
     if good:
-        yield Finding("hosts", Level.OK, f"The mirror is asked first for {', '.join(good)}.")
+        root = (default or facts.hosts[0]).path.parent.parent  # `certs_dir` can be a list, which ctr does not split
+        yield Finding(
+            "hosts",
+            Level.OK,
+            f"The mirror is asked first for {', '.join(good)}.",
+            f"ctr bypasses the mirror unless you pass --hosts-dir {root}.",
+        )
 
 
 def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:

@@ -49,3 +49,8 @@ def test_a_slow_lookup_and_fallbacks_to_the_registry_are_reported() -> None:
 
 def test_without_a_pull_there_are_no_timings() -> None:
     assert "has not pulled" in verdict(LOOKUP, None)[0]
+
+
+def test_only_an_image_that_the_runtime_never_asked_for_gets_the_hint_about_ctr() -> None:
+    assert "--hosts-dir" in verdict(None, None)[-1]
+    assert "--hosts-dir" not in verdict(LOOKUP, None)[-1]

@@ -87,6 +87,11 @@ def test_a_healthy_node_has_only_ok_findings() -> None:
     ]
 
 
+def test_the_doctor_names_the_one_directory_that_ctr_needs() -> None:
+    [hosts] = [each for each in diagnose(replace(WELL, certs_dir=Path(f"/other:{CERTS}"))) if each.check == "hosts"]
+    assert hosts.why.endswith(f"--hosts-dir {CERTS}.")
+
+
 def test_a_configuration_that_a_pod_cannot_see_is_fine_if_the_test_pull_worked() -> None:
     assert {finding.level for finding in diagnose(replace(WELL, config=None, config_error="missing"))} == {Level.OK}
 
