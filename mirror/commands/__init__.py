@@ -1,9 +1,12 @@
-"""The commands of `skvaller`. Each module has one command or a few related ones, and declares them in `add(commands)`.
+"""The commands of `skvaller`.
 
-A command imports its heavier dependencies only when it runs, so that `--help` is fast. It returns its exit code: 0 for
-success, 1 for a failure and 2 for wrong usage.
+A command's module declares it in `add(commands)`, and `every.py` lists those modules. The remaining modules, such as
+`flags` and `tables`, have what several commands share.
 
-Read `serve.py` first. `every.py` lists the modules that declare commands.
+A command imports its heavier dependencies only when it runs, so that `--help` is fast. It returns its exit code. Unless
+its help says otherwise, that is 0 for success, 1 for a failure and 2 for wrong usage.
+
+Read `serve.py` first.
 """
 
 from __future__ import annotations

@@ -53,6 +53,7 @@ def _drain(options: argparse.Namespace) -> int:
     deadline, reported_count = time.monotonic() + options.timeout, 0
     while not (state := _send(options.agent, "POST", token))["safe"]:
         waiting = state["waiting"]
+        # With nothing left to copy, the agent only needs a few more seconds to confirm that. Let it finish.
         if waiting and not time.monotonic() < deadline:
             for each in waiting[:LISTED_MAX]:
                 reasons = "".join(f"; {node}: {reason}" for node, reason in list(each["declined"].items())[:3])

@@ -1,4 +1,8 @@
-"""Lists the modules that declare commands. The order of the commands in `--help` is defined in `overview`."""
+"""Lists the modules whose `add(commands)` the command line calls to declare its commands.
+
+`push` declares the commands of four more modules. `about` is not listed, because it also needs the top-level parser.
+The order of the commands in `--help` is defined in `overview`.
+"""
 
 from __future__ import annotations
 

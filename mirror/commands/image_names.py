@@ -19,7 +19,7 @@ else:
 def check_name(agent: str, image: str, then: str = "") -> None:
     """Print a warning if no node is known to have the image. The text `then` is appended to the warning.
 
-    Raises `NoAgentError` if the agent cannot be reached.
+    A bare digest and an invalid name get no warning. Raises `NoAgentError` if the agent cannot be reached.
     """
     if image.startswith(("sha256:", "sha512:")):
         return

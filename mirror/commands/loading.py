@@ -21,7 +21,7 @@ else:
 def quick_loading(part: str = "") -> Iterator[None]:
     """Turn off garbage collection while the block imports modules, because imports create almost no garbage.
 
-    `part` is ignored.
+    `part` is ignored. It remains for callers that were written for earlier releases.
     """
     collecting = gc.isenabled()
     gc.disable()

@@ -101,8 +101,8 @@ def _query(options: argparse.Namespace) -> dict[str, str]:
 def _proof(options: argparse.Namespace) -> Callable[[str, str], Mapping[str, str]]:
     """Return a function that builds the authorization headers for a request's method and path.
 
-    The headers carry both the push token and the signature made with the cluster secret, as far as they are available.
-    Only the agent knows whether the push token is enough for the requested images.
+    Without --secret-file, the headers carry both the push token and the signature made with the cluster secret, as far
+    as they are available. Only the agent knows whether the push token is enough for the requested images.
     """
     from mirror.admin.api.command_auth import TOKEN_HEADER
 

@@ -1,4 +1,4 @@
-"""Declares the commands for pushed images, and implements `skvaller token`."""
+"""Declares `skvaller load`, `images`, `save`, `remove` and `token`, and implements `token`."""
 
 from __future__ import annotations
 

@@ -79,14 +79,15 @@ def cluster_name(text: str, registries: Sequence[str]) -> Name:
     """Return the name that the image `text` has in the cluster.
 
     `registries` lists the registries that accept pushes. An image of any other registry is renamed into the first one
-    in the list, so `app:dev` becomes `skvaller.internal/app:dev`.
+    in the list, so `app:dev` becomes `skvaller.internal/app:dev`. If its path starts with a registry from the list, as
+    in `localhost:29990/skvaller.internal/app`, it goes into that registry instead.
     """
     from mirror.push.catalog import Name
 
     repository, reference = parse_image_name(text)
     if not any(repository.registry == each or fnmatchcase(repository.registry, each) for each in registries):
         path = repository.name.removeprefix("library/") if repository.registry == DOCKER_HUB else repository.name
-        first, _, rest = path.partition("/")  # as in localhost:29990/skvaller.internal/app
+        first, _, rest = path.partition("/")
         repository = Repository(first, rest) if rest and first in registries else Repository(registries[0], path)
     return Name(repository, reference)
 

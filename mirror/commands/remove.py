@@ -200,8 +200,8 @@ def _repository_texts(name: Name, registries: Sequence[str]) -> list[str]:
     """Return the full name of the repository, followed by the short names (without a registry) that refer to it."""
     repository = name.repository
     short = {repository.name, repository.name.removeprefix("library/") if repository.registry == DOCKER_HUB else ""}
-    affected = (each for each in sorted(short) if each and cluster_name(each, registries).repository == repository)
-    return [str(repository), *affected]
+    valid = (each for each in sorted(short) if each and cluster_name(each, registries).repository == repository)
+    return [str(repository), *valid]
 
 
 def _affected_images(view: Mapping[str, Any]) -> dict[Name, list[Mapping[str, Any]]]:

@@ -86,7 +86,7 @@ async def _is_up(mirror: str) -> bool:
 
 
 async def _is_warm(mirror: str) -> bool:
-    """Whether the agent has finished prefetching the images for a new node.
+    """Whether the agent has finished prefetching the images for a new node, or has given up waiting for them.
 
     An agent of a release without prefetching answers 404. For such an agent, it is enough that it accepts pulls.
     """

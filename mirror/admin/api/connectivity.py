@@ -40,7 +40,8 @@ MEMBERS_TRIED_MAX: Final = 16
 TRY_S: Final = 2.0
 """The timeout for probing one port.
 
-It is shorter than the time that another node waits for the result (`mirror.p2p.peers.health.Timing.first_bytes_s`).
+A node that requests a probe waits only `mirror.p2p.peers.health.Timing.first_bytes_s` for the result. This timeout is
+shorter, so that a port that does not answer can still be reported.
 """
 STEP_S: Final = 0.5
 """The timeout for each step of the search for the largest packet that arrives."""
@@ -205,11 +206,12 @@ class Connectivity:
             else:
                 arrives = size
                 head = sum(len(f"{name}: {value}\r\n") for name, value in answer.items())
+                # An older agent sends the response's head and its body in one packet.
                 packet = size + (TCP_IP_BYTES if APART_HEADER in answer else head + HEADERS_BYTES)
         return packet
 
     async def _try_seeds(self) -> list[Port]:
-        """Return the seeds through which this node cannot join, each with gossip's diagnosis."""
+        """Return the seeds through which this node cannot join, each with the reason that the gossip library found."""
         addresses = address_seeds(self._seeds)
         problems = await self._node.diagnose_seeds(addresses, timeout_s=2 * TRY_S)
         return [Port("seed", problem.host, problem.port, "router", problem.detail) for problem in problems]

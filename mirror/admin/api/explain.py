@@ -142,9 +142,11 @@ class Cluster(Index, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Explainer:
-    """Explains images from an agent's sources, index, peer ranking and journal.
+    """Explains images from an agent's sources, its index, its ranking of peers and its journal of recent responses.
 
-    `trusted` is the index without the holders that are suspected of serving wrong bytes.
+    - `store`, `in_flight`, `peers` and `upstream` are the sources. `in_flight` has the running transfers.
+    - `trusted` is the index without the holders that are suspected of serving wrong bytes.
+    - `copies` returns the number of nodes that can serve an image, by the image's digest.
     """
 
     store: Source

@@ -1,8 +1,11 @@
 """The routes on the client port that start prefetches and report their progress.
 
-    GET  /-/prefetch                             the prefetch jobs of all nodes; also at /-/api/prefetch
-         ?here                                   only this node's; `joined`: it has the images for a new node
-         ?rollouts                               the progress of the prefetches that were started at this agent
+A *prefetch* makes nodes fetch an image before a pod needs it. Each node has a *job* for each such image. A *rollout* is
+this agent's record of one request to prefetch, with the progress of each node.
+
+    GET  /-/prefetch                             the jobs of all nodes; also at /-/api/prefetch
+         ?here                                   only this node's jobs
+         ?rollouts                               only the rollouts that were started at this agent
     POST /-/prefetch?images=nginx:1.27,redis:7   make all nodes fetch these images
          &nodes=a,b | zone=eu-1                  only these nodes, or those of a zone
          &parallelism=10%                        how many nodes fetch at a time: a number or a percentage
@@ -12,7 +15,8 @@ If the cluster has a secret, POST requires proof of it (`mirror.admin.api.comman
 process could fill the disks of all nodes, or make private images available to their pods. If the request names only
 pushed images, the push token is accepted instead.
 
-Other nodes are polled only when a client requests their jobs: `RENEWED_MAX` at a time, least recently asked first.
+Jobs are not gossiped, so a GET for the jobs of all nodes polls other nodes: up to `RENEWED_MAX`, least recently asked
+first. For the remaining nodes, the response has their last report, if any.
 """
 
 from __future__ import annotations
@@ -67,7 +71,7 @@ class Prefetching:
 
     - `wishes` is this node's queue of prefetch jobs.
     - `rollouts` tracks the prefetch commands that were started at this agent.
-    - `joined` returns whether this node has the images that a new node should have before it accepts pods.
+    - `joined` returns whether this node has finished the prefetches that a new node waits for before it accepts pods.
     - `pushed` returns the digest of a pushed image, by its name.
     """
 
@@ -92,7 +96,8 @@ class Prefetching:
     async def answer(self, query: QueryParams) -> object:
         """Return the prefetch jobs and rollouts.
 
-        In the result, `here` has this node's jobs, and `nodes` has those of the other nodes that have any.
+        In the result, `here` has this node's jobs, and `nodes` has those of the other nodes that have any. `joined` is
+        what `skvaller untaint --prefetched` waits for.
         """
         if "rollouts" in query:
             return {"rollouts": self._rollouts.view()}
@@ -169,9 +174,7 @@ def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Memb
 
 
 def read_parallelism(text: str, nodes: int) -> int:
-    """Parse how many of the `nodes` fetch at a time: a number such as `8`, or a percentage such as `10%`
-    (rounded up).
-    """
+    """Parse how many of the `nodes` fetch at a time: a number such as `8`, or a share such as `10%`, rounded up."""
     number = text.removesuffix("%")
     if not (number.isascii() and number.isdecimal() and len(number) < 6 and int(number)):
         raise ValueError("parallelism: a number of nodes, or a percentage such as 10%")

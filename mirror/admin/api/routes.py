@@ -1,4 +1,6 @@
-"""The agent's read-only JSON API, served at `/-/api/` on the client port for programs on the same machine.
+"""The agent's read-only JSON API at `/-/api/`.
+
+The client port serves it to programs on the same machine. `page_port` serves it to clients that have the page's token.
 
     GET /-/api/node                       this agent's identity, the members it knows, and what it refused
     GET /-/api/explain?image=nginx:1.27   each object of an image: its holders, and where it would come from
@@ -7,18 +9,22 @@
     GET /-/api/members, zones             the cluster, by member and by zone
     GET /-/api/find?what=nginx            the nodes that have an image or a digest
     GET /-/api/images                     the images that nodes have (`mirror.admin.api.images`)
+    GET /-/api/pushed                     the pushed images, and the nodes that have their copies
+    GET /-/api/prefetch                   the prefetch jobs of all nodes (`mirror.admin.api.prefetch`)
     GET /-/api/savings                    the traffic that did not come from registries (`mirror.admin.api.savings`)
     GET /-/api/transfers                  the transfers in progress
     GET /-/api/herd?digest=sha256:...     the nodes downloading an object, and their sources; optionally &registry=
     GET /-/api/pulls?after=0&limit=100    the objects served most recently, with their source and the reason for it
     GET /-/api/reach                      connectivity to and from other nodes (`mirror.admin.api.connectivity`)
     GET /-/api/same-registries            tags that other members verified, but that this node's registry lacks
-    GET /-/api/disks                      the agent's directories that have no free space
+    GET /-/api/disks                      the agent's directories that are short of free space
     GET /-/api/private-images             registries whose private images are shared without protection
     GET /-/api/settings                   this agent's settings, without secrets
     GET /-/api/events                     updates as server-sent events (`mirror.admin.api.events`)
 
-An error is `{"error": "<one sentence>"}` with status 400 (invalid request) or 404 (nothing found).
+An error is `{"error": "<one sentence>"}`, usually with status 400 (invalid request) or 404 (nothing found).
+
+This module has the app and a few of the handlers. `mirror.app.status` assigns the handlers to the routes.
 """
 
 from __future__ import annotations

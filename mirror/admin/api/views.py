@@ -202,9 +202,7 @@ class Views:
         }
 
     def pulls(self, after: int = 0, limit: int = PULLS_SHOWN) -> list[dict[str, Any]]:
-        """List up to `limit` recent responses that had content, newest first. Entries up to number `after` are
-        omitted.
-        """
+        """List up to `limit` recent responses that had content, newest first, and only those numbered above `after`."""
         return [asdict(entry) for entry in self.journal.recent(after, limit)]
 
     def settings_shown(self) -> list[dict[str, Any]]:

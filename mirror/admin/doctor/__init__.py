@@ -1,12 +1,13 @@
 """`skvaller doctor`: checks whether pulls on this node go through the mirror, and says what to do if they do not.
 
-The module `gather` inspects the node and records the results in the classes of `facts`. Check functions turn those
-facts into findings without any I/O. `checks` has the checks of the agent and the runtime, and runs those of the other
-modules too.
+It works in two steps. `gather` inspects the node and returns *facts*. `diagnose` then runs the *checks*, which are
+functions that turn the facts into *findings* without any I/O.
 
-The decisive check is a test pull of an image that cannot exist. If the runtime asks the agent for that image, the
-runtime does use the mirror. A registry with a hosts.toml file of its own can still bypass the mirror, so those files
-are checked as well.
+Correct files do not prove that the runtime has read them. So the doctor has the runtime pull an image that does not
+exist, and sees whether that *test pull* reaches the agent. The test pull covers only one registry name, and another
+registry may have a hosts.toml that bypasses the mirror. So the files are checked as well.
+
+Read `checks.py` first. `own_problems.py` lets a running agent apply some of the checks to itself.
 """
 
 from mirror.admin.doctor.checks import diagnose

@@ -1,6 +1,7 @@
-"""The doctor's checks of the agent and the runtime, and the order in which all checks are reported.
+"""The doctor's checks of the agent and the runtime, and `diagnose`, which runs all checks in the order of the report.
 
-Each check turns facts into findings. The checks of the cluster are in `mirror.admin.doctor.cluster_checks`.
+A check is a function that turns facts about the node into findings. The other checks are in `cluster_checks`, `docker`,
+`storage` and `unpacking`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def diagnose(facts: NodeFacts) -> list[Finding]:
 
 
 def check_agent(facts: NodeFacts) -> Iterator[Finding]:
-    """Check that an agent answers at the expected URL."""
+    """Check that an agent answers at the expected URL, and report problems with its settings, CPU or prefetching."""
     if facts.agent is not None:
         name, version = facts.agent["name"], facts.agent["version"]
         yield Finding("agent", Level.OK, f"The agent {name} {version} answers at {facts.agent_url}.".replace("  ", " "))
@@ -183,7 +184,7 @@ def check_prefetching(agent: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def check_second_store(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn if images are stored both in containerd and in the agent's own store."""
+    """Warn if the agent has an image directory of its own, in use or left over, although containerd has a store."""
     agent = facts.agent
     if agent is not None and agent["store"] == "oci-layout" and facts.runtime.serves_pods:
         directory = agent.get("layout_dir", "its layout_dir")

@@ -94,7 +94,7 @@ def _check_loopback(agent: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def check_secret(facts: NodeFacts) -> Iterator[Finding]:
-    """Report signs of a different secret or cluster name, and of a duplicate node name."""
+    """Report signs of a different secret or cluster name, and of a duplicate node name, since the agent started."""
     agent = facts.agent
     if agent is None:
         return
@@ -248,9 +248,7 @@ def check_rates(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_outages(facts: NodeFacts) -> Iterator[Finding]:
-    """Report registries that are down or rate limited. The mirror can hide an outage, so operators may not know
-    of it.
-    """
+    """Report registries that are down or rate limited, because the mirror can hide an outage from operators."""
     for name, status in _outages(facts).items():
         state = status["state"].replace("_", " ")
         yield Finding(

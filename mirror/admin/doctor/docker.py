@@ -1,8 +1,8 @@
-"""The doctor's checks of Docker Engine: whether `docker pull` uses the mirror, and whether its images are shared.
+"""Collects and checks the doctor's facts about Docker: whether it pulls through the mirror, and shares its images.
 
-The proof is a real pull of an image that cannot exist. Normally that image is at a registry that does not exist. Some
-engines can use a mirror only for Docker Hub. Their test pull uses a random name in Docker Hub's `library/` namespace,
-where users cannot publish images.
+The proof is a *test pull* of an image with a random name. If Docker can use the mirror for every registry, that image
+is at a registry that does not exist. Docker cannot do so if it reads no hosts.toml files, or treats a whole network as
+insecure. The image is then in Docker Hub's `library/` namespace, where users cannot publish images.
 """
 
 from __future__ import annotations
@@ -46,9 +46,11 @@ INSTALL_AGAIN: Final = "Run `skvaller install --reload-docker`."
 class DockerFacts:
     """The facts about Docker.
 
+    - `machine` describes the runtimes, and is None if Docker's settings cannot be read.
     - `asked` says whether the test pull reached the agent. If it is None, the pull could not be tried, and `error` says
       why.
-    - `outdated` has the hosts.toml files that `skvaller configure --runtime docker` would change or cannot handle.
+    - `outdated` has the hosts.toml files that need another `skvaller configure --runtime docker`, or that this command
+      cannot handle.
     """
 
     machine: Machine | None
@@ -99,7 +101,8 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
 def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
     """Whether a change that `skvaller configure` would make means that the file is out of date.
 
-    A file that already lists the mirror is not out of date if it was only written with other options of `configure`.
+    The operator may have run that command with other flags, such as `--mode`. So a change to the mirror's lines counts
+    only if the file lacks the mirror, or is wrong about the capability `referrers`.
     """
     if change.action is Action.CHANGED and not change.detail:
         text = read(change.path) or ""

@@ -92,26 +92,29 @@ class NodeFacts:
 
     | field | meaning |
     |---|---|
-    | `agent` | the agent's description of itself (`mirror.admin.api.routes.answer_node`) |
+    | `agent` | the agent's description of itself (`mirror.admin.api.routes.describe_node`) |
     | `foreign` | whether a program other than an agent answers at the agent's URL |
     | `settings_error` | why the settings file is invalid, if no agent is running |
+    | `config` | the settings in containerd's configuration that affect pulls |
     | `certs_dir` | containerd's `config_path`, which may list several directories separated by colons |
+    | `combined_dir` | whether `config_path`, read as a single path, exists (`mirror.config.runtimes.combined_dir`) |
     | `config_path_advice` | how to set `config_path` in this node's files, if it is not set |
-    | `combined_dir` | whether such a list exists as one path, which is how containerd's transfer service reads it |
     | `hosts` | the hosts.toml files, or None if their directory is missing or unreadable |
+    | `docker` | the facts about Docker, or None if there is no Docker or it was not inspected |
     | `podman` | the mirrors on this machine that podman is configured to use |
     | `podman_review` | the result of checking Skvaller's drop-in file for podman, or None if there is no such file |
     | `reach` | the results of connecting to other nodes' ports from here |
     | `reached_by` | the results of other nodes connecting to this node's ports |
+    | `seeds` | the results of connecting to the seeds, if the agent knows no member; working seeds may be left out |
     | `packet_bytes` | for each node whose large packets are lost, the largest size that arrives |
     | `loses_large_from_here` | the nodes at which this node's large packets do not arrive |
     | `slow` | the nodes from which this node receives less than 32 kB/s |
     | `slow_from_here` | the nodes that receive less than 32 kB/s from this node |
-    | `clock_offsets_s` | how far each other node's clock is ahead |
-    | `unknown_images` | images from another registry of the same name (`mirror.admin.api.same_registries`) |
+    | `clock_offsets_s` | how far the clock of each probed node is ahead |
+    | `unknown_images` | images that this node's registry does not know (`mirror.admin.api.same_registries`) |
     | `old_layout` | a directory with images that the agent does not use |
     | `pushed` | the local API's list of pushed images |
-    | `full_directories` | the agent's directories that have no free space (`mirror.admin.api.disks`) |
+    | `full_directories` | the agent's directories that are short of free space (`mirror.admin.api.disks`) |
     | `unprotected` | one private repository for each registry whose images are shared without protection |
     """
 

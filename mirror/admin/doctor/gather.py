@@ -1,6 +1,10 @@
 """Collects the doctor's facts from the agent's local API, the runtime's socket, files, and other nodes' ports.
 
-A failure to collect a fact does not raise an exception. It is recorded in the facts. Every wait has a timeout.
+The doctor must work on a broken node. So a fact that cannot be collected is left empty, often with an error text, and
+requests have timeouts.
+
+This module also runs the *test pull*: containerd is told to pull an image that does not exist, and the agent is asked
+whether that request reached it.
 """
 
 from __future__ import annotations
@@ -143,7 +147,9 @@ async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
 
 
 def _reload_in_s(agent: Agent) -> float:
-    """Return how long to wait until the agent has noticed the latest edit of its settings file. May be negative."""
+    """Return how long to wait until the agent has noticed the latest edit of its settings file; 0 or less for
+    no wait.
+    """
     try:
         age_s = time.time() - Path(agent["settings"]["file"]).stat().st_mtime if agent["settings"]["file"] else RELOAD_S
     except (KeyError, OSError):
@@ -317,9 +323,9 @@ async def _ask_reach(url: str) -> dict[str, Any]:
 
 
 async def _probe_members(agent: Agent) -> dict[str, Any]:
-    """Probe other nodes' ports from this process, because the agent did not do so. It may be too old for that.
+    """Probe other nodes' ports from this process, for an agent that did not do so, such as one of an earlier release.
 
-    This process does not authenticate as a member, so the other nodes count each probe as a refused connection.
+    This process does not authenticate as a member, so the other nodes may count the probes as refused connections.
     """
     members: list[Agent] = list(agent.get("members", ()))
     members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)

@@ -1,4 +1,7 @@
-"""The doctor's checks of what the agent stores itself: free space, kept layers, and the copies of pushed images."""
+"""The doctor's checks of what the agent stores itself: free space, kept layers, and the copies of pushed images.
+
+A node is *drained* after `skvaller drain`: it takes no copies of pushed images, so that it can be deleted.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ _WITHOUT_SPACE: Final = {
 
 
 def check_disks(facts: NodeFacts) -> Iterator[Finding]:
-    """Report the agent's directories that have no free space."""
+    """Report the agent's directories that are short of free space."""
     for each in facts.full_directories:
         yield Finding(
             "disk",
@@ -82,7 +85,7 @@ def check_push_here(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn if the cluster cannot take many more pushed images."""
+    """Report drained nodes, and warn if the cluster cannot take many more pushed images."""
     pushed, images = facts.pushed, facts.pushed.get("images", ())
     if pushed.get("keepers") == 0:
         yield Finding(
@@ -92,7 +95,7 @@ def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
             "Pushes and removals are refused.",
             "Check push_nodes and push_bytes_max, or run `skvaller drain --undo` on a drained node.",
         )
-    # `check_push_here` reports this node, so it alone does not cause the hint.
+    # `check_push_here` reports that this node is drained, so the hint needs at least one other drained node.
     if len(drained := pushed.get("drained", ())) > bool(pushed.get("draining")):
         yield Finding(
             "push",
@@ -121,7 +124,7 @@ def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_copies(facts: NodeFacts) -> Iterator[Finding]:
-    """Report pushed images that have too few copies, or none."""
+    """Report pushed images that are lost, or that have too few copies because a node declines one."""
     images = facts.pushed.get("images", ())
     if lost := [each["name"] for each in images if each.get("lost")]:
         yield Finding(

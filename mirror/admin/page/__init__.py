@@ -1,6 +1,8 @@
-"""Serves the live page: static HTML, CSS and scripts at `/-/` on the client port.
+"""Serves the *live page*, which shows the agent and its cluster in a browser: static HTML, CSS and scripts at `/-/`.
 
-The page loads nothing from other hosts, and its content security policy forbids that. It only reads from the local API
+The page is on the client port, and optionally on `page_port` for other machines (`mirror.admin.page.token`).
+
+It loads nothing from other hosts, and its content security policy forbids that. It only reads from the local API
 (`mirror.admin.api.routes`, `mirror.admin.api.events`), and changes nothing.
 """
 

@@ -45,7 +45,7 @@ export class Throughput {
   }
 }
 
-/** One row for each image that the runtime pulled. `objects` are the journal's entries, the newest first. */
+/** One row for each of the runtime's latest pulls. `objects` are the responses from api/pulls, the newest first. */
 export function showLatestPulls(place, objects) {
   const pulls = [];
   for (const object of objects.filter((each) => each.face === "client")) {

@@ -13,7 +13,7 @@ import { Rates } from "./rates.js";
 const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
 const THEMES = ["system", "light", "dark"];
 const PULLS_KEPT = 500;
-const SILENCE_MS = 5000;
+const SILENCE_MS = 5000; // without an event for this long, the connection is shown as lost
 const HERD_MS = 1500; // how often the nodes that pull the selected object are polled
 const SAVINGS_MS = 5000;
 const IMAGES_MS = 10000;
@@ -39,7 +39,7 @@ async function ask(question, query = {}) {
   return response.json();
 }
 
-// The feed.
+// The agent's event stream.
 
 let lastEventAt = performance.now();
 

@@ -1,10 +1,10 @@
-// Draws the page's lists and trees. Each function takes the element to fill and a response of the local API.
+// Draws the page's lists and trees. Each `show` function takes the element to fill, and data from the local API.
 
 import { bar, durationText, element, imageText, numberText, redraw, shortDigest, sizeText, timeText, words } from "./dom.js";
 import { table } from "./table.js";
 
 const PULLS_SHOWN = 200;
-const GROUP_S = 60; // objects of one repository that were served within this time count as one pull
+const GROUP_S = 60; // a longer pause between the objects of one repository starts another pull
 const SOURCE_NAMES = { upstream: "registry", peer_in_flight: "downloading peer", in_flight: "shared download", store: "local store", aside: "not mirrored" };
 
 export function facts(pairs) {

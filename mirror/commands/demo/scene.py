@@ -1,4 +1,4 @@
-"""Builds the demo's image, and starts and stops its registry and agents.
+"""Builds the demo's image, starts and stops its registry and agents, and runs `skvaller` commands against them.
 
 The registry is the mirror's own OCI API over an image layout directory. It runs in this process, so that the demo can
 count its requests and bytes and stop it halfway. The agents are separate processes.
@@ -144,7 +144,7 @@ class _AddNamespace:
 
 
 class Agent:
-    """A `skvaller serve` process that keeps all its files in `directory`.
+    """A `skvaller serve` process that keeps its images and its log in `directory`.
 
     `ports` lists the client, peer, publish, router and metrics ports, in that order.
     """

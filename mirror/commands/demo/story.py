@@ -1,4 +1,7 @@
-"""The demo's sequence of events. Each pull is timed, and checked against the source that should have served it."""
+"""Runs the demo's steps, which `mirror.commands.demo.run` lists, and checks that they had the expected results.
+
+Each node pulls the demo's image in turn. The demo times these pulls, and checks which source served each of them.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ async def _run_story(directory: Path, view: View, *, once: bool) -> int:
     try:
         size = await asyncio.shield(building)
     except asyncio.CancelledError:
-        # otherwise the build's thread would write to the directory while it is being removed
+        # Wait for the build. Otherwise its thread would write to the directory while that is being removed.
         await asyncio.wait([building])
         raise
     async with DemoRegistry(layout) as registry:

@@ -33,7 +33,10 @@ NOTE: Final = "daemon_json"
 
 
 def add_mirror(record: Record, file: Path, mirror: str) -> Change:
-    """Put `mirror` first in `registry-mirrors`. If another URL was added earlier, call `remove_mirror` before this."""
+    """Put `mirror` first in `registry-mirrors`, unless the list already has it.
+
+    If another URL was added earlier, call `remove_mirror` before this function.
+    """
     real = Path(os.path.realpath(file))
     return guarded(real, partial(_add, record, real, mirror))
 

@@ -74,7 +74,7 @@ class Machine:
     def knows_referrers(self) -> bool:
         """Whether all programs here that may read Docker's hosts.toml files support the capability `referrers`.
 
-        Besides Docker, those can be containerd and nerdctl.
+        Besides Docker, those can be containerd and nerdctl. The result is False if Docker does not respond.
         """
         others = [name for name, pulls in (("containerd", self.kubelet), ("nerdctl", self.nerdctl)) if pulls]
         return self.docker is not None and knows_referrers(self.docker.version, others)

@@ -1,4 +1,4 @@
-"""Records which files `skvaller install` created, so that `skvaller uninstall` removes exactly those.
+"""Records which files `skvaller install` created, so that `skvaller uninstall` removes those and not the operator's.
 
 The *record* is a JSON file. For each installed file, it has a *fingerprint* (a hash, or a link's target) of every
 version that was written. The record is saved before the file changes, so an interrupted run can be repeated or undone.
@@ -58,8 +58,8 @@ class Record:
     def write(self, path: Path, text: str | bytes, mode: int = MODE, *, over_changes: bool = False) -> Change:
         """Write a file and record it.
 
-        If someone else created or edited the file, the result is a failure, unless `over_changes` is true. The file is
-        then replaced but not recorded, so that `skvaller uninstall` keeps it.
+        If someone else created or edited the file, and its text differs, the result is a failure. With `over_changes`,
+        such a file is replaced but not recorded, so that `skvaller uninstall` keeps it.
 
         A new file gets `mode`. An existing file keeps its owner, loses the permissions that `mode` lacks, and gains
         none.

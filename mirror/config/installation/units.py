@@ -3,9 +3,9 @@
 - `SERVICE` runs the agent, whose settings are in a separate file.
 - `HOSTS` configures the runtimes to use the agent when the agent starts, and reverts that when it stops. Otherwise
   another process could take the agent's port and receive the credentials for private images. The registries of pushed
-  images stay configured even then, so that a pull never sends their names to the DNS or to another registry.
-- `PUSHED` reloads `HOSTS` when the agent's list of registries with pushed images changes
-  (`mirror.push.registries_file`).
+  images stay configured after a stop, so that a pull never sends their names to the DNS or to another registry.
+- `PUSHED` names a path unit and a service. They reload `HOSTS` when the agent's list of registries with pushed images
+  changes (`mirror.push.registries_file`).
 - `DOCKER_DROP_IN` reloads `HOSTS` whenever Docker starts or reloads, because Docker's settings are copied into the
   hosts.toml files (`mirror.config.runtimes.docker`).
 """
@@ -130,12 +130,13 @@ def unit_texts(
     configure: Sequence[str] = (),
     pushed: Path | None = None,
 ) -> dict[str, str]:
-    """Return the text of each unit by its name.
+    """Return the text of each unit that this machine needs, by the unit's name.
 
     - `program` is the `skvaller` command, and `settings` is the agent's settings file.
-    - `writes` are the directories to which the agent may write. They must exist.
-    - `configure` has the flags for `skvaller configure`.
-    - `pushed` is the file to pass to that command as `--pushed-registries`.
+    - `writes` are the further directories to which the agent may write. They must exist.
+    - `configure` has the flags for `skvaller configure`. If they name Docker, the result includes `DOCKER_DROP_IN`.
+    - `pushed` is the file to pass to that command as `--pushed-registries`. If set, the result includes the `PUSHED`
+      units.
     """
     texts = {SERVICE: _SERVICE, HOSTS: _HOSTS} | ({DOCKER_DROP_IN: _DOCKER_DROP_IN} if "docker" in configure else {})
     flags = "".join(f" {word}" for word in configure)

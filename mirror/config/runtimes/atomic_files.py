@@ -78,7 +78,10 @@ def is_rehearsed() -> bool:
 
 
 def read(file: Path) -> str | None:
-    """A file's text with its line endings unchanged; None if it does not exist. Raises `FileTextError`."""
+    """Return a file's text with its line endings unchanged, or None if it does not exist.
+
+    Raises `FileTextError` if the file is too large or not UTF-8, and `OSError` if it cannot be read.
+    """
     try:
         with file.open("rb") as opened:
             data = opened.read(FILE_BYTES_MAX + 1)

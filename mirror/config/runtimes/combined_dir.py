@@ -1,12 +1,14 @@
 """Creates the directory that containerd's transfer service reads when `config_path` is a list.
 
-The transfer service does not split the list at its colons, but takes it for a single path
-(`mirror.config.runtimes.certs_dirs`). The directory at that path is called the *combined directory*. This module fills
-it with symbolic links, one for each registry and one for `_default`. Each link points to the directory that the CRI
-plugin reads for that name, so that both components use the same files.
+containerd's setting `config_path` can list several directories of hosts.toml files, the *roots*, separated by colons.
+Its transfer service, which pulls images, takes that list for a single path (`mirror.config.runtimes.certs_dirs`). The
+directory at that path is called the *combined directory*.
 
-The hidden file `MARK` shows that `skvaller configure` created the combined directory. If the operator created it, it
-gets no links, and is configured like any other directory of hosts.toml files.
+This module fills it with symbolic links, one for each registry and one for `_default`. Each link points to the
+directory that containerd's CRI plugin reads for that name, so that both components use the same files.
+
+The hidden file `MARK` shows that `skvaller configure` created the combined directory. If the operator created it,
+`mirror.config.runtimes.containerd` does not call `link`, and configures it like another root.
 """
 
 from __future__ import annotations
@@ -52,12 +54,18 @@ def is_operator_made(roots: Sequence[Path]) -> bool:
 
 
 def link(roots: Sequence[Path]) -> Change:
-    """Create the combined directory, or update its links."""
+    """Create the combined directory, or update its links.
+
+    Call this only if `is_operator_made` is false, because it marks any existing directory as ours.
+    """
     return guarded(combined_path(roots), partial(_link, roots))
 
 
 def unlink(roots: Sequence[Path]) -> Change:
-    """Remove the combined directory and the parents that were created for it, unless the operator created it."""
+    """Undo `link`: remove the links, the mark, and the directories that `link` created and that are now empty.
+
+    A combined directory that the operator created is not changed.
+    """
     return guarded(combined_path(roots), partial(_unlink, combined_path(roots)))
 
 

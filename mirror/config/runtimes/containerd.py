@@ -2,13 +2,17 @@
 
 containerd's setting `config_path` names one or more directories, such as /etc/containerd/certs.d. This file calls each
 of them a *root*. For each pull, containerd reads `<root>/<registry>/hosts.toml`, or `<root>/_default/hosts.toml` if the
-registry has no directory. So the mirror is added to `_default`. It is also added to each existing registry directory,
-because pulls from that registry would otherwise bypass the mirror. The lines that are added to a file are called the
-*block* (`mirror.config.runtimes.hosts_toml`).
+registry has no directory. So by default the mirror is added to `_default`, and also to each existing registry
+directory, whose pulls would otherwise bypass the mirror. The lines that are added to a file are called the *block*
+(`mirror.config.runtimes.hosts_toml`).
 
-If there are several roots, a `_default` hides the registry directories in all later roots. So a new `_default` goes
-into the last root that exists (see `_root_for_new_directories`). With several roots, containerd's transfer service
+If there are several roots, a `_default` hides the registry directories in all later roots. So a new `_default` normally
+goes into the last root that exists (see `_root_for_new_directories`). With several roots, containerd's transfer service
 reads yet another path, the *combined directory* (`mirror.config.runtimes.combined_dir`).
+
+A registry's directory is skipped if it has certificates (`*.crt`, `*.cert`) but no hosts.toml with a `host` table.
+containerd may be using such certificates implicitly, and would stop once the block added a `host` table. A registry of
+pushed images is not skipped, because the agent is its only host.
 
 Invariants:
 
@@ -16,12 +20,6 @@ Invariants:
 - A second run with the same options changes nothing.
 - `cleanup` restores a file byte for byte, apart from the operator's own edits in the meantime.
 - A file that cannot be handled is reported and not changed. The other files are still handled.
-
-A registry's directory is skipped if it has certificates (`*.crt`, `*.cert`) but no hosts.toml with a `host` table.
-containerd uses such certificates implicitly, and would stop using them once the block added a `host` table. Since
-1.7.32 and 2.0, containerd uses them only if hosts.toml is missing, empty or invalid. With these versions, a directory
-whose hosts.toml has other keys would not need to be skipped. It is skipped anyway, because this module does not know
-containerd's version.
 
 Source: containerd docs/hosts.md; core/remotes/docker/config/hosts.go (`loadHostDir`, `getSortedHosts`,
 `loadCertFiles`).
@@ -80,8 +78,9 @@ class ConfigureOptions:
 
     - `root` is containerd's `config_path`: a directory, or several separated by colons.
     - `mirror` is the URL of the agent's client port.
-    - `registries` maps each registry that gets its own directory to the URL that pulls fall back to. None means
-      `https://<name>`, or `registry-1.docker.io` for docker.io. If the URL equals `mirror`, pulls never fall back.
+    - `registries` maps each registry that gets its own directory to the URL that pulls fall back to. None means the
+      usual URL for that name, and an operator's hosts.toml keeps its own URL. If the URL equals `mirror`, pulls never
+      fall back.
     - `mode` is the mirror's position in a file that already lists other hosts.
     - `only_named` mirrors only `registries`. The mirror is then removed from `_default` and from other directories.
     - `transfer_service` creates the combined directory if `root` is a list. False removes that directory.
@@ -256,7 +255,11 @@ def _configure_file(file: Path, mirror: Mirror, options: ConfigureOptions) -> Ch
 
 
 def _why_skip(file: Path, text: str, mode: Mode) -> str:
-    """Return why the mirror must not be added to a file with this text, or "" if it can be added."""
+    """Return why the mirror must not be added to a file with this text, or "" if it can be added.
+
+    Since 1.7.32 and 2.0, containerd uses implicit certificates only if hosts.toml is missing, empty or invalid. This
+    function does not know containerd's version, so it assumes an older one.
+    """
     hosts = hosts_of(text)
     if hosts:
         return "it has hosts of its own, which are kept" if mode is Mode.KEEP else ""

@@ -91,7 +91,7 @@ def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version
 
 
 def is_enabled(file: Path) -> bool:
-    """Whether our drop-in exists."""
+    """Whether a file exists at the drop-in's path, for the main `file`."""
     return (file.parent / NAME).exists()
 
 

@@ -37,6 +37,7 @@ class DockerConfig:
     - `insecure` are the entries of `insecure-registries`, which are names or networks.
     - `mirror_flag` is true if dockerd runs with `--registry-mirror`. It would then refuse to start if
       `registry-mirrors` were also in its file.
+    - `containerd_socket` is the containerd that dockerd was told to use, if any.
     - `loopback_names` are the names in /etc/hosts that end with `.localhost`.
     - `proxies` has the values of those settings in `PROXIES` that are set.
     """
@@ -51,18 +52,17 @@ class DockerConfig:
 
     @property
     def insecure_names(self) -> list[str]:
-        """The entries of `insecure-registries` that are names and not networks, without a scheme, which Docker
-        ignores.
-        """
+        """The entries of `insecure-registries` that are names, not networks. Schemes are removed, as Docker does."""
         return [each.rpartition("://")[2] for each in self.insecure if "/" not in each.rpartition("://")[2]]
 
     @property
     def insecure_networks(self) -> list[str]:
-        """The entries of `insecure-registries` that are networks.
+        """The networks whose registries Docker treats as insecure, and containerd would not.
 
-        If any insecure registry or mirror is set, Docker also treats the loopback network as insecure. containerd
-        already does so for `localhost` and the loopback addresses. So the loopback network is returned only if there is
-        no other network and one of `loopback_names` is not in `insecure_names`.
+        These are the networks in `insecure-registries`. If any insecure registry or mirror is set, Docker also treats
+        the loopback network as insecure. containerd already does so for `localhost` and the loopback addresses. So the
+        loopback network is returned only if there is no other network and one of `loopback_names` is not in
+        `insecure_names`.
         """
         networks = []
         for each in self.insecure:
@@ -80,7 +80,7 @@ def dockerd_arguments() -> list[str] | None:
 
 
 def find_dockerd() -> tuple[Path, list[str]] | None:
-    """The directory in /proc and the command line of this machine's dockerd; None if none runs."""
+    """The directory in /proc and the command line of dockerd; None if none runs in this network namespace."""
     pid_file = PID_FILE
     with suppress(FileTextError, OSError):
         pid_file = Path(str(parse_daemon_json(read(DAEMON_JSON)).get("pidfile") or PID_FILE))

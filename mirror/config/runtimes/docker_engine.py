@@ -90,8 +90,9 @@ class Docker:
             raise UnavailableError(f"what answers at {self._socket} is not a Docker Engine") from error
 
     async def repo_digests(self, image: str) -> list[str] | None:
-        """Return an image's names by digest (`nginx@sha256:...`), or None if Docker lacks it. `image` is a name
-        or ID.
+        """Return an image's names by digest (`nginx@sha256:...`). `image` is a name or an ID.
+
+        Returns None if Docker answers with an error, as it does for an image that it lacks.
         """
         try:
             return list((await self._get(f"/images/{quote(image, safe='/:@')}/json")).get("RepoDigests") or ())
@@ -103,7 +104,10 @@ class Docker:
         return {(each["Image"], each["ImageID"]) for each in await self._get("/containers/json")}
 
     async def pull(self, image: str, login: Mapping[str, str] | None = None) -> None:
-        """Do `docker pull`; `login` has `username`, `password` and `serveraddress`. Raises `DockerError`."""
+        """Do `docker pull`, and raise `DockerError` if Docker reports a failure.
+
+        `login` has the keys `username`, `password` and `serveraddress`.
+        """
         header = f"X-Registry-Auth: {base64.urlsafe_b64encode(orjson.dumps(login)).decode()}\r\n" if login else ""
         async with aclosing(
             self._request("POST", f"/images/create?{urlencode({'fromImage': image})}", header)

@@ -82,9 +82,8 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
     document = parse_toml(without_block(text)[0])
     server = document.get("server")
     registry_endpoint = _endpoint(str(server), document, directory) if server else _settings(name, document, directory)
-    if (
-        server and registry_endpoint is not None and _address(registry_endpoint) == ("docker.io", 443)
-    ):  # containerd does the same
+    # containerd replaces the server docker.io with the host of Docker Hub's API.
+    if server and registry_endpoint is not None and _address(registry_endpoint) == ("docker.io", 443):
         registry_endpoint = usual_endpoint("docker.io")
     address = None if name == FOR_ALL else _address(registry_endpoint or usual_endpoint(name))
     hosts = document.get("host", {})
@@ -92,14 +91,14 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
         raise HostsTextError("its `host` is not a table")
     # `gives` is whether images may be pulled from the registry itself, and not only from its mirrors.
     gives = "pull" in read_capabilities(document)
-    if server is None and _is_for_k3s(text, directory):
+    if server is None and _is_for_k3s(text, directory):  # any host but the agent then forbids the registry
         gives = gives and all(_is_this_agent(_endpoint(url, {}, directory), own_port) for url in hosts)
     mirrors = []
     for url, table in hosts.items():
         if not isinstance(table, dict) or "pull" not in read_capabilities(table):
             continue
         endpoint = _endpoint(url, table, directory)
-        if _address(endpoint) == address or _host(endpoint) == name:
+        if _address(endpoint) == address or _host(endpoint) == name:  # this host is the registry itself
             registry_endpoint, gives = endpoint, True
         elif not _is_this_agent(endpoint, own_port):
             mirrors.append(replace(endpoint, lets_log_in=True))
@@ -107,9 +106,8 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
         return ExistingHosts(tuple(mirrors), replaces_registry=True)
     if not gives:
         return ExistingHosts((), replace(registry_endpoint or Endpoint(_usual_url(name)), gives=False))
-    if (
-        name == FOR_ALL and registry_endpoint is not None and registry_endpoint.url
-    ):  # this server replaces every registry
+    # A `server` in `_default` replaces every registry.
+    if name == FOR_ALL and registry_endpoint is not None and registry_endpoint.url:
         return ExistingHosts((*mirrors, registry_endpoint), replaces_registry=True)
     return ExistingHosts(tuple(mirrors), registry_endpoint)
 

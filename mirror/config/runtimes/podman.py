@@ -115,7 +115,7 @@ def configure(options: RegistriesConf) -> list[Change]:
 
 
 def cleanup(file: Path) -> list[Change]:
-    """Remove the drop-in of a main file, and the directories that were created for it."""
+    """Undo `configure`: remove our signature settings, the drop-in, and the directories that were created for it."""
     ours = drop_in(file)
     changes = sweep(ours.parent, [ours])
     removed = [signatures.write(file.absolute(), {}, {}), guarded(ours, partial(_cleanup, ours))]

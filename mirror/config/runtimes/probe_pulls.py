@@ -1,4 +1,8 @@
-"""Makes a runtime pull an image for `mirror.pull.outages.probes`, and returns the error that the runtime reports.
+"""Makes containerd or Docker pull an image, and returns the error that the runtime reports.
+
+The agent uses this for a *probe*: a pull of a tag that does not exist, whose error shows whether the runtime can reach
+a registry (`mirror.pull.outages.probes`). The runtime asks the agent for that tag first. Some runtimes would report the
+agent's 404 instead of the registry's error, so the agent must redirect them to the registry.
 
 containerd is asked through its CRI plugin, and Docker through its Engine API.
 """

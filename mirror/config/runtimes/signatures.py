@@ -70,7 +70,7 @@ def write(registries_conf: Path, places: Mapping[str, str], entries: Entries) ->
 def _write(file: Path, new: str | None) -> Change:
     old = read(file)
     if old is not None and not old.startswith(MADE):
-        return Change(file, Action.UNCHANGED)
+        return Change(file, Action.UNCHANGED)  # a cleanup keeps a foreign file; `entries_in` reports it otherwise
     if new == old:
         return Change(file, Action.UNCHANGED)
     if new is None:

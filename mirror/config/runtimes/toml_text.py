@@ -1,4 +1,4 @@
-"""Formats keys and values as TOML, for drop-in files that repeat the operator's settings."""
+"""Formats keys and values as TOML. The standard library can only read that format."""
 
 from __future__ import annotations
 

@@ -48,9 +48,7 @@ class TableError(ValueError):
 
 
 class UnknownKeyError(TableError):
-    """A table has an unknown key. The message is a complete error, which suggests a similar known key if there
-    is one.
-    """
+    """A table has an unknown key. The message is complete, and suggests a similar key or lists the known ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +84,8 @@ def without_files() -> Iterator[None]:
 def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
     """Parse the value of `registries` into settings by registry name or pattern. Raises `TableError`.
 
-    Each table inherits the keys that it does not set from the table `*`.
+    A table inherits the keys that it does not set from the table `*`. It can also inherit its protection from another
+    pattern (`_inherited_protection`).
     """
     if not isinstance(tables, Mapping):
         raise TableError((), 'tables, such as [registries."docker.io"]')

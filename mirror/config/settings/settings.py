@@ -1,8 +1,10 @@
 """Declares every setting of an agent, with its help text, its default and its parser, and loads them.
 
 A value comes from the first of these that has it: a flag (`--peer-port 29991`), the environment
-(`SKVALLER_PEER_PORT=29991`), the file named by `--config` (TOML, `peer_port = 29991`), the default. One invalid value
-stops the agent from starting. The error names the setting, the value and what is allowed.
+(`SKVALLER_PEER_PORT=29991`), the file named by `--config` (TOML, `peer_port = 29991`), the default. Only `registries`
+is merged from all of them (`mirror.config.settings.registry_table.combine`).
+
+One invalid value stops the agent from starting. The error says which setting is wrong, and what is allowed.
 """
 
 from __future__ import annotations
