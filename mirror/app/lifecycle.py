@@ -232,4 +232,5 @@ async def wait_for_rules(node: Node) -> None:
 async def at_most(seconds: float, waiting: Awaitable[object]) -> None:
     """Wait for `waiting`, and give up silently after `seconds`."""
     with suppress(TimeoutError):
-        await asyncio.wait_for(waiting, seconds)
+        async with asyncio.timeout(seconds):
+            await waiting
