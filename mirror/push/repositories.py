@@ -140,7 +140,7 @@ class Repositories:
     async def learn(self, repository: Repository, digest: Digest) -> None:
         """Read a manifest that a client pulls, so that its children are found without a search."""
         if digest not in self._children:
-            with suppress(SourceError):
+            with suppress(SourceError, InvalidManifestError):  # an earlier release may have accepted it
                 await self.read(repository, digest)
 
     async def keep_blob(self, repository: Repository, digest: Digest) -> None:

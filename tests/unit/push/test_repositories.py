@@ -6,12 +6,13 @@ import asyncio
 import base64
 import json
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from mirror.core.content import listings
 from mirror.core.oci import OCI_INDEX, Digest, Repository, Tag
-from mirror.push import api, upload
+from mirror.push import api, manifests, upload
 from mirror.push.catalog import Name, Record
 from mirror.push.source import Registries
 from tests.unit.push.agents import APP, agents, descriptor, index, manifest
@@ -111,6 +112,14 @@ async def test_referrers_go_when_their_subject_leaves_the_repository(agent):
     assert before - set(await agent.images()) == {"skvaller.internal/app:latest"}
     await agent.send("DELETE", f"{APP}/manifests/v1")
     assert set(await agent.images()) == {"skvaller.internal/prod:v1", f"skvaller.internal/prod@{Digest.of(signature)}"}
+
+
+async def test_a_manifest_that_only_an_earlier_release_accepted_can_be_pulled(agent, monkeypatch):
+    await agent.push("v1", b"one")
+    monkeypatch.setattr(manifests, "_check_names", Mock(side_effect=ValueError("a newer rule")))
+    for reference in ("v1", Digest.of(ONE)):
+        answer = await agent.send("GET", f"{APP}/manifests/{reference}", token="")
+        assert (answer.status, answer.body) == (200, ONE)
 
 
 async def test_a_skipped_push_renews_the_expiry_and_a_pull_does_not(tmp_path):
