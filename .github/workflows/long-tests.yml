@@ -18,4 +18,4 @@ jobs:
     uses: ./.github/workflows/lab.yml
     with:
       environments: ${{ matrix.environments }}
-      packages: buildah debootstrap etcd-server kubernetes-client nftables
+      packages: buildah debootstrap etcd-server kubernetes-client
