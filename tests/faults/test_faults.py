@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
-from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parent.parent.parent
+from tests.mutation import ROOT, copy_code, edit, edited
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
 SEED = os.environ.get("FAULTS_SEED", "1")
 SUITE_TIMEOUT_S = 900
 
@@ -80,7 +82,7 @@ MUTANTS = (
     Mutant(
         "a short write is taken for a whole one",
         "core/content/socket_to_file.py",
-        "rest, position = rest[size:], position + size",
+        "rest, position = (rest[size:], position + size)",
         "rest = rest[:0]",
         "from the registry into the spool, 84",
         "pwrite",
@@ -94,27 +96,28 @@ MUTANTS = (
         "fstat",
     ),
 )
+NO_RELAYING = {
+    "p2p/transfers/single_flight.py": "not content.only_reader",
+    "pull/sources.py": "self._herd.has_few_holders(request)",
+}
+"""By file, a condition that turns direct relaying off when it is replaced with True."""
+
+
+def test_every_edit_fits_the_code() -> None:
+    edits = [(mutant.file, mutant.before, mutant.after) for mutant in MUTANTS]
+    for file, before, after in [*edits, *((*each, "True") for each in NO_RELAYING.items())]:
+        compile(edited(ROOT / "mirror" / file, before, after), file, "exec")
 
 
 @pytest.mark.timeout(SUITE_TIMEOUT_S)
 @pytest.mark.release
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.fault)
 def test_suite_detects_an_injected_bug(mutant: Mutant, tmp_path: Path) -> None:
-    shutil.copytree(ROOT / "mirror", tmp_path / "mirror")
-    for name in ("gossip", "tests"):
-        (tmp_path / name).symlink_to(ROOT / name)
-    file = tmp_path / "mirror" / mutant.file
-    source = file.read_text()
-    assert source.count(mutant.before) == 1, "the edit does not fit"
-    file.write_text(source.replace(mutant.before, mutant.after))
+    copy_code(tmp_path)
+    edit(tmp_path / "mirror" / mutant.file, mutant.before, mutant.after)
     if not mutant.relays:
-        for name, condition in (
-            ("p2p/transfers/single_flight.py", "not content.only_reader"),
-            ("pull/sources.py", "self._herd.has_few_holders(request)"),
-        ):
-            other = tmp_path / "mirror" / name
-            assert condition in other.read_text(), "the edit does not fit"
-            other.write_text(other.read_text().replace(condition, "True"))
+        for file, condition in NO_RELAYING.items():
+            edit(tmp_path / "mirror" / file, condition, "True")
     suite = run_suite("--way", mutant.way, "--site", mutant.site, root=tmp_path)
     assert suite.returncode == 1, suite.stdout + suite.stderr
     assert f"{mutant.way}" in suite.stdout, suite.stdout + suite.stderr

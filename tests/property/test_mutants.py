@@ -7,23 +7,19 @@ become an exact copy.
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
-import sys
-from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parent.parent.parent
-TIMEOUT_S = 90
-NO_SHRINKING = """
-from hypothesis import Phase, settings
-settings.register_profile("quick", phases=[Phase.generate], database=None, deadline=None)
-settings.load_profile("quick")
-"""
-"""One failure is enough, and shrinking it would take long."""
+from tests.mutation import ROOT, TIMEOUT_S, copy_code, edit, edited, run_tests
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.timeout(TIMEOUT_S)
+
+FILE = "gossip/state/or_set.py"
+LAWS = ("tests/unit/gossip/state/test_or_set.py", "tests/property/test_or_set.py")
 
 
 class Mutant(NamedTuple):
@@ -34,8 +30,6 @@ class Mutant(NamedTuple):
     after: str
 
 
-pytestmark = pytest.mark.release
-
 MUTANTS = (
     Mutant(
         "removals are not applied",
@@ -44,7 +38,7 @@ MUTANTS = (
     ),
     Mutant(
         "elements that were there already are added again",
-        "fresh = adds[bisect_right(adds, cell.version, key=itemgetter(0)) :]",
+        "fresh = adds[bisect_right(adds, cell.version, key=itemgetter(0)):]",
         "fresh = adds",
     ),
     Mutant(
@@ -86,7 +80,7 @@ MUTANTS = (
     ),
     Mutant(
         "what is held of an operation after the interval's start is taken for dead",
-        "surviving += cell.find(sequence for sequence, _ in delta.adds)",
+        "surviving += cell.find((sequence for sequence, _ in delta.adds))",
         "surviving += ()",
     ),
     Mutant(
@@ -96,8 +90,8 @@ MUTANTS = (
     ),
     Mutant(
         "the log reaches further back than it does",
-        "if owner == self.me and self._log and after >= self._log[0][0] - 1:",
-        "if owner == self.me and self._log:",
+        "after >= self._log[0][0] - 1",
+        "True",
     ),
     Mutant(
         "an older epoch replaces a newer one",
@@ -112,30 +106,24 @@ MUTANTS = (
 )
 
 
-def survivor(mutant: Mutant, where: Path) -> str | None:
-    """Run the tests against a mutant. Return a message if it survives."""
-    source = (ROOT / "gossip" / "state" / "or_set.py").read_text()
-    if source.count(mutant.before) != 1:
-        return f"the edit does not fit: {mutant.fault}"
-    where.mkdir()
-    (where / "no_shrinking.py").write_text(NO_SHRINKING)
-    shutil.copytree(ROOT / "gossip", where / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
-    (where / "gossip" / "state" / "or_set.py").write_text(source.replace(mutant.before, mutant.after))
-    (where / "tests").symlink_to(ROOT / "tests")
-    laws = [str(ROOT / "tests" / kind / "test_or_set.py") for kind in ("unit/gossip/state", "property")]
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", "-p", "no_shrinking", *laws]
-    command += ["-c", os.devnull, "--rootdir", str(where), "--import-mode=importlib"]
-    environment = {**os.environ, "PYTHONPATH": str(where)}
-    run = subprocess.run(command, cwd=where, env=environment, capture_output=True, timeout=TIMEOUT_S, check=False)
-    return None if run.returncode == 1 else f"lives (pytest said {run.returncode}): {mutant.fault}"
+def test_every_edit_fits_the_code() -> None:
+    for mutant in MUTANTS:
+        compile(edited(ROOT / FILE, mutant.before, mutant.after), mutant.fault, "exec")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.fault)
 def test_every_mutant_breaks_a_law(mutant: Mutant, tmp_path: Path) -> None:
-    assert survivor(mutant, tmp_path / "mutant") is None
+    copy_code(tmp_path)
+    edit(tmp_path / FILE, mutant.before, mutant.after)
+    run = run_tests(tmp_path, *LAWS)
+    assert run.returncode == pytest.ExitCode.TESTS_FAILED, run.stdout
 
 
+@pytest.mark.release
 def test_the_original_breaks_no_law(tmp_path: Path) -> None:
     """The control, which shows that the edits cause the failures."""
-    said = survivor(Mutant("nothing", "class ORSet:", "class ORSet:"), tmp_path / "original")
-    assert said == "lives (pytest said 0): nothing"
+    copy_code(tmp_path)
+    edit(tmp_path / FILE, MUTANTS[0].before, MUTANTS[0].before)
+    run = run_tests(tmp_path, *LAWS)
+    assert run.returncode == pytest.ExitCode.OK, run.stdout

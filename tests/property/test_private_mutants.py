@@ -5,18 +5,18 @@ Each mutant is a copy of the packages with one edit.
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
-import sys
-from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-from tests.property.test_mutants import NO_SHRINKING, ROOT
+from tests.mutation import ROOT, TIMEOUT_S, copy_code, edit, edited, run_tests
 
-TIMEOUT_S = 120
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.timeout(TIMEOUT_S)
+
+LAW = "tests/property/test_private.py"
 
 
 class Mutant(NamedTuple):
@@ -28,14 +28,12 @@ class Mutant(NamedTuple):
     after: str
 
 
-pytestmark = pytest.mark.release
-
 MUTANTS = (
     Mutant(
         "the rules of other members are ignored",
         "mirror/pull/policy.py",
-        'object.__setattr__(self, "protection", self.own | self.others)',
-        'object.__setattr__(self, "protection", self.own)',
+        "self.own | self.others",
+        "self.own",
     ),
     Mutant(
         "members do not publish their rules",
@@ -52,8 +50,8 @@ MUTANTS = (
     Mutant(
         "a requesting peer need not enforce the rule",
         "mirror/pull/admission.py",
-        "if policy.is_protected(registry) and not Protection.parse(request.protection).covers(registry):",
-        "if False:",
+        "not Protection.parse(request.protection).covers(registry)",
+        "False",
     ),
     Mutant(
         "the uploader ignores the rules of the requesting peer",
@@ -64,7 +62,7 @@ MUTANTS = (
     Mutant(
         "members that do not check origins are still used as sources",
         "mirror/p2p/peers/source.py",
-        "if not (holder.protects or all(protection.covers(each.registry) for each in repositories)):",
+        "if not (holder.protects or all((protection.covers(each.registry) for each in repositories))):",
         "if False:",
     ),
     Mutant(
@@ -94,18 +92,25 @@ MUTANTS = (
 )
 
 
+def test_every_edit_fits_the_code() -> None:
+    for mutant in MUTANTS:
+        compile(edited(ROOT / mutant.file, mutant.before, mutant.after), mutant.fault, "exec")
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.fault)
 def test_removing_a_protection_fails_the_private_image_test(mutant: Mutant, tmp_path: Path) -> None:
-    for package in ("gossip", "mirror"):
-        shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
-    (tmp_path / "tests").symlink_to(ROOT / "tests")
-    (tmp_path / "no_shrinking.py").write_text(NO_SHRINKING)
-    source = (tmp_path / mutant.file).read_text()
-    assert source.count(mutant.before) == 1, "the edit does not fit"
-    (tmp_path / mutant.file).write_text(source.replace(mutant.before, mutant.after))
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", "-p", "no_shrinking"]
-    command += ["-c", os.devnull, "--rootdir", str(tmp_path), "--import-mode=importlib", "-o", "asyncio_mode=auto"]
-    command += [str(ROOT / "tests/property/test_private.py")]
-    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
-    run = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=TIMEOUT_S, check=False)
-    assert run.returncode == 1, run.stdout.decode()[-2000:]
+    copy_code(tmp_path)
+    edit(tmp_path / mutant.file, mutant.before, mutant.after)
+    run = run_tests(tmp_path, LAW)
+    assert run.returncode == pytest.ExitCode.TESTS_FAILED, run.stdout
+
+
+@pytest.mark.release
+def test_the_original_passes_the_private_image_test(tmp_path: Path) -> None:
+    """The control, which shows that the edits cause the failures."""
+    copy_code(tmp_path)
+    for mutant in MUTANTS:
+        edit(tmp_path / mutant.file, mutant.before, mutant.before)
+    run = run_tests(tmp_path, LAW)
+    assert run.returncode == pytest.ExitCode.OK, run.stdout
