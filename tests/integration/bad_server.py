@@ -45,6 +45,8 @@ so an agent has to wait for it if it is the coordinator of a large layer.
 """
 PAUSE_S = 0.3
 """The pause before a response breaks off, so that the witness is cut off together with the runtime."""
+STALL_S = 600
+"""Longer than any pull may take."""
 WITNESS_S = 2.0
 """How long `pause` waits for a witness that starts late. After 3 s an agent may drop a peer that sends nothing."""
 Fault = Callable[["Asked", asyncio.StreamWriter], Awaitable[None]]
@@ -199,7 +201,7 @@ async def reset(asked: Asked, writer: asyncio.StreamWriter) -> None:
 async def stalled(asked: Asked, writer: asyncio.StreamWriter) -> None:
     """Stop sending half way, and keep the connection open."""
     await send(writer, asked.until(0.5))
-    await asyncio.sleep(60)
+    await asyncio.sleep(STALL_S)
 
 
 async def throttled(asked: Asked, writer: asyncio.StreamWriter) -> None:

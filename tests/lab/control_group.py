@@ -46,8 +46,6 @@ def task_limit(pid: int, more: int) -> Iterator[None]:
 @contextmanager
 def memory_limit(name: str, limit_bytes: int) -> Iterator[tuple[str, ...]]:
     """Yield a command prefix that runs the command under a memory limit, as in a container."""
-    if not can_limit("memory"):
-        skip_or_fail("this test needs the memory controller of cgroups")
     with _group("memory", name) as group:
         (group / ("memory.max" if UNIFIED else "memory.limit_in_bytes")).write_text(str(limit_bytes))
         yield "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")
@@ -66,6 +64,8 @@ def _groups(controller: str) -> Path:
 @contextmanager
 def _group(controller: str, name: int | str) -> Iterator[Path]:
     """Create a temporary cgroup. On exit, move its processes to the parent group and remove it."""
+    if not can_limit(controller):
+        skip_or_fail(f"this test needs root and the {controller} controller of cgroups")
     group = _groups(controller) / f"skvaller-{controller}-{os.getpid()}-{name}"
     group.mkdir()
     try:

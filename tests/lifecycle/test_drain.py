@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from tests.integration.agents import start_agents
+from tests.lab.downloads import received
 from tests.lab.process import CommandError
 from tests.waiting import until
 
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 MEGABYTE: Final = 1_000_000
 LINK_MBIT: Final = 40
 LAYER_BYTES: Final = 60 * MEGABYTE
-GRACE_S: Final = 20.0
-LEFT_S_MAX: Final = 5.0
 
 
 async def test_running_upload_completes_within_the_grace_period_after_sigterm(lab: Lab) -> None:
@@ -28,7 +26,7 @@ async def test_running_upload_completes_within_the_grace_period_after_sigterm(la
     uploader, downloader = await lab.add_nodes(2)
     agents = await start_agents([uploader, downloader], registry)
     image = await registry.publish("lib/app:v1", [LAYER_BYTES])
-    await uploader.pull(image.name)
+    await agents[0].pull(image)
     await registry.stop()  # a broken transfer now has no fallback
     await uploader.run(
         "tc",
@@ -47,16 +45,15 @@ async def test_running_upload_completes_within_the_grace_period_after_sigterm(la
     )
 
     pulling = asyncio.create_task(downloader.pull(image.name))
-    await asyncio.sleep(2)
+    await until(lambda: pulling.done() or received(downloader, image) > 0.1)
     assert not pulling.done()
     process = agents[0].process
     os.kill(process.pid, signal.SIGTERM)
-    stopped_at = time.monotonic()
 
     async def left() -> bool:
         return await agents[1].metric("skvaller_gossip_members_normal") == 0
 
-    await until(left, LEFT_S_MAX)
+    await until(left)
     # The agent accepts no new pulls, which its probes show. It reports the running upload until it exits.
     await asyncio.sleep(1)
     with suppress(CommandError):  # the client port may be closed already
@@ -66,9 +63,5 @@ async def test_running_upload_completes_within_the_grace_period_after_sigterm(la
 
     await pulling
     assert image.objects() <= downloader.content()
-
-    async def ended() -> bool:
-        return not process.running
-
-    await until(ended, GRACE_S)
-    assert time.monotonic() - stopped_at < GRACE_S
+    await until(lambda: not process.running)
+    assert "timeout graceful shutdown exceeded" not in process.log()

@@ -18,7 +18,7 @@ from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connec
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.pin_lease import LEASE
 from tests.lab.process import run
-from tests.waiting import until
+from tests.waiting import PATIENCE_S, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from tests.lab import Lab, Node
 
 PLENTY = 10**9
-WAIT_S = 10.0
-"""How long anything may take; less than half a second is usual."""
 
 
 @pytest.fixture(autouse=True)
@@ -56,8 +54,8 @@ async def running(node: Node, pin_bytes_max: int, *namespaces: str) -> AsyncIter
     async with asyncio.TaskGroup() as tasks:
         following = tasks.create_task(follow())
         if node.containerd.running:
-            await asyncio.wait_for(started.wait(), WAIT_S)
-            async with asyncio.timeout(WAIT_S):
+            await asyncio.wait_for(started.wait(), PATIENCE_S)
+            async with asyncio.timeout(PATIENCE_S):
                 while pin_bytes_max and await leased(node) is None:
                     await asyncio.sleep(0.02)
         yield told
@@ -85,7 +83,7 @@ async def start_as_after_a_pull(node: Node) -> None:
 
 async def collected(node: Node, condition: Callable[[], bool]) -> None:
     """Have containerd collect its garbage until `condition` is true. Raises `TimeoutError`."""
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await node.collect_garbage()
 
@@ -101,7 +99,7 @@ async def leased(node: Node, namespace: str = "k8s.io") -> set[Digest] | None:
 
 async def until_leased(node: Node, wanted: set[Digest], namespace: str = "k8s.io") -> None:
     """Wait until the agent's lease holds exactly this. Raises `TimeoutError`."""
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(PATIENCE_S):
         while await leased(node, namespace) != wanted:
             await asyncio.sleep(0.02)
 
@@ -140,7 +138,7 @@ async def test_over_the_limit_the_oldest_pins_are_released_and_deleted(lab: Lab)
         await node.collect_garbage()
         assert node.content() == old.objects()
         await node.pull(new.name)
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(PATIENCE_S):
             while (await leased(node) or set()) & set(old.layers()):
                 await asyncio.sleep(0.02)
         await node.collect_garbage()
@@ -169,7 +167,7 @@ async def test_the_oldest_are_released_and_deleted_before_the_disk_is_full(
         assert node.content() == old.objects() | new.objects()
 
         (node.content_dir / "something else").write_bytes(bytes(22_000_000))
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(PATIENCE_S):
             while set(old.layers()) & node.content():  # the agent has to start the garbage collection
                 await asyncio.sleep(0.05)
         await asyncio.sleep(0.5)
@@ -240,9 +238,9 @@ async def test_the_lease_of_an_earlier_release_is_renewed_while_an_agent_runs_an
             return max((await containerd.lease_expiries("k8s.io")).values(), default=0) < time.time() + 60
 
         async with running(node, PLENTY):
-            await until(is_renewed_twice, 3 * WAIT_S)
+            await until(is_renewed_twice)
             monkeypatch.setattr(pin_lease, "LIFETIME_S", 2.0)
-            await until(expires_soon, WAIT_S)
+            await until(expires_soon)
         await collected(node, lambda: node.content() == image.objects() - set(image.layers()))
 
 
@@ -257,7 +255,7 @@ async def test_an_agent_that_pins_no_more_frees_the_disk(lab: Lab) -> None:
     assert node.content() == image.objects()
 
     async with running(node, 0) as told:
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(PATIENCE_S):
             while not (node.content() == told == image.objects() - set(image.layers())):
                 await asyncio.sleep(0.02)
     assert await leased(node) is None
@@ -309,9 +307,7 @@ async def test_a_hanging_containerd_delays_no_event_and_pinning_resumes_after_it
         digest = Digest.of(b"arrived")
         (node.content_dir / "arrived").write_bytes(b"arrived")
         (node.content_dir / "arrived").rename(node.content_dir / "blobs" / "sha256" / digest.hex)
-        async with asyncio.timeout(1):
-            while digest not in told:
-                await asyncio.sleep(0.01)
+        await until(lambda: digest in told)
         await asyncio.sleep(0.5)
         node.containerd.resume()
         await until_leased(node, image.objects() | {digest})
@@ -369,7 +365,7 @@ async def test_lost_layers_cause_one_warning_that_names_the_setting(
             for image in images:
                 await node.pull(image.name)
                 await collected(node, lambda image=image: not {*image.layers()} & (told | node.content()))
-                async with asyncio.timeout(WAIT_S):
+                async with asyncio.timeout(PATIENCE_S):
                     while not caplog.records:
                         await asyncio.sleep(0.02)
             await asyncio.sleep(1)  # a second warning would come within this time

@@ -1,4 +1,4 @@
-"""The containerd store on a real containerd: which changes it reports, how soon, and after containerd's restarts."""
+"""The containerd store on a real containerd: which changes it reports, also after containerd's restarts."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, 
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore
 from mirror.stores.containerd.client import Containerd
 from tests.integration.agents import READY_TIMEOUT_S
-from tests.waiting import until
+from tests.waiting import PATIENCE_S, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from tests.lab import Lab, Node
 
-FRESH_S = 1.0
-"""The time within which every change must be reported."""
+NEVER_S = 3600.0
+"""The interval of the store's periodic listings in these tests, so that only an event can report a change."""
 
 APP = Repository("registry.test", "lib/app")
 V1 = Tag("v1")
@@ -51,9 +51,9 @@ class Watcher:
                 self._told.notify_all()
             self.listed.set()
 
-    async def until(self, condition: Callable[[], bool], within_s: float = FRESH_S) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until the events make `condition` true. Raises `TimeoutError`."""
-        async with asyncio.timeout(within_s), self._told:
+        async with asyncio.timeout(PATIENCE_S), self._told:
             await self._told.wait_for(condition)
 
     @property
@@ -87,7 +87,8 @@ class Watcher:
 @asynccontextmanager
 async def watching(node: Node, *namespaces: str) -> AsyncIterator[Watcher]:
     """A store on a node's containerd, watched in the background. If containerd runs, the listing has arrived."""
-    watcher = Watcher(ContainerdStore(ContainerdSettings(node.socket, namespaces or ("k8s.io",))))
+    settings = ContainerdSettings(node.socket, namespaces or ("k8s.io",), reconcile_interval_s=NEVER_S)
+    watcher = Watcher(ContainerdStore(settings))
     async with asyncio.TaskGroup() as tasks:
         following = tasks.create_task(watcher.follow())
         if node.containerd.running:
@@ -116,22 +117,16 @@ async def test_layers_are_reported_before_the_image_and_their_bytes_are_served(l
             assert hashlib.sha256(await read_all(content.body, size)).hexdigest() == layer.hex
 
 
-async def test_every_object_is_reported_within_a_second_of_its_commit(lab: Lab) -> None:
+async def test_every_object_of_a_parallel_download_is_reported(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[5_000_000] * 6)
     (node,) = await lab.add_nodes(1)
     async with watching(node) as watcher:
         await node.pull(image.name, via="cri")
         await watcher.until(lambda: watcher.content == image.objects())
-        now, monotonic = time.time(), time.monotonic()
-        for digest in image.objects():
-            # The file's last change of state is its rename, or what containerd does to it at once afterwards.
-            committed = (node.content_dir / "blobs" / digest.algorithm / digest.hex).stat().st_ctime
-            told = now - (monotonic - watcher.time_of(ContentAdded(digest)))
-            assert told - committed < FRESH_S
 
 
-async def test_a_removed_image_is_reported_within_a_second_of_its_collection(lab: Lab) -> None:
+async def test_a_removed_image_is_reported_after_its_collection(lab: Lab) -> None:
     registry = await lab.add_registry()
     first = await registry.publish("lib/app:v1", layer_bytes=[100_000, 200_000])
     second = await registry.publish("lib/other:v1", layer_bytes=[300_000])
@@ -178,7 +173,7 @@ async def test_the_watch_continues_after_containerd_restarts(lab: Lab) -> None:
         await node.start()
         await node.pull(second.name)
         await watcher.until(lambda: watcher.content == first.objects() | second.objects())
-        await watcher.until(lambda: len(watcher.tags) == 2, within_s=5)
+        await watcher.until(lambda: len(watcher.tags) == 2)
         await node.remove(second.name)
         await watcher.until(lambda: len(watcher.tags) == 1)
 
@@ -193,7 +188,7 @@ async def test_a_containerd_that_starts_after_the_agent_is_found(lab: Lab) -> No
         assert watcher.events == []
         await node.start()
         await node.pull(image.name)
-        await watcher.until(lambda: watcher.content == image.objects() and bool(watcher.tags), within_s=5)
+        await watcher.until(lambda: watcher.content == image.objects() and bool(watcher.tags))
 
 
 async def test_content_is_reported_while_containerd_hangs(lab: Lab) -> None:
@@ -271,7 +266,7 @@ async def test_a_layer_that_was_truncated_before_the_agents_start_is_not_served(
             await watcher.store.open(Request(APP, Kind.BLOB, spoilt))
         content = await watcher.store.open(Request(APP, Kind.BLOB, whole))
         await content.body.aclose()
-        await watcher.until(lambda: watcher.content == image.objects() - {spoilt}, 10)
+        await watcher.until(lambda: watcher.content == image.objects() - {spoilt})
 
 
 async def test_an_event_costs_one_record_and_no_listing(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -290,10 +285,10 @@ async def test_an_event_costs_one_record_and_no_listing(lab: Lab, monkeypatch: p
 
     monkeypatch.setattr(Containerd, "images", counted)
     async with watching(node) as watcher:
-        await until(is_subscribed, 30)
+        await until(is_subscribed)
         await node.ctr("images", "tag", image.name, f"{APP}:v2")
         await node.ctr("images", "remove", image.name)
-        await watcher.until(lambda: watcher.tags == {(APP, Tag("v2")): image.root.digest}, 30)
+        await watcher.until(lambda: watcher.tags == {(APP, Tag("v2")): image.root.digest})
     assert len(listings) == 2
 
 

@@ -21,10 +21,10 @@ async def test_a_node_without_images_reports_the_clusters_images_and_savings(lab
         assert [row["name"] for row in rows] in ([], [image.name])
         return bool(rows) and rows[0]["nodes"] == on and rows[0]["size"] is not None
 
-    await until(lambda: listed(1), 20)
+    await until(lambda: listed(1))
     await all_see_image(agents, image, "n1")
     await nodes[1].pull(image.name, via="cri")
-    await until(lambda: listed(2), 20)
+    await until(lambda: listed(2))
     (row,) = (await agents[2].ask("images"))["images"]
     assert image.size() < row["size"] < image.size() + 10_000, "the layers and the configuration"
     assert not row["here"]

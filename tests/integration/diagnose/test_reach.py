@@ -111,7 +111,7 @@ async def test_a_very_slow_link_is_named_on_both_sides(nodes: list[Node]) -> Non
             await asyncio.sleep(4)  # lets the previous check's traffic drain
             return any(what in each["what"] for each in await problems(node, "rates"))
 
-        await until(found, 50)
+        await until(found)
 
 
 async def test_registries_that_are_slow_or_silent_are_named(lab: Lab) -> None:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.integration.gossip import member
 from tests.ports import free_ports
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -150,7 +151,7 @@ class Processes:
     async def stop(self, members: Iterable[MemberProcess], number: int) -> None:
         await asyncio.gather(*(each.stop(number) for each in members))
 
-    async def converged(self, asked: list[MemberProcess], within_s: float) -> float:
+    async def converged(self, asked: list[MemberProcess], within_s: float = PATIENCE_S) -> float:
         """Wait until these nodes see exactly each other and have the same state. Return the seconds that it took."""
         started = time.monotonic()
         names = sorted(each.name for each in asked)

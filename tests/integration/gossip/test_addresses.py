@@ -54,7 +54,7 @@ async def test_nodes_on_ipv4_ipv6_and_both_join_each_other(addresses: list[tuple
             node.add(b"key")
         for node in nodes:
             others = sorted(other.me.name for other in nodes if other is not node)
-            await until(lambda node=node, others=others: names(node, b"key") == others, within_s=3.0)  # type: ignore[misc]
+            await until(lambda node=node, others=others: names(node, b"key") == others)  # type: ignore[misc]
         assert not any(node.counters.refused_connections for node in nodes)
 
 

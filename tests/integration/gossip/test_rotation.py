@@ -22,7 +22,6 @@ NEW_TEXT = b"the secret that the cluster is to have from now on"
 OLD, NEW = ClusterSecret(OLD_TEXT), ClusterSecret(NEW_TEXT)
 BOTH, BOTH_OLD_FIRST = ClusterSecret(NEW_TEXT, OLD_TEXT), ClusterSecret(OLD_TEXT, NEW_TEXT)
 WATCH_S = 0.01
-MEET_S = 5.0
 
 
 class Rolling:
@@ -40,7 +39,7 @@ class Rolling:
     async def running(self, secret: ClusterSecret) -> AsyncIterator[None]:
         """Run all nodes inside the context. Fails if a running node is ever hidden."""
         self._joined = {config.name: await self._enter(config, secret) for config in self._settings}
-        await until(self._all_met, MEET_S)
+        await until(self._all_met)
         watcher = asyncio.create_task(self._watch())
         try:
             yield
@@ -56,7 +55,7 @@ class Rolling:
             await stack.aclose()
             node, stack = await self._enter(config, secret)
             others = list(self._joined.values())
-            await until(lambda node=node, others=others: self._met(node, [o for o, _ in others]), MEET_S)  # type: ignore[misc]
+            await until(lambda node=node, others=others: self._met(node, [o for o, _ in others]))  # type: ignore[misc]
             self._joined[config.name] = (node, stack)
 
     async def _enter(self, config: Config, secret: ClusterSecret) -> tuple[Node, AsyncExitStack]:
@@ -125,6 +124,6 @@ async def test_a_byte_order_mark_in_the_secret_file_does_not_split_the_cluster(t
         asyncio.TaskGroup() as tasks,
     ):
         running = [tasks.create_task(each.run()) for each in (node, another)]
-        await until(lambda: bool(node.members() and another.members()), 20)
+        await until(lambda: bool(node.members() and another.members()))
         for task in running:
             task.cancel()

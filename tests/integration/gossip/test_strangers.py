@@ -130,7 +130,7 @@ async def test_invalid_messages_are_counted_and_dropped_and_the_node_keeps_worki
             await asker.send_multipart([b"R", bytes(MESSAGE_BYTES_MAX + 1)])
             await asyncio.sleep(0.2)
         other.add(b"still alive")
-        await until(lambda: names(node, b"still alive") == ["node1"], within_s=2.0)
+        await until(lambda: names(node, b"still alive") == ["node1"])
 
 
 async def test_a_node_reports_whom_it_refuses_and_why() -> None:
@@ -151,7 +151,7 @@ async def test_a_node_reports_whom_it_refuses_and_why() -> None:
         told: list[str] = []
         async with Node(ours, refused=told.append), Node(other):
             # On a busy machine a refused connection can close before its address is read. A later one reports it.
-            await until(lambda told=told, reason=reason: reason in told, within_s=60.0)  # type: ignore[misc]
+            await until(lambda told=told, reason=reason: reason in told)  # type: ignore[misc]
 
 
 async def test_an_abandoned_or_slow_handshake_of_a_member_is_not_reported_as_a_wrong_secret() -> None:

@@ -38,7 +38,7 @@ async def prefetching_fills_docker(hub: Registry, *machines: Booted) -> None:
 async def images_survive_the_registry_and_restarts(hub: Registry, first: Booted, second: Booted) -> None:
     await first.run("docker pull app:v1")
     await hub.stop()
-    await until(partial(works, second, "docker pull app:v1"), 20)
+    await until(partial(works, second, "docker pull app:v1"))
     await second.run(RUN)
     await second.run("docker rmi app:v1")
     await asyncio.gather(*(machine.run("systemctl restart skvaller") for machine in (first, second)))

@@ -72,7 +72,7 @@ async def test_two_machines_share_images_and_uninstall_restores_them(lab: Lab) -
         pull = f"ctr images pull --hosts-dir /etc/containerd/certs.d {tool.name}"
         await first.run(pull)
         await registry.stop()
-        await until(partial(works, second, pull), 20)
+        await until(partial(works, second, pull))
 
         for machine in (first, second):
             # The agent writes this file in the background. That must not happen between two listings.
@@ -119,7 +119,7 @@ async def test_the_agent_has_few_privileges_and_containerd_uses_it_only_while_it
         async def is_unconfigured() -> bool:
             return "127.0.0.1:29990" not in await machine.run(hosts)
 
-        await until(is_unconfigured, 20)
+        await until(is_unconfigured)
         await machine.node.pull((await registry.publish("lib/app:v1", [MEGABYTE])).name)
 
 
@@ -183,7 +183,7 @@ async def test_the_agent_follows_the_address_of_its_machine(lab: Lab) -> None:
             "&& ip route add default via fd00::1"
         )
         temporary = "ip route get 2001:db8::1 | grep 'src fd00:' | grep -v 'src fd00::7 '"
-        await until(partial(works, machine, temporary), 20)
+        await until(partial(works, machine, temporary))
         await machine.run("ip -4 address flush dev eth0")
         await until(partial(works, machine, "curl --fail --silent 'http://[fd00::7]:29994/metrics'"), 90)
 
@@ -215,5 +215,5 @@ async def test_without_systemd_install_prints_the_command_that_starts_the_agent(
         async def well() -> bool:
             return "A test pull went through the mirror" in await machine.run("skvaller doctor || true")
 
-        await until(well, 30)
+        await until(well)
         assert "an agent that answers" in await machine.run("skvaller uninstall")

@@ -96,7 +96,7 @@ async def test_an_agent_that_restarts_while_its_only_seed_is_down_rejoins_throug
         met = restarted.node.directory / "epoch.met"
         return met.exists() and other.node.address in met.read_text()
 
-    await until(remembered, 25)
+    await until(remembered)
     for agent in (seed, restarted):
         await agent.process.stop()
     await restarted.start()

@@ -12,8 +12,7 @@ import pytest
 from mirror.p2p.cluster.advertisement_limit import ELEMENTS_MAX
 from tests.integration.agents import Agent
 from tests.lab import Lab, Node
-from tests.lab.control_group import can_limit, cpu_s, cpu_share
-from tests.lab.requirements import skip_or_fail
+from tests.lab.control_group import cpu_s, cpu_share
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(400)
@@ -56,8 +55,6 @@ async def cpu_until_ready_s(agent: Agent) -> float:
 
 
 async def test_a_store_of_100_000_objects_delays_no_start_and_wakes_no_watchdog(lab: Lab) -> None:
-    if not can_limit("cpu"):
-        skip_or_fail("this test needs root, and a control group for CPU")
     nodes = await lab.add_machines(2)
     empty, full = agents = [agent_with(node, objects) for node, objects in zip(nodes, (0, OBJECTS), strict=True)]
     for agent in agents:

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 MEGABYTE = 1_000_000
 PAGE_PORT = 6080
-MEET_S_MAX = 30
 
 
 @pytest.mark.parametrize("through", ["an address", "a page"])
@@ -41,7 +40,7 @@ async def test_a_cluster_survives_the_loss_of_the_seed_through_which_it_formed(
     async def have_met(*some: Agent) -> bool:
         return [await agent.metric("skvaller_gossip_members_normal") for agent in some] == [len(some) - 1] * len(some)
 
-    await until(lambda: have_met(*agents), MEET_S_MAX)
+    await until(lambda: have_met(*agents))
     assert ("GET /seeds" in page.log()) == (through == "a page")
     for agent in agents:
         await agent.configure_containerd()
@@ -50,10 +49,10 @@ async def test_a_cluster_survives_the_loss_of_the_seed_through_which_it_formed(
     await all_see_image(agents, image, nodes[1].name)
     await page.stop()
     await agents[0].process.kill()
-    await until(lambda: have_met(*agents[1:]), MEET_S_MAX)
+    await until(lambda: have_met(*agents[1:]))
     await registry.stop()
     await nodes[2].pull(image.name)
     assert nodes[2].content() == image.objects()
     # The seed returns and must rejoin through the other members: the page is gone, and its own seed is itself.
     await agents[0].start()
-    await until(lambda: have_met(*agents), MEET_S_MAX)
+    await until(lambda: have_met(*agents))

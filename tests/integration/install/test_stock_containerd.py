@@ -57,7 +57,7 @@ class Machine:
         async def mounted() -> bool:
             return (self._upper / "mine").exists()
 
-        await until(mounted, 20)
+        await until(mounted)
         text = re.sub(r"^(root|state) = .*\n", "", configuration, flags=re.MULTILINE)
         text = text.replace("/run/containerd/containerd.sock", str(self.node.socket))
         text = text.replace("/var/lib/containerd", f"{self.node.directory}/root")

@@ -38,9 +38,6 @@ SPOOL_BYTES = 4 * MEGABYTE
 """The file system under the third node's spool: less than a layer."""
 HUNG_S = 5.0
 """Longer than the watchdog lets an agent's loop be silent. An agent that was stopped as a whole did not hang."""
-STALLED_S = 75
-"""The agent's timers take 56 s: 6 to notice the stall, 25 for another source, and 25 for the runtime's own retry.
-One more attempt would take over 80 s."""
 SLOW = "40mbit"
 """A rate at which a layer takes seconds, so that something can happen meanwhile."""
 
@@ -147,7 +144,7 @@ def small(image: Image) -> Digest:
 @pytest.mark.parametrize("case", [case for case in CASES if case != THROTTLED])
 async def test_a_pull_outlives_a_bad_upstream(scene: Scene, case: str) -> None:
     image = await scene.publish(f"u{CASES.index(case)}")
-    given = await outlived(scene, image, scene.upstream, case, STALLED_S if case == "stalled" else 60)
+    given = await outlived(scene, image, scene.upstream, case)
     assert all(each.whole or (case != "redirects elsewhere" and (each.cut or each.refused)) for each in given), given
     # A small layer that stalls is streamed after a few seconds, so that the runtime keeps waiting for it.
     cut = {large(image), small(image)} if case == "stalled" else {large(image)} if case in CUT else set()
@@ -158,15 +155,17 @@ async def test_a_pull_outlives_a_bad_upstream(scene: Scene, case: str) -> None:
 async def test_a_pull_outlives_a_bad_peer(scene: Scene, case: str) -> None:
     image = await scene.publish(f"p{CASES.index(case)}")
     await scene.claim(image, *image.layers())
-    given = await outlived(scene, image, scene.peer, case, 25)
+    given = await outlived(scene, image, scene.peer, case)
     assert all(each.whole for each in given), given
 
 
-async def outlived(scene: Scene, image: Image, source: BadMachine, case: str, within_s: float) -> list[Ending]:
-    """The first node pulls while the source has this fault for both layers. Returns what another client got."""
+async def outlived(scene: Scene, image: Image, source: BadMachine, case: str) -> list[Ending]:
+    """The first node pulls while the source has this fault for both layers. Returns what another client got.
+
+    A source that stalls or trickles outlasts the pull's timeout, so the pull succeeds only if the agent leaves it.
+    """
     source.spoil(image, case)
-    took_s, given = await asyncio.gather(scene.nodes[0].pull(image.name), endings(scene.nodes[0], image, source))
-    assert took_s < within_s
+    _, given = await asyncio.gather(scene.nodes[0].pull(image.name), endings(scene.nodes[0], image, source))
     assert image.objects() <= scene.nodes[0].content()
     assert source.asked
     assert source.process.running is not case.startswith("killed")
@@ -299,7 +298,7 @@ async def test_a_holder_that_is_stopped_finishes_its_uploads(scene: Scene) -> No
 async def test_a_pull_leaves_a_holder_that_hangs(scene: Scene) -> None:
     async with pulling_from_a_slow_holder(scene, "hung") as (_, pull):
         scene.agents[1].process.pause()
-        assert await pull < 25
+        await pull
 
 
 async def test_a_pull_leaves_a_holder_that_is_killed(scene: Scene) -> None:

@@ -6,14 +6,11 @@ import pytest
 
 from tests.integration.agents import CLIENT_PORT, Agent
 from tests.lab import Lab
-from tests.lab.control_group import can_limit, task_limit
-from tests.lab.requirements import skip_or_fail
+from tests.lab.control_group import task_limit
 
 
 @pytest.mark.parametrize("more", [0, 2])
 async def test_the_first_dns_lookup_needs_no_new_thread(lab: Lab, more: int) -> None:
-    if not can_limit("pids"):
-        skip_or_fail("this test needs root, and a control group for tasks")
     (node,) = await lab.add_machines(1)
     store = ("--store", "oci-layout", "--layout-dir", node.directory / "layout")
     agent = Agent(node, "", [], (*store, "--registries", "registry.test=http://localhost:9"))

@@ -28,7 +28,7 @@ async def test_images_in_use_are_reported_with_whether_each_was_there_before_its
         async def reported() -> bool:
             return bool(seen) and seen[-1] == frozenset(images)
 
-        await until(reported, 20)
+        await until(reported)
 
     try:
         await uses()

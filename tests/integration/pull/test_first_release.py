@@ -64,7 +64,7 @@ async def test_an_agent_of_the_first_release_ignores_but_forwards_the_keys_of_im
         async def passed_on() -> bool:
             return await old.metric("skvaller_gossip_keys") == await new.metric("skvaller_gossip_keys") > keys
 
-        await until(passed_on, 30)
+        await until(passed_on)
         await today.remove(image.name)
         await before.pull(image.name)
     assert await old.metric("skvaller_gossip_dropped_total") == 0

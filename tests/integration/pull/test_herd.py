@@ -100,7 +100,7 @@ async def test_a_herd_with_verify_always_costs_one_copy_as_well(lab: Lab) -> Non
 async def test_a_herd_in_two_zones_sends_one_copy_between_the_zones(lab: Lab) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(6)
-    herd = Herd(registry, nodes, await start_agents(nodes, registry, zones=2, within_s=30))
+    herd = Herd(registry, nodes, await start_agents(nodes, registry, zones=2))
     await herd.slow_down()
     image = await registry.publish("lib/app:v1", [20 * MEGABYTE, 12 * MEGABYTE, 9 * MEGABYTE])
     await herd.pull(image)

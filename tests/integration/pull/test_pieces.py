@@ -81,7 +81,7 @@ async def test_the_herd_command_shows_a_nodes_progress_and_the_source_of_its_pie
 
     async with asyncio.TaskGroup() as tasks:
         pulling = tasks.create_task(downloader.pull(image.name))
-        await until(shown, 25)
+        await until(shown)
         pulling.cancel()
 
 
@@ -156,4 +156,4 @@ async def test_wrong_pieces_fail_one_pull_and_their_uploader_is_not_used_again(l
     async def blamed() -> bool:
         return f"n2 gave wrong bytes for {layer}" in agents[0].process.log()
 
-    await until(blamed, 30)
+    await until(blamed)

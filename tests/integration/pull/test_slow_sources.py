@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.agents import start_agents
-from tests.lab.control_group import can_limit, cpu_share
+from tests.lab.control_group import cpu_share
 from tests.lab.downloads import slow_link
 
 MB = 1_000_000
@@ -28,7 +28,6 @@ async def test_two_nodes_leave_the_only_holder_and_share_one_copy_from_the_regis
 
 
 @pytest.mark.release
-@pytest.mark.skipif(not can_limit("cpu"), reason="needs the cpu controller of cgroups")
 async def test_an_agent_that_is_short_of_cpu_leaves_a_layer_to_containerd_and_says_so(lab):
     registry, nodes = await lab.add_registry(), await lab.add_nodes(1)
     [agent] = await start_agents(nodes, registry, extra=("--registries-dir", nodes[0].certs_d))

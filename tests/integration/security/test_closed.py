@@ -152,13 +152,13 @@ async def test_agents_with_another_secret_or_none_stay_out(pair: tuple[Lab, list
     async def refused() -> bool:
         return await agents[0].metric("skvaller_gossip_refused_connections_total") > 0
 
-    await until(refused, 5)
+    await until(refused)
     async with observer(lab, secret=SECRET) as member:
 
         async def has_joined() -> bool:
             return len(member.members()) == 2
 
-        await until(has_joined, 10)
+        await until(has_joined)
 
 
 async def test_an_agent_without_a_secret_is_refused_any_address_but_loopback(tmp_path: Path) -> None:

@@ -192,7 +192,7 @@ async def start_agents_beside(node: Node, registry: Registry, *extra: str) -> Ag
     async def has_met() -> bool:
         return await agent.metric("skvaller_gossip_members_normal") == 2
 
-    await until(has_met, 20)
+    await until(has_met)
     return agent
 
 
@@ -306,7 +306,7 @@ async def test_a_reload_of_the_settings_does_not_disturb_a_running_pull(lab: Lab
     async def switched_off() -> bool:
         return await agents[1].metric("skvaller_mirroring") == 0
 
-    await until(switched_off, 10)
+    await until(switched_off)
     assert {each["name"]: each["value"] for each in await agents[1].ask("settings")}["mirroring"] is False
     await pulling
     reloads = await agents[1].metric("skvaller_reloads_total", result="done")
@@ -315,7 +315,7 @@ async def test_a_reload_of_the_settings_does_not_disturb_a_running_pull(lab: Lab
         return await agents[1].metric("skvaller_reloads_total", result="done") == reloads + 1
 
     await two.run("kill", "-HUP", str(agents[1].process.pid))
-    await until(read_again, 5)
+    await until(read_again)
     assert two.content() == image.objects()
     assert await agents[0].metric("skvaller_incomplete_answers_total") == 0
     assert await agents[1].metric("skvaller_incomplete_answers_total") == 0

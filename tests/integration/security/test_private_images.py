@@ -189,4 +189,4 @@ async def test_every_node_logs_who_switched_mirroring_off(lab: Lab) -> None:
         logs = [(node.directory / "agent.log").read_text() for node in nodes]
         return all("mirroring is off for all nodes: user 0 on n1 asked for it" in log for log in logs)
 
-    await until(logged, 20)
+    await until(logged)

@@ -89,7 +89,7 @@ async def test_a_node_with_tls_reports_a_member_without_in_its_log_in_status_and
     async def has_logged() -> bool:
         return f"downloads from {plain.name} do not use TLS" in agent.process.log()
 
-    await until(has_logged, 20)
+    await until(has_logged)
     assert "TLS" not in first.process.log()
     for command in ("status", "doctor"):
         line = f"{shlex.join([*COMMAND, command])}; true"
