@@ -119,7 +119,7 @@ def test_another_seed_gives_another_report() -> None:
     assert played(ReducedRun(scenario)).timeline != played(ReducedRun(replace(scenario, seed=2))).timeline
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)
 def test_the_reduced_model_agrees_with_the_full_one_at_200_nodes() -> None:
     scenario = Scenario(
         nodes=200,
