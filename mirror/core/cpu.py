@@ -44,9 +44,7 @@ WAIT_FACTOR: Final = 2.0
 WAITED_S_MIN: Final = 0.01
 """The minimum recent waiting time for an agent with a low weight to count as limited."""
 DECAY: Final = 0.9
-"""The factor by which the earlier running and waiting times are multiplied at each poll. They fall to about a third in
-five seconds.
-"""
+"""The factor by which earlier running and waiting times decay at each poll: to about a third in five seconds."""
 IDLE_CORES: Final = 0.01
 """The CPU use, in cores, below which the agent counts as idle."""
 LIMITS_S: Final = 10.0
@@ -59,7 +57,7 @@ log = logging.getLogger("mirror.cpu")
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The settings of a control group. `quota` is in cores."""
+    """The limits of a control group. `quota` is in cores. `has_low_weight` means less than the default weight."""
 
     quota: float = inf
     has_low_weight: bool = False
@@ -164,8 +162,9 @@ def read_limits(root: Path = Path("/sys/fs/cgroup"), memberships: Path = Path("/
 
 
 def _find_group(mount: str, path: str) -> str:
-    """Return the directory of a control group. A container may have only its own group mounted, although `path` is the
-    host's.
+    """Return the directory of a control group.
+
+    A container may see only its own group, directly at `mount`, although `path` is the group's path on the host.
     """
     group = f"{mount}/{path}"
     return group if os.path.isdir(group) else mount  # noqa: PTH112

@@ -1,4 +1,4 @@
-"""Accepts all connections that wait at a listening socket, where uvloop accepts only one per iteration of its loop.
+"""Accepts the connections that wait at a listening socket in batches. uvloop accepts only one per loop iteration.
 
 On a node with little CPU, one iteration can take half a second. If many peers connect at once, as they do to a leader,
 they would time out in the queue. The agent would then spend its CPU on requests whose clients have already left.
@@ -21,7 +21,10 @@ ACCEPTED_MAX: Final = 64
 
 
 class Backlog:
-    """Wraps `make_protocol`, which creates the protocol object for a connection. Set `listener` before serving."""
+    """Wraps the protocol factory `make_protocol`, so that each connection that the event loop accepts triggers a batch.
+
+    Set `listener` before serving.
+    """
 
     def __init__(self, make_protocol: Callable[..., asyncio.Protocol], tls: ssl.SSLContext | None) -> None:
         self.listener: socket.socket | None = None

@@ -18,14 +18,14 @@ the zone's coordinator, and the zone's leader then claims at the cluster's coord
 start, so nodes that come late cannot follow it. One of the late nodes becomes a second leader. It downloads from the
 registry, and tries to switch to a peer once a peer has the whole blob.
 
-**Following.** A node streams from another node's transfer, at any offset. A node that already serves enough readers
-refers new ones to those readers (`mirror.p2p.peers.upload_slots`). So the nodes form a chain for each blob, or a tree
-in a large zone. Each response lists the nodes that its bytes pass through (its *lineage*), so no node follows itself.
-If only one node cannot reach the leader, that node is sent to another follower. A follower leaves a peer that has the
-bytes but sends them much more slowly than other peers do.
+**Following.** A follower reads another node's transfer in order, from any offset. Such a download is a *stream*. A node
+that already serves enough readers refers new ones to those readers (`mirror.p2p.peers.upload_slots`). So the nodes form
+a chain for each blob, or a tree in a large zone. Each response lists the nodes that its bytes pass through (its
+*lineage*), so no node follows itself. If only one node cannot reach the leader, that node is sent to another follower.
+A follower leaves a peer that has the bytes but sends them much more slowly than other peers do.
 
 **Slow sources.** A stream from a peer moves to a source that proves to be several times as fast, even from a holder to
-the registry. An agent that is short of CPU gives up its lease, and may let its runtime download a blob directly.
+the registry. An agent that is short of CPU may lose its lease to a follower, or leave a blob to its runtime.
 
 **Large zones.** A zone that is too large for a chain is called a *crowd*. Its leader cannot answer all followers, and a
 follower may wait long for its turn although nothing has failed. These rules keep such followers away from the registry:
@@ -39,7 +39,7 @@ follower may wait long for its turn although nothing has failed. These rules kee
 
 **Failover.** When a leader is lost, refused by the registry or stuck, the node that has the most bytes leads, from its
 own offset. Credentials never go to another node. A new leader that needs credentials ends its response, and its runtime
-retries with its own credentials. If two nodes lead at once, one switches to the other.
+retries with its own credentials. If two nodes lead at once, one tries to follow the other.
 
 **Time limits.** A runtime does not wait forever, so a node that finds no source goes to the registry without a lease.
 That is called an *escape*.
@@ -51,8 +51,8 @@ That is called an *escape*.
   escape some seconds earlier (`leases.PATIENCE_S`): first one, and then a growing number.
 
 **Rate limits.** When the registry answers a leader with 429, or with a 5xx and Retry-After, the coordinator tells nodes
-that claim the blob not to ask the registry for the time that the registry named, two minutes at most. If that wait is
-too long for a runtime, its agent fails the request, and the runtime asks the registry itself.
+that claim the blob not to ask the registry for the time that the registry named, but for two minutes at most. If that
+wait is too long for a runtime, its agent fails the request, and the runtime asks the registry itself.
 
 | module | job |
 |---|---|

@@ -1,8 +1,8 @@
 """Opens a blob at the registry for a client that has no token.
 
 Most registries require a token even for public images. A runtime fetches one only after a challenge (a 401), so a
-runtime that got everything from peers has none. The agent needs a token of its own only when it prefers the registry to
-a slow peer.
+runtime that got everything from peers has none. So the agent needs a token of its own when it moves such a runtime's
+download from a slow peer to the registry.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class Batches:
 
     def _flush(self, name: str, timeout_s: float) -> None:
         batch = [each for each in self._pending.pop((name, timeout_s)) if not each[1].done()]
-        if len(batch) < 2:
+        if len(batch) < 2:  # a single question is sent alone
             _resolve(batch, [b""] * len(batch))
             return
         task = asyncio.create_task(self._send(name, batch, timeout_s))
@@ -89,9 +89,7 @@ class Batches:
 
 
 def answer_batches(answer: Callable[[str, bytes], bytes]) -> Callable[[str, bytes], bytes]:
-    """Wrap `answer` so that it also handles batches. The result raises ValueError for invalid input, as
-    `answer` does.
-    """
+    """Wrap `answer` so that it also handles batches. Invalid input still raises ValueError."""
 
     def answer_all(member: str, question: bytes) -> bytes:
         if not question.startswith(BATCH_PREFIX):
@@ -113,6 +111,7 @@ def answer_batches(answer: Callable[[str, bytes], bytes]) -> Callable[[str, byte
 
 
 def _resolve(batch: _Batch, answers: list[bytes] | list[None]) -> None:
+    """Wake the callers of `ask` that still wait. With b"" a caller asks again alone, and with None it gives up."""
     for (_, answered), answer in zip(batch, answers, strict=True):
         if not answered.done():
             answered.set_result(answer)

@@ -44,9 +44,7 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.deadlines import Deadline
 
 SILENT_TRIES_MAX: Final = 60
-"""The maximum number of pings to a silent coordinator. After that many, gossip has decided whether it is still a
-member.
-"""
+"""The maximum number of pings to a silent coordinator. By then gossip has decided whether it is alive."""
 YOUNG_S: Final = 5.0
 """How long a coordinator counts as newly started. In this time it waits briefly before it grants a lease, because an
 existing leader may not have renewed at it yet.
@@ -92,10 +90,8 @@ class Claims:
     """Claims, renews and releases this node's leases, until `aclose`.
 
     - `closed_s` returns how long a member has been down (`mirror.p2p.peers.probes`).
-    - `late` is called with the member whose answer is late and the members that may be asked next, so that they are
-      probed.
-    - `until_unreachable` wraps a wait for a member, and raises `UnavailableError` when the member accepts no
-      connection.
+    - `late` is called with the member whose answer is late and those that may be asked next, to probe them.
+    - `until_unreachable` wraps a wait for a member, and raises `UnavailableError` when the member is unreachable.
     - `deadlines` limits the waits. Its `health` records which coordinators are silent.
     """
 
@@ -123,7 +119,9 @@ class Claims:
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
 
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
-        """Return the verdict of the first coordinator that answers, or `Lead(escape=True)` if none does in two rounds.
+        """Return the verdict of the first coordinator that answers, or `Lead(escape=True)` if none does.
+
+        The coordinators are asked in two rounds, first with a short timeout and then with a longer one.
 
         Set `patient` for a large object, whose second copy would cost more than waiting. The first coordinator in rank
         then gets `Timing.busy_answer_s` to answer. In a large zone (`Claim.crowd`) it gets more, because the claims of
@@ -134,6 +132,7 @@ class Claims:
             await asyncio.wait([releasing])
         began, ranked = _now() - claim.waited_s, self._coordinators(claim)
         queue_s = min(self.roster().size * self._timing.claim_s, self._timing.allowance_s_max) if claim.crowd else 0.0
+        # The time for which the first coordinator has already been silent is deducted from its timeout.
         first, left_s = ranked[0], self._timing.busy_answer_s + queue_s - self._silent_s(ranked[0])
         if patient and left_s > 0 and not self.closed_s(first):
             with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, [] if claim.crowd else ranked):
@@ -212,8 +211,7 @@ class Claims:
     ) -> Verdict:
         """Send a question, and return the answer. Raises `UnansweredError`.
 
-        The timeout is `answer_s` plus the allowance for this agent's own lag (`mirror.p2p.peers.health`), but at most
-        `limit_s`.
+        The timeout is `answer_s` plus the allowance for this agent's lag (`mirror.p2p.peers.health`), up to `limit_s`.
         """
         began, limit_s = _now(), limit_s or answer_s + self._timing.allowance_s_max
         try:
@@ -227,8 +225,9 @@ class Claims:
         return verdict
 
     async def _ask_or_report(self, name: str, question: Question, answer_s: float) -> Verdict:
-        """Ask a member, and record it as silent if it does not answer. Raises `UnavailableError` as soon as it is
-        unreachable.
+        """Ask a member, and record it as silent if it does not answer.
+
+        Raises `UnansweredError`, or `UnavailableError` as soon as the member is unreachable.
         """
         try:
             async with self._until_unreachable(name):
@@ -242,8 +241,7 @@ class Claims:
     async def _ask_briefly(self, name: str, question: Question) -> Verdict:
         """Ask a member, with the timeout `Timing.answer_s`. On a timeout, end the other waits for that member too.
 
-        The other waits continue if the member has answered any question meanwhile, because then only this answer was
-        lost.
+        The other waits continue if the member has answered another question meanwhile: only this answer was lost.
         """
         async with self._waits.of(name):
             waiting = self._waits.by_name[name]
@@ -279,6 +277,7 @@ class Claims:
             await self._ask_briefly(name, _PING)
 
     async def _ping_until_answered(self, name: str) -> None:
+        """Ping a silent coordinator, and clear its silence when it answers or the tries are used up."""
         for _ in range(SILENT_TRIES_MAX):
             with suppress(UnansweredError):
                 await self._ask(name, _PING, self._timing.busy_answer_s)
@@ -298,8 +297,7 @@ class Claims:
 class Lease:
     """A lease that this node holds, and renews until `end`.
 
-    `progress` returns the offset that renewals report. The download replaces it with a function that returns its
-    position.
+    `progress` returns the offset that renewals report. The download replaces it with its own function.
     """
 
     def __init__(self, claims: Claims, scope: Scope, object_name: str, offset: int) -> None:

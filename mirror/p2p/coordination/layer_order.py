@@ -6,8 +6,8 @@ also downloads a layer that its runtime has skipped, if a neighbour in the chain
 that pulls alone downloads nothing extra. Neither does a node whose runtime requests layers in order: that node is
 merely behind, and one more download would delay all its followers.
 
-The agent fetches at most two extra layers of an image, only if the spool can hold them, and never with `verify =
-"always"`. It drops an extra layer if the runtime does not request it.
+The agent fetches at most two extra layers of an image, and only if the spool can hold them. It drops an extra layer if
+the runtime does not request it. With `verify = "always"`, it fetches none.
 """
 
 from __future__ import annotations
@@ -67,9 +67,7 @@ class _Image:
     polling: asyncio.Task[None] | None = None
 
     def skipped(self) -> list[Digest]:
-        """Return the first layers that the runtime has skipped: it has requested a layer that comes later in the
-        manifest.
-        """
+        """Return the first layers that the runtime has skipped, by requesting a later layer of the manifest."""
         first = islice(self.left.items(), LAYERS_MAX if self.extra_downloads_left else 0)
         return [digest for digest, position in first if position < self.reached]
 
@@ -148,6 +146,7 @@ class LayerOrder:
         return None
 
     async def _keep(self, image: _Image, digest: Digest, take: Take) -> None:
+        """Download an extra layer, and keep it until the runtime requests it or no longer downloads the image."""
         with suppress(SourceError, OSError):  # the runtime gets the error when it requests the layer
             async with take(digest):
                 while digest in image.extra and self._downloading(image, image.asked):  # noqa: ASYNC110 (no event tells it)
@@ -164,5 +163,6 @@ class LayerOrder:
 
 
 def _neighbours(downloading: Iterable[Part]) -> list[str]:
+    """Return the first few members that this node downloads these layers from, or uploads them to."""
     names = dict.fromkeys(name for part in downloading for name in (part.giver, *part.readers) if name)
     return list(islice(names, NEIGHBOURS_MAX))

@@ -31,9 +31,10 @@ def led(
 ) -> Content:
     """Tie `leases` to `content`, which starts at `offset`, and return `content`.
 
-    `measured` is called with the rate of a large body when the body is closed. `hands_over` allows sending a small
-    object to the coordinators. It has to be False for a private object, because a coordinator serves any member that
-    asks.
+    Without leases, nothing happens. Otherwise `measured` is called with the rate of a large body when it is closed.
+
+    `hands_over` allows sending a small object to the coordinators. It has to be False for a private object, because a
+    coordinator serves any member that asks.
     """
     if leases:
         body, size = content.body, content.descriptor.size
@@ -46,14 +47,13 @@ def led(
         elif hands_over and size <= SMALL_BYTES_MAX:
             _end(leases, End.DONE, Small(content.descriptor.media_type, body.data))
         else:
-            asyncio.get_running_loop().call_soon(_end, leases, End.DONE)  # unless it is `unshared` by then
+            # Deferred, so that the caller can first report through `unshared` that other nodes cannot read the object.
+            asyncio.get_running_loop().call_soon(_end, leases, End.DONE)
     return content
 
 
 class _LedBody(ObservedBody):
-    """A body that reports its progress to the leases, also in the middle of a chunk, and ends them when it is
-    closed.
-    """
+    """A body that reports its progress to the leases, even in the middle of a chunk. Closing it ends them."""
 
     def __init__(
         self, body: Body, leases: Sequence[Lease], offset: int, size: int | None, measured: Callable[[float], None]
@@ -68,9 +68,7 @@ class _LedBody(ObservedBody):
             lease.progress = self._progress
 
     async def hand_over(self, successor: Callable[[int], Awaitable[Content | None]], position: int) -> Content | None:
-        """Call `successor`, and move the leases to the content that it returns, so that followers keep following this
-        node.
-        """
+        """Call `successor`, and move the leases to the content that it returns, so that this node keeps leading."""
         rest = await successor(position)
         if rest is None:
             return None

@@ -10,13 +10,14 @@ A lease ends at the earliest time that this table gives, unless its leader relea
 |---|---|
 | always | `RENEWED_S` after its last renewal |
 | gossip does not consider the leader alive | `GONE_S` after its last renewal |
-| a follower has lost the leader | after `DOUBTED_S` without progress |
+| a follower has lost the leader | `DOUBTED_S` after that report, unless a renewal refutes it |
 | `SEVERAL` followers have lost the leader | `MISSED_S` after its last renewal |
 | a follower reports that the leader has no bytes, and none came | `BARREN_S` after its start (in a zone `STARVED_S`) |
 | a follower reports that the leader has dropped bytes that it needs | the same time after that report |
 | a follower has measured that it would be much faster | at once (`mirror.p2p.coordination.overtaking`) |
 
-A leader drops bytes if it keeps only a window of the blob (`mirror.p2p.transfers.spool_window`).
+A renewal refutes a follower's report if it shows progress, or if the leader was far ahead (`AHEAD_BYTES`). A leader
+drops bytes if it keeps only a window of the blob (`mirror.p2p.transfers.spool_window`).
 
 A coordinator that is short of CPU reads renewals late. So it extends these times, except `GONE_S`, by an *allowance*
 for the lag of its own event loop (`mirror.p2p.peers.health`).
@@ -87,11 +88,11 @@ The successor downloads from other zones, or waits for them too. This is also ho
 before it tries other zones (`mirror.p2p.coordination.plan.Timing.starved_s`).
 """
 NEARLY_S: Final = 1.0
-"""How long before a leader without bytes is replaced one follower is told to wait and claim again.
+"""When a leader without bytes has only this much of its lease left, one follower is told to wait for that lease.
 
-Following the leader once more would delay that follower's claim for the lease. Waiting saves a zone half a second when
-its leader is stuck, and 0.4 times the download time when 5 % of 150 nodes die. It can cost a second copy if the
-registry's first byte takes 9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
+Following once more would delay that follower's next claim. Waiting saves a zone half a second when its leader is stuck,
+and 0.4 times the download time when 5 % of 150 nodes die. It can cost a second copy if the registry's first byte takes
+9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
 """
 AHEAD_BYTES: Final = 8_000_000
 """How far a leader has to be ahead of a follower that lost it, for the leader not to count as stuck.
@@ -99,11 +100,9 @@ AHEAD_BYTES: Final = 8_000_000
 With such a lead, the likely cause is that the leader's client paused, or that the follower's connection broke.
 """
 GONE_S: Final = 2.5
-"""How long a lease holds without a renewal while gossip suspects the leader. The leader may still refute the
-suspicion.
-"""
+"""How long a lease holds without a renewal while gossip suspects the leader, which may yet prove alive."""
 DONE_S: Final = 5.0
-"""How long a finished lease is remembered. By then gossip has announced the new holder to all nodes."""
+"""How long a finished lease or a small object is remembered. By then gossip has announced the new holder."""
 AGAIN_S: Final = 0.2
 """How long a member is told to wait before it claims again, if a decision is near."""
 CONTEST_S: Final = 0.15
@@ -128,7 +127,7 @@ It applies separately to samples (`_Object.allow_trial`) and to a runtime's own 
 HANDOVER_S: Final = 2.0
 """How long an overtaken leader has to try following its successor, before it may leave the object to its runtime."""
 REFUSED_S: Final = 5.0
-"""How long after the registry refused a leader other nodes without credentials have to check with a HEAD first."""
+"""How long a refusal by the registry makes other nodes without credentials check with a HEAD before they lead."""
 CLOSED_S_MAX: Final = 120.0
 """The longest time for which members are told not to ask a registry, whatever its Retry-After said."""
 PATIENCE_S: Final = 12.0
@@ -137,9 +136,7 @@ PATIENCE_S: Final = 12.0
 A few nodes thus go first, before all of them escape at `mirror.p2p.coordination.plan.Timing.hold_s`.
 """
 STRANDED_S: Final = 8.0
-"""Replaces `PATIENCE_S` for a node that cannot follow the leader. It covers two requests that time out after 3
-s each.
-"""
+"""Replaces `PATIENCE_S` for a node that cannot follow the leader. It covers two timeouts of 3 s."""
 DETOUR_S: Final = 1.5
 """How long a node has to wait before it is sent to another follower, if it cannot reach a leader that makes progress.
 
@@ -166,9 +163,10 @@ OBJECT_IDLE_S: Final = 60.0
 class GrowingQuota:
     """A quota that grows: it allows `first` uses in the first period, and twice as many in each following period.
 
-    It starts again after 17 periods. Without this quota, 60 nodes took 60 copies of an image from a registry whose
-    first byte took 14 s, instead of 14 copies (`python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late
-    --without ration`).
+    Unspent uses carry over, and the quota starts again after 17 periods. Without it, 60 nodes took 60 copies of an
+    image instead of 14, from a registry whose first byte took 14 s:
+
+        python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late --without ration
     """
 
     first: int
@@ -195,8 +193,8 @@ class _Lease:
     - `heard_at`, `further_at`: the times of the last renewal, and of the last renewal that showed progress.
     - `done_at`: when the leader finished the download.
     - `doubted_at`, `lost_by`: when a follower first reported the leader as lost, and all followers that have.
-    - `stuck`: whether the leader was less than `AHEAD_BYTES` ahead of that follower. Only progress then clears the
-      doubt.
+    - `stuck`: whether the leader was less than `AHEAD_BYTES` ahead of that follower. If it was, only a renewal with
+      progress refutes the report.
     - `barren`: whether a follower reported that the leader has no bytes to send.
     - `passed_at`: when a follower first reported that the leader has dropped bytes that it needs.
     - `barren_s`: how long the lease lasts in these two cases; see `barren_until`.
@@ -233,10 +231,10 @@ class _Lease:
     def in_crowd(
         self, member: str, claim: Claim, referrals: Referrals, now: float, allowance_s: float
     ) -> Follow | None:
-        """Choose the node that a member of a large zone follows.
+        """Choose the node that a member of a large zone follows. Return None to leave it to the general rules.
 
-        Returns None if the usual rules apply: the member reports a problem with the leader, or has waited too long for
-        a leader that makes no progress.
+        The general rules apply in a small zone, and to a member that reports a problem with the leader. While the
+        leader makes no progress, they also apply to its direct followers, and after a long wait to any member.
         """
         is_moving = self.done_at is not None or now - self.further_at <= DOUBTED_S + allowance_s
         progress = is_moving and (self.done_at is not None or claim.offset < self.offset)
@@ -249,18 +247,15 @@ class _Lease:
         return Follow(other or self.follow(member, now).leader, progress, referred=other is not None)
 
     def detour(self, claim: Claim, now: float) -> Follow | None:
-        """Return another follower to follow, for a member that cannot reach a leader that makes progress; otherwise
-        None.
-        """
+        """Return another follower to follow if the member cannot reach a leader that makes progress, or else None."""
         if claim.waited_s < DETOUR_S or now - self.further_at > 2 * RENEW_S or self.leader not in claim.lost:
             return None
         return self._attached(claim, now)
 
     def late_detour(self, member: str, claim: Claim, now: float) -> Follow | None:
-        """Return another follower to follow, for a member without bytes that alone cannot reach a leader that just
-        finished.
+        """Choose another follower as the source for a member that alone cannot reach a leader that just finished.
 
-        The followers are about to finish too. In all other cases return None.
+        The followers are about to finish too. This applies only to a member without bytes, and otherwise returns None.
         """
         self.followers.pop(member, None)
         if self.done_at is None or now - self.done_at > DOUBTED_S or claim.offset or self.lost_by != {member}:
@@ -268,13 +263,12 @@ class _Lease:
         return self._attached(claim, now)
 
     def _attached(self, claim: Claim, now: float) -> Follow | None:
+        """Choose the latest follower that seems to have found a source, and that has not failed the claiming member."""
         attached = [name for name, at in self.followers.items() if now - at >= ATTACHED_S]
         return next((Follow(name) for name in reversed(attached) if name not in claim.lost + claim.absent), None)
 
     def replaces(self, member: str, renewal: Renewal, now: float) -> bool:
-        """Whether `member`, which also fetches the object from the registry, should follow this lease's leader
-        instead.
-        """
+        """Whether `member`, which also downloads from the registry, should follow this lease's leader instead."""
         is_healthy = self.doubted_at is None and now - self.further_at <= 2 * RENEW_S
         is_second = renewal.scope is Scope.CLUSTER and member != self.leader
         return is_second and is_healthy and renewal.offset < self.offset + AHEAD_BYTES
@@ -311,7 +305,7 @@ class _Lease:
         return further
 
     def holds(self, now: float, allowance_s: float) -> bool:
-        """Whether the lease is still valid, by the table in the module's docstring."""
+        """Whether the lease is still valid. Gossip's view of the leader is checked by `Leases._held`."""
         if self.done_at is not None:
             return now - self.done_at <= DONE_S + allowance_s and self.doubted_at is None
         doubted_for_s = now - self.doubted_at if self.doubted_at is not None else 0.0
@@ -325,10 +319,11 @@ class _Object:
     """The coordinator's state for one object in one scope.
 
     - `deposed`: the lease of a replaced leader, which may get it back.
+    - `known_since`, `asked_at`: the times of the first and the last message about the object.
+    - `barren_s`: how long a lease lasts without bytes, which depends on the scope.
     - `small`, `small_at`: the object itself, if its leader sent it, and when.
     - `refused_until`: until when members without credentials have to check with a HEAD first.
-    - `closed_until`: until when members must not ask the registry. With `registry_closed`, that covers its other
-      objects.
+    - `closed_until`: until when members must not ask the registry. With `registry_closed`, for any object.
     - `unanswered`: the leaders that got no response from the registry.
     - `contest_since`, `contenders`: the start of the contest, and the offset of each member in it.
     - `tried_by`, `tried_at`: the member that was last allowed to sample the registry, and when.
@@ -363,6 +358,7 @@ class _Object:
     def still_leads(self, lease: _Lease, claim: Claim, now: float) -> Lead | Wait:
         """The answer to a leader that claims again. It has to wait while another node is about to take over."""
         overdue_s = now - lease.barren_until()
+        # If no other node takes over within `DOUBTED_S`, this leader gets a fresh lease below.
         if 0 <= overdue_s < DOUBTED_S:
             return Wait(AGAIN_S)
         if overdue_s >= 0 or lease.done_at is not None or claim.offset < lease.offset:
@@ -372,9 +368,7 @@ class _Object:
         return Lead()
 
     def allow_trial(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Follow | Closed:
-        """Let one member at a time sample the registry. `lease` is the present lease if its download is still
-        running.
-        """
+        """Let one member at a time sample the registry. `lease` is the current lease, if its download is running."""
         if lease is not None and lease.leader not in {claim.slow, member}:
             return Follow(lease.leader)
         if member != self.tried_by and now - self.tried_at < TRIAL_S:
@@ -392,7 +386,10 @@ class _Object:
         return Lead()
 
     def overtake(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Wait:
-        """Grant the lease to the first member that leaves a slow uploader. `lease` is as for `allow_trial`."""
+        """Grant the lease to a member that leaves a slow uploader. `lease` is as for `allow_trial`.
+
+        The member has to wait if a node other than that uploader leads, or if the leader is too far ahead.
+        """
         if lease is not None and (lease.leader != claim.slow or lease.offset >= claim.slow_below):
             return Wait(AGAIN_S)
         self.lead(member, claim.offset, now)
@@ -415,9 +412,7 @@ class _Object:
         self.contenders.clear()
 
     def given(self, claim: Claim, now: float) -> Given | None:
-        """Return the small object itself, if it is stored and fresh enough. A stale object is dropped, to be fetched
-        again.
-        """
+        """Return the small object, if it is stored and fresh enough. A stale one is dropped, to be fetched again."""
         if self.small is None:
             return None
         age_s = self.small.age_s + now - self.small_at
@@ -427,10 +422,11 @@ class _Object:
         return None
 
     def former(self, member: str, now: float) -> _Lease | None:
-        """The lease that was taken from this member, if it still renews it.
+        """Return the lease that was taken from this member, if the member still renews it.
 
-        Without this rule 60 nodes took 60 copies from a registry whose first byte took 9 s, instead of 2 (`python -m
-        tests.benchmark.herd_simulation --nodes 60 --scenes late --without deposed`).
+        Without this rule, 60 nodes took 60 copies instead of 2, from a registry whose first byte took 9 s:
+
+            python -m tests.benchmark.herd_simulation --nodes 60 --scenes late --without deposed
         """
         former = self.deposed
         return former if former and former.leader == member and now - former.heard_at <= RENEWED_S else None
@@ -498,6 +494,11 @@ class Leases:
         return known.allow_trial(member, claim, running, now)
 
     def _claim(self, member: str, claim: Claim, known: _Object, now: float) -> Verdict:  # noqa: PLR0911 - a table
+        """Answer an ordinary claim.
+
+        The first case that applies decides: the object itself is here, the member already leads, another member leads,
+        the registry must not be asked yet, or the lease is free.
+        """
         if given := known.given(claim, now):
             return given
         lease = known.lease
@@ -507,8 +508,7 @@ class Leases:
         if lease is not None and lease.leader == member:
             if lease.doubted_at is None or claim.offset >= lease.offset:
                 return known.still_leads(lease, claim, now)
-            # The leader crashed and came back with fewer bytes. Its former followers have more, and cannot reach it
-            # yet.
+            # The leader crashed and came back with fewer bytes than its followers, which cannot reach it yet.
             known.contest_since = known.contest_since or now
             known.lease = lease = None
         if lease is not None:
@@ -522,8 +522,7 @@ class Leases:
             return Probe()  # at once: each client needs a challenge of its own before it comes with credentials
         if (rest_s := self._grace_s(claim, known, now)) > 0:
             return Wait(min(AGAIN_S, rest_s))
-        # Hold a contest even if the member lost a complete holder: other nodes probably did too, and may have more
-        # bytes.
+        # Hold a contest even if the member lost a complete holder: other nodes with more bytes probably lost it too.
         orphaned = claim.lost or known.contest_since is not None or (lease is not None and lease.done_at is None)
         if orphaned and (waiting := _contend(member, claim, known, now, held=False)):
             return waiting
@@ -544,8 +543,7 @@ class Leases:
     def _grace_s(self, claim: Claim, known: _Object, now: float) -> float:
         """Return how much longer to wait before granting a lease, in case a leader exists or a better one claims.
 
-        Leaders renew at all coordinators. So if the previous coordinator did not answer, the member's wait for it
-        counts too.
+        Leaders renew at all coordinators, so the member's wait for an earlier, silent coordinator counts too.
         """
         waited_s = now - known.known_since
         if self._young():
@@ -560,6 +558,7 @@ class Leases:
         return holds and (self._alive(lease.leader) or now - lease.heard_at <= GONE_S)
 
     def _renew(self, member: str, renewal: Renewal, known: _Object, now: float) -> None:
+        """Record a renewal. It can also restore a replaced leader, or make a leader known to this coordinator."""
         lease = known.lease
         if lease is not None and lease.leader == member:
             if not lease.renew(renewal.offset, now):
@@ -607,8 +606,7 @@ class Leases:
     def _close(member: str, release: Release, known: _Object, now: float) -> bool:
         """Handle `End.CLOSED`, and return whether members now have to stop asking the registry.
 
-        If the registry did not respond at all, the leader's own node may be at fault, so `UNANSWERED_MAX` reports are
-        needed.
+        If the registry did not respond at all, the leader may be at fault, so this takes `UNANSWERED_MAX` reports.
         """
         if release.retry_s:
             known.closed_until = now + min(release.retry_s, CLOSED_S_MAX)
@@ -663,14 +661,17 @@ def _contend(member: str, claim: Claim, known: _Object, now: float, *, held: boo
     """Enter a member in the contest for a lost leader's lease. Return None if the member has won, and otherwise `Wait`.
 
     The member with the most bytes wins, unless it fails to claim again in time. `held` says that the old lease still
-    holds, in which case nothing is decided yet. Without the contest, 60 nodes took 54 copies from a registry whose
-    first byte took 14 s, instead of 14 copies (`python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late
-    --without contest`).
+    holds, in which case nothing is decided yet.
+
+    Without the contest, 60 nodes took 54 copies instead of 14, from a registry whose first byte took 14 s:
+
+        python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late --without contest
     """
     if known.contest_since is None:
         known.contest_since = now
     known.contenders[member] = claim.offset
     undecided = held or now - known.contest_since < CONTEST_S
+    # By then the old lease has ended, and the best contender has had two chances to claim again.
     late = now - known.contest_since > 2 * CONTEST_S + DOUBTED_S + 2 * AGAIN_S
     best = max(known.contenders.values())
     return Wait(AGAIN_S) if undecided or (claim.offset < best and not late) else None

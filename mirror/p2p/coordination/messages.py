@@ -1,7 +1,9 @@
-"""The questions to coordinators and uploaders, and their answers. They are JSON, carried by gossip.
+"""The questions to coordinators and uploaders, and their answers, all encoded as JSON.
 
-The names of the classes and their fields are part of the wire format. Whatever a member sends is parsed into these
-types, or rejected with a ValueError.
+They travel over gossip's connections. The exception is `Part`, which is requested over HTTP.
+
+The names of the classes and their fields are part of the wire format. A received message is parsed into these types, or
+rejected with a ValueError.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ class End(StrEnum):
     LOST = "lost"
     """The leader or its source failed half-way. Another node may try at once."""
     REFUSED = "refused"
-    """The registry refused the leader's client. That says nothing about other clients."""
+    """The registry refused the leader's client, or did not find the object. Other clients may still succeed."""
     CLOSED = "closed"
     """The registry is rate limiting (429), responds with errors, or does not respond."""
 
@@ -63,7 +65,7 @@ class Claim:
 
     The object and the sender:
 
-    - `object`: the registry and the digest, in one string.
+    - `object`: the registry and the digest in one string, or a name for a tag lookup.
     - `offset`: how many bytes of the object the sender has.
     - `known`: the sender's client has credentials, or the registry has accepted it.
     - `waited_s`: how long the client has waited.
@@ -77,7 +79,7 @@ class Claim:
     - `absent`: members that neither have nor fetch the bytes that the sender needs.
     - `barren`: a leader that responds, but has no bytes to send.
     - `second`: this claim does not go to the first coordinator in rank, because that one did not answer.
-    - `got`: the sender leads its zone, and has received the first bytes.
+    - `got`: the sender leads its zone, and a peer has begun to send it the object.
 
     For leaving a slow source (`mirror.p2p.coordination.overtaking`):
 
@@ -163,7 +165,7 @@ class Follow:
     """Download from the member `leader`. If that member has no free upload slot, it names its own downloaders.
 
     - `referred`: `leader` is not the real leader but an earlier follower (`mirror.p2p.coordination.referrals`).
-    - `progress`: the real leader is receiving bytes that the claiming node lacks, or has finished.
+    - `progress`: in a large zone, the real leader is receiving bytes that the claiming node lacks, or has finished.
     """
 
     leader: str
@@ -185,9 +187,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """Do not ask the registry for this object for `seconds`. If `registry` is set, that applies to its other objects
-    too.
-    """
+    """Do not ask the registry for this object for `seconds`. With `registry`, that covers its other objects too."""
 
     seconds: float
     registry: bool
@@ -208,6 +208,7 @@ class Seen:
     - `ahead`: how many bytes the uploader has beyond the downloader's position.
     - `downloaders`: to how many members the uploader is serving blobs.
     - `registry_rate`: the rate of the uploader's last download from the object's registry, or 0.
+    - `short_of_cpu`: the uploader gets less CPU than it needs (`mirror.core.cpu`).
     """
 
     slow: bool
@@ -219,7 +220,7 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """The answer to a renewal or a release."""
+    """The answer to a release, and to a renewal unless the sender is to follow another leader."""
 
 
 @dataclass(slots=True)
@@ -258,12 +259,12 @@ _VERDICTS: Final = {kind.__name__: kind for kind in (Lead, Follow, Wait, Probe, 
 
 
 def write(message: Question | Look | Verdict) -> bytes:
-    """A message as bytes."""
+    """Encode a message."""
     return orjson.dumps([type(message).__name__, message], default=_bytes_out)
 
 
 def read_question(data: bytes) -> Question | Look:
-    """Read what a member asks. Raises ValueError."""
+    """Parse a member's question. Raises ValueError."""
     question: Question | Look = _read(data, _QUESTIONS)
     return question
 
@@ -295,7 +296,7 @@ def _read(data: bytes, kinds: dict[str, Any]) -> Any:
 
 
 def _read_as(kind: Any, value: object) -> Any:
-    """The value as a dataclass; fields that are not known are ignored."""
+    """Build the dataclass `kind` from a JSON object. Unknown fields are ignored."""
     if not isinstance(value, dict):
         raise ValueError(f"{kind.__name__} is an object")
     read = {name: field(value[name]) for name, field in _readers(kind) if name in value}

@@ -2,26 +2,26 @@
 
 A low rate alone does not show where the bottleneck is. It may be the uploader, the registry behind it, or this node's
 own link. So this node first downloads a *sample*, a short range of the blob, from the alternative, while the slow
-download continues over the same link.
-
-The download moves if the sample was `FACTOR` times as fast; the second table has one exception. It continues at the
+download continues over the same link. The download moves if the sample was `FACTOR` times as fast. It continues at the
 alternative from the same offset, and `mirror.p2p.peers.rates` remembers the result.
 
 The alternatives depend on where the uploader gets the blob:
 
-| the uploader | the alternatives, in order | to move, this node |
-|---|---|---|
-| follows another node | that node, if it is ahead | uses an extra upload slot there |
-| leads | a holder, the registry | takes over the lease; the old leader then follows this node |
-| has the whole blob | another holder, the registry | takes the lease, so that other nodes follow this one |
+| the uploader | the alternatives, in order |
+|---|---|
+| follows another node | that node, if it is ahead |
+| leads, or has the whole blob | another holder, the registry |
 
-Samples cost bytes, so each needs a reason:
+A download that moves to a peer gets an extra upload slot there. A download that moves to the registry takes the lease,
+so that other nodes, including a slow leader, follow this node.
+
+Samples cost bytes, so each needs one of these reasons:
 
 | reason | a peer is sampled | the registry is sampled |
 |---|---|---|
-| the uploader has bytes that it has not sent yet | yes | if it was much faster before, here or at the uploader |
+| the uploader has many bytes that it has not sent yet | yes | if it was much faster before, here or at the uploader |
 | the uploader is short of CPU, and this node is not | yes | yes; if the uploader leads, any faster sample is enough |
-| the download will take very long | yes | unless it was recently measured and not much faster |
+| a large blob will take very long | yes | unless it was recently measured and not much faster |
 
 The blob's coordinator lets one node at a time sample the registry. Once that node has taken the lease, the coordinator
 tells later nodes to sample the new leader instead.
@@ -82,9 +82,7 @@ In a rollout it is usual that an uploader waits for bytes itself, so smaller blo
 REGISTRY_BYTES_MIN: Final = 16_000_000
 """The size of the smallest blob that is sampled at the registry. A sample thus costs an eighth of a blob at most."""
 KEPT_UP_S: Final = 3.0
-"""How long a download must have run without waiting for this node's runtime, before it is compared with other
-sources.
-"""
+"""How long a download must run without waiting for this node's runtime before its source is judged."""
 PAUSE_S: Final = 1.0
 """The first pause between two comparisons. It doubles each time, and ends early if the download's rate halves."""
 PAUSE_S_MAX: Final = 16.0
@@ -94,11 +92,11 @@ PEER_PAUSE_S: Final = 10.0
 REGISTRY_SAMPLES_MAX: Final = 3
 """The maximum number of samples from the registry for one request."""
 SAMPLE_SHARE: Final = 0.01
-"""The size of a sample as a fraction of the blob. It is kept between `MEASURED_BYTES_MIN` and `SAMPLE_BYTES_MAX`."""
+"""The size of a sample as a fraction of the blob, raised to `MEASURED_BYTES_MIN` or cut to `SAMPLE_BYTES_MAX`."""
 SAMPLE_BYTES_MAX: Final = 32_000_000
 """The size of the largest sample."""
 SAMPLE_S_MAX: Final = 2.0
-"""A sample is limited to the bytes that arrive in this time at the rate that it has to reach.
+"""A sample is cut further to the bytes that arrive in this time at the rate that it has to reach.
 
 A sample that is too slow is aborted, but the bytes that are in buffers by then are wasted too.
 """
@@ -132,8 +130,7 @@ class Routes:
     - `rate_limit_s`: returns for how much longer the registry must not be asked.
     - `get_token`: fetches an anonymous token for the registry.
     - `received_bytes`: returns the total number of bytes received from all peers.
-    - `replace_relay`: replaces the request's relay with a transfer that other nodes can follow, and returns whether it
-      did.
+    - `replace_relay`: replaces the request's relay with a transfer that other nodes can follow, and returns True if so.
     """
 
     open_from: Callable[[Sequence[Holder], Request, Search], Awaitable[Content]]
@@ -197,7 +194,7 @@ class Overtaking:
         self._is_left_to_runtime = False
 
     def watch(self, content: Content) -> Content:
-        """Watch a response if it streams the rest of a blob from a peer."""
+        """Return `content`. If it streams the rest of a blob from a peer, also have its rates reported to `compare`."""
         self._content, self._size = None, content.descriptor.size or 0
         is_rest = bool(content.positions) and content.positions is not None and content.positions.stop == self._size
         may_become_pieces = self._request.gaps is not None and content.source != "peer"
@@ -219,7 +216,10 @@ class Overtaking:
         return await self._routes.claims.look(name, Look(self._name, position, rate, pace))
 
     async def compare(self, position: int, rate: float, waits_for_peer: bool) -> None:
-        """Take the download's steady rate, and end the download if another source is much faster."""
+        """Receive the download's steady rate, and move the download if another source is much faster.
+
+        `waits_for_peer` says that this node read the bytes as fast as they came, so the peer may be the bottleneck.
+        """
         content, routes, now = self._content, self._routes, _now()
         if content is None or content.stream is None or rate * LEFT_S_MIN >= self._size - position:
             return
@@ -243,6 +243,7 @@ class Overtaking:
         return (self._received[0] - before) / (now - before_at) if now > before_at else 0.0
 
     async def _try_alternatives(self, download: _Comparison) -> None:
+        """Sample the alternatives for which there is a reason; see the tables in the module's docstring."""
         routes, content, seen = self._routes, download.content, download.seen
         holders, left = routes.index.holders(self._request.digest), self._size - download.position
         has_all = content.source == "peer" or seen.ahead >= left or content.holder in _names(holders)
@@ -328,6 +329,7 @@ class Overtaking:
         if not await self._is_registry_faster(download, factor) or download.has_recovered():
             return
         claim = replace(claim, slow_below=download.position + int(self._size * FETCHED_TWICE_SHARE_MAX))
+        # Leave a slow leader only if this node got its lease. Leave a slow holder anyway: a new plan finds the leader.
         if await claims.claim(claim) != Lead() and not has_all:
             return
         if claims.roster().zoned:
@@ -365,7 +367,10 @@ class Overtaking:
         return True
 
     async def _sample(self, open_part: Open, start: int, rate_min: float, first_bytes_s: float) -> float:
-        """Return the source's rate. Raises `TimeoutError` if it is below `rate_min`, and the source's own errors."""
+        """Download a sample from the offset `start`, and return its rate.
+
+        Raises `TimeoutError` if the source responds late or sends below `rate_min`, and the source's own errors.
+        """
         share = max(MEASURED_BYTES_MIN, min(self._size * SAMPLE_SHARE, SAMPLE_BYTES_MAX))
         length = max(1, int(min(share, rate_min * SAMPLE_S_MAX, self._size - start)))
         part = ByteRange(start, start + length - 1)
@@ -384,13 +389,15 @@ class Overtaking:
         self._rates.record_slow_peer(name, download.uploader_rate, _now())
 
     def _leave(self, download: _Comparison, faster: Open) -> None:
+        """End the slow download. `_successor` then opens the rest through `faster`."""
         self._faster = faster
         download.stream.leave()
 
     async def _successor(self, position: int) -> Content | None:
         """Return the content that continues the download at `position`; see `Content.successor`.
 
-        If the faster source fails now, return None, so that `mirror.core.content.resuming` finds another source.
+        If the faster source fails now, return None, so that `mirror.core.content.resuming` finds another source. Raises
+        `NoSourceLeftError` if the runtime is to download the rest itself.
         """
         if self._is_left_to_runtime:
             raise NoSourceLeftError(REASON)

@@ -1,4 +1,4 @@
-"""This node's answers to downloaders that ask whether it is too slow. `mirror.p2p.peers.health` decides."""
+"""Answers downloaders that ask whether this node uploads too slowly. The rules are in `mirror.p2p.peers.health`."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ It is based on a delay of 3 s, measured with 1 % of a core.
 class Pace:
     """Answers downloaders' `Look` questions, and says whether this node is slow or overloaded.
 
-    `ahead` takes an object's name, as in claims, and a position. It returns how many bytes this node has beyond the
-    position.
+    `ahead` takes an object's name, as in claims, and a position. It returns how many more bytes this node has.
     """
 
     def __init__(
@@ -49,7 +48,7 @@ class Pace:
         self.health.measured(rate)
 
     def is_slow(self) -> bool:
-        """Whether downloaders should try other nodes first: one recently left this node, or it is short of CPU."""
+        """Whether downloaders should try other nodes first: this node recently proved slow, or is short of CPU."""
         return self.health.is_slow_itself(self._clock()) or self.cpu.is_short
 
     def lag_s(self) -> float:

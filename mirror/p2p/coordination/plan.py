@@ -7,6 +7,12 @@ the actions out, in the agent and in the simulation alike.
 A plan works in rounds. A normal round passes through WAITING, SEEKING (ask the holders), CLAIMING (ask the
 coordinator), and then LEADING or FOLLOWING. A round that finds no source ends in WAITING again. After `Timing.hold_s`
 the plan falls back to the registry.
+
+In a cluster with zones, a round stays within this node's zone at first. The rounds cover all zones once this node leads
+its zone, or has searched there for too long.
+
+A plan ends when a peer serves the blob. While the registry serves it, the plan stays in FETCHING, because a peer may
+still take over. The terms are explained in `mirror.p2p.coordination`.
 """
 
 from __future__ import annotations
@@ -63,8 +69,9 @@ class Timing:
     """Every duration of a plan, in seconds. Those of the coordinator are in `mirror.p2p.coordination.leases`."""
 
     hold_s: float = 15.0
-    """How long a plan searches before it asks the registry, whatever the coordinator says. That leaves the registry 10
-    s to respond before the client is told to fall back (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`).
+    """How long a plan searches before it asks the registry, whatever the coordinator says.
+
+    That leaves the registry 10 s before the client is told to fall back (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`).
     """
     progress_hold_s: float = 21.0
     """Replaces `hold_s` while the blob is spreading in a large zone. A blob in pieces can wait longer for its first
@@ -85,13 +92,13 @@ class Timing:
     renew_s: float = RENEW_S
     """How often the leader of a zone checks that it still leads, until it has a source."""
     referred_s: float = 0.02
-    """How long a referred node keeps trying the follower that it was referred to, for each node of its zone.
+    """Multiplied by the zone's size, how long a node keeps trying the follower that it was referred to.
 
-    It claims again after that time, or when that follower fails. With more frequent claims, the waiting nodes of a
-    large zone would keep a busy coordinator from reading the leader's renewals.
+    The node claims again after that time, or when that follower fails. With more frequent claims, the waiting nodes of
+    a large zone would keep a busy coordinator from reading the leader's renewals.
     """
     referred_s_max: float = 8.0
-    """The upper limit for the total of `referred_s`."""
+    """The upper limit for `referred_s` times the zone's size."""
     lost_s: float = 2.0
     """How long a peer that broke off is not asked again, if it can be reached."""
     pause_s: float = 0.1
@@ -125,19 +132,17 @@ class State(Enum):
     CLAIMING = auto()
     """Waiting for a coordinator's verdict on a claim."""
     FOLLOWING = auto()
-    """Asking the node that the coordinator named, or a follower that this node names in turn."""
+    """Asking the node that the coordinator named, and the followers to which that node refers this one."""
     STAYING = auto()
     """Pausing before the next try at the follower that this node was referred to, without a new claim."""
     CONFIRMING = auto()
-    """A peer's response is open, and this node confirms its zone's lease before accepting it, so only one
-    leader does.
-    """
+    """Confirming the zone's lease before accepting a peer's open response, so that only one copy enters the zone."""
     PROBING = auto()
     """Asking the registry by HEAD whether it accepts this client, after it refused another client."""
     LEADING = auto()
     """Opening the blob at the registry, with the lease."""
     FALLBACK = auto()
-    """Opening the blob at the registry, without the lease."""
+    """Opening the blob at the registry, without the cluster's lease."""
     FETCHING = auto()
     """Downloading from the registry, and watching for a peer that could take over."""
     SWITCHING = auto()
@@ -196,9 +201,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class PeersAnswered:
-    """The result of `AskPeers`. `holder` is the peer whose response is open, or None. `search` says which peers
-    failed.
-    """
+    """The result of `AskPeers`. `holder` is the peer whose response is open, if any. `search` has the failures."""
 
     search: Search
     holder: str | None = None
@@ -219,9 +222,7 @@ class TimedOut:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The registry has `left` more bytes to send. `rival` names another leader that this node could follow, or
-    is "".
-    """
+    """The registry has `left` more bytes to send. `rival` is another leader that this node could follow, or ""."""
 
     left: int
     rival: str = ""
@@ -269,7 +270,7 @@ class ProbeRegistry:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Renew this lease from now on."""
+    """Start renewing the lease of this scope."""
 
     scope: Scope
 
@@ -325,18 +326,19 @@ class Plan:
         self._rng = rng
         self._timing = timing
         self._begun_at = now
+        # From here on, points in time are kept as seconds since the plan began.
         self._waited_s = 0.0
-        self._idle_s = 0.0  # the part of that in which no node had anything to serve
+        self._idle_s = 0.0  # the part of `_waited_s` that earns no extra upload slots and no search in other zones
         self._peers = _Peers(dict.fromkeys(sorted(wanted.lost), 0.0), set(wanted.slow))
         self._leases: list[Scope] = []
         self._renewed_s = 0.0  # when this node last heard that it leads its zone
-        self._scope = Scope.CLUSTER  # where this round looks
-        self._left_zone = False  # the zone's coordinator let it go
+        self._scope = Scope.CLUSTER  # where this round searches
+        self._left_zone = False  # the zone's coordinator allowed an escape, or did not answer
         self._is_authorized = wanted.has_credentials
         self._failure: UnavailableError | None = None
-        self._verdict = Follow("")  # the one that this round follows
-        self._verdict_s = 0.0
-        self._asked_s = 0.0
+        self._verdict = Follow("")  # the verdict that this round follows
+        self._verdict_s = 0.0  # when the last claim was answered
+        self._asked_s = 0.0  # when peers were last asked
         self._hold_s = timing.hold_s
         self._accepted: list[Action] = []  # what to do if the zone's coordinator confirms
         self._old_holders: frozenset[str] = frozenset()
@@ -350,7 +352,7 @@ class Plan:
         self._learn(event)
         timing, view = self._timing, self._view
         match self.state, event:
-            # Pieces began to arrive after the last round had ended.
+            # Pieces began to arrive after the last round had ended, so keep following, even past the time limit.
             case (State.WAITING, Tick()) | (State.CLAIMING, TimedOut() | Lead(escape=True)) if self._gets_pieces():
                 self._hold_s = max(self._hold_s, self._waited_s + timing.switch_s)
                 return self._follow(replace(self._verdict, progress=True))
@@ -402,6 +404,7 @@ class Plan:
                 return self._fall_back()
             case State.CLAIMING, Lead():
                 return self._lead()
+            # The leader still has its lease, but this node cannot reach it, so waiting would not help.
             case State.CLAIMING, Follow(leader, referred=False) if view.is_dead(leader):
                 return self._fall_back()
             case State.CLAIMING, Follow() as verdict:
@@ -442,8 +445,7 @@ class Plan:
             case _, RegistryAnswered(SourceError() as other):
                 return self._fail(End.LOST, other)
 
-            # Two nodes lead when a coordinator was late, or when the first leader is slow or has dropped the blob's
-            # start.
+            # Two nodes lead if a coordinator was late, or if the first leader is slow or has dropped the blob's start.
             case State.FETCHING, Progress(left) if left <= SWITCH_BYTES_MIN or not self._may_switch():
                 return []
             case State.FETCHING, Progress() if holders := self._new_holders():
@@ -512,15 +514,14 @@ class Plan:
         return self._sleep(pause_s(self._waited_s, self._rng, self._timing))
 
     def _seek(self) -> list[Action]:
+        """Start a round: choose between this zone and all zones, and ask the holders there."""
         patience_s = self._timing.promised_s if self._peers.promised else self._timing.starved_s
         searches_all_zones = self._leads_zone() or self._left_zone or self._waited_s - self._idle_s > patience_s
         self._scope = Scope.ZONE if self._view.roster().zoned and not searches_all_zones else Scope.CLUSTER
         return self._ask_peers(State.SEEKING, self._holders())
 
     def _follow(self, verdict: Follow) -> list[Action]:
-        """Ask only the node that the coordinator names. Other waiting nodes might themselves be waiting for
-        this node.
-        """
+        """Ask only the node that the coordinator names. Other waiting nodes might be waiting for this one."""
         self._verdict = replace(verdict, progress=verdict.progress and not self._wanted.starved)
         self._peers.followed.add(verdict.leader)
         member = self._view.member(verdict.leader)
@@ -540,8 +541,8 @@ class Plan:
 
     def _claim(self, state: State, scope: Scope) -> list[Action]:
         peers = self._peers
-        # A slow peer is alive and may lead others well. For a small object only a lost leader is worth reporting: the
-        # coordinator would hold a contest for the node that has most of it.
+        # A slow peer is not reported as lost, because it may lead others well. For a small object, only lost leaders
+        # are reported: any report starts a contest, which is pointless if no node can have a part of the object.
         lost = [name for name in peers.lost if name not in peers.slow]
         lost = [name for name in lost if name in peers.followed or not self._wanted.is_small]
         waits_for_zones = scope is Scope.CLUSTER and self._view.roster().zoned
@@ -574,9 +575,7 @@ class Plan:
         return self._release([Scope.ZONE], End.LOST)
 
     def _step_down(self) -> list[Action]:
-        """Give up the zone's lease to another node, and restart the time for which this node searches only in
-        its zone.
-        """
+        """Give up the zone's lease to another node, and search only in this zone again for a while."""
         self._idle_s = self._waited_s
         return self._release([Scope.ZONE], End.LOST)
 
@@ -585,13 +584,11 @@ class Plan:
         return self._enter(State.LEADING, Hold(Scope.CLUSTER), Note(StepKind.LED, "upstream"), OpenRegistry())
 
     def _fall_back(self) -> list[Action]:
-        """Go to the registry without a lease. No quota applies, because otherwise the runtime would go there at the
-        same cost.
-        """
+        """Go to the registry without a lease. No quota applies: the runtime would go there at the same cost."""
         return self._enter(State.FALLBACK, Note(StepKind.ESCAPED, "upstream"), OpenRegistry())
 
     def _back_off(self, seconds: float, *, rate_limited: bool) -> list[Action]:
-        """Wait until the registry may be asked again, unless that is too long for a client."""
+        """Release the leases, and wait until the registry may be asked again. Fail if that is too long for a client."""
         actions = self._release(self._leases, End.CLOSED, seconds, registry=rate_limited)
         actions += [RateLimited(seconds)] if rate_limited else []
         if self._waited_s + seconds >= (self._timing.patience_s if rate_limited else self._timing.out_of_order_s):
@@ -623,9 +620,7 @@ class Plan:
         return max(0.0, self._hold_s - self._waited_s)
 
     def _is_crowd(self) -> bool:
-        """Whether to use the rules for large zones. A stream that resumes does not, because it needs the most advanced
-        source.
-        """
+        """Whether the rules for large zones apply. A resuming stream is exempt: it needs the most advanced source."""
         return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
 
     def _gets_pieces(self) -> bool:
@@ -634,6 +629,7 @@ class Plan:
         return can_follow and self._view.gets_pieces()
 
     def _stays_referred(self) -> bool:
+        """Whether to try the follower that this node was referred to again, instead of claiming again."""
         stay_s = min(self._view.roster().size * self._timing.referred_s, self._timing.referred_s_max, self._left_s())
         return self._verdict.referred and self._peers.soon and self._waited_s - self._verdict_s < stay_s
 
@@ -651,9 +647,7 @@ class Plan:
         return self._switch_tries > 0 and self._waited_s >= self._switch_after_s
 
     def _new_holders(self) -> list[Holder]:
-        """Return the reachable holders that appeared after this node went to the registry. Earlier ones were already
-        tried.
-        """
+        """Return the reachable holders that appeared after this node went to the registry. Older ones were tried."""
         return [
             holder
             for holder in self._view.holders()

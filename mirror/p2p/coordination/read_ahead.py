@@ -63,7 +63,7 @@ class ReadAhead:
                 self._in_step.asked(request.repository, request.digest, partial(self._keep_large, request))
 
     async def aclose(self) -> None:
-        """Fetch nothing more."""
+        """Stop fetching small objects ahead. `in_step` is closed by its owner."""
         await self._early.aclose()
 
     def _expect(self, request: Request, sizes: Mapping[Digest, int]) -> None:
@@ -74,9 +74,7 @@ class ReadAhead:
                 self._in_step.expect(request.repository, large)
 
     async def _fetch_small(self, request: Request, digest: Digest) -> None:
-        """Start a small blob's transfer, and close it at once. The transfer stays open for a moment without a
-        reader.
-        """
+        """Start a small blob's transfer, and close the response at once. The transfer briefly outlives it."""
         if not self._holds(digest):
             wanted = await self._authorized(request, digest)
             if await self._transfers.can_keep(wanted):
@@ -95,7 +93,7 @@ class ReadAhead:
             yield
 
     async def _authorized(self, request: Request, digest: Digest) -> Request:
-        """The request that the same client would make for another blob."""
+        """Return the request that the same client would make for another blob. Raises what `check` raises."""
         wanted = replace(
             request, kind=Kind.BLOB, reference=digest, range=None, size=None, missed=set(), trace=RequestTrace()
         )

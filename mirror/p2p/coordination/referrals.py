@@ -1,8 +1,8 @@
 """Decides which node a follower asks first in a large zone. There is no I/O.
 
 If all nodes asked the leader, it would spend its CPU on refusing them, and would then look dead. So the coordinator
-sends only the first `FAN_OUT` followers to the leader. It refers `FAN_OUT` later followers to each of those, and so on.
-A follower is only referred to one that claimed before it, so no two followers wait for each other.
+sends the first `FAN_OUT` followers to the leader. It refers `FAN_OUT` later followers to each of those, and so on. A
+follower is only referred to one that claimed before it, so no two followers wait for each other.
 """
 
 from __future__ import annotations
@@ -59,7 +59,6 @@ class Referrals:
         if len(self._names) < REMEMBERED_MAX:
             self._names.append(member)
             return len(self._names) - 1
-        # The list is full. Return a position beyond it, so that later members go in turn to the followers that have no
-        # remembered children.
+        # The list is full. Return a position beyond it, so that later members go in turn to the leaves of the tree.
         self._later += 1
         return FAN_OUT * (REMEMBERED_MAX - self._later % (REMEMBERED_MAX - REMEMBERED_MAX // FAN_OUT))

@@ -1,7 +1,8 @@
 """Shows a rollout: which node downloads a blob from which, and how far each is.
 
-A node knows only its own uploaders and readers. So a *survey* asks this node, the blob's coordinators and some holders,
-and then the members that their answers name. The request goes to the peer listener, with a MAC as for content:
+A node knows only its own uploaders and its *readers*, the members that download from it. So a *survey* asks this node,
+the blob's coordinators and some holders, and then the members that their answers name. The request goes to the peer
+listener, with a MAC as for content:
 
     GET /-/herd?digest=sha256:...&registry=docker.io    the member's `messages.Part`, as JSON
 
@@ -133,10 +134,10 @@ class HerdWatch:
     async def look(self, registry: str, digest: Digest) -> dict[str, Any]:
         """Survey a blob's rollout, and return it as JSON. A recent survey of the same blob is reused.
 
-        `unasked` counts the nodes for which there was no time. `nodes` is sorted by name, and has the fields of `Part`,
-        notably:
+        `unasked` counts the listed nodes that the survey's limits left unasked. `nodes` is sorted by name. Each entry
+        has the node's `name` and `zone`, `taking`, `held` and `done` as in `Part`, and these keys:
 
-        - `giver`: the node's uploader, or "" for the registry.
+        - `giver`: the node's uploader, or "" for the registry or none.
         - `in_pieces`: the members that are sending it pieces.
         - `answers`: false if the node did not answer or was not asked. Only its uploader is then known.
         """
@@ -151,7 +152,7 @@ class HerdWatch:
             return self._result
 
     async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
-        """The origins of a blob according to its `relays` and the relays that they name, and whether all answered."""
+        """Return a blob's origins according to its `relays` and the relays that they name, and whether all answered."""
         path = _path(registry, digest)
         origins, asked, all_answered = set[str](), {self._me.name}, True
         for _ in range(ROUNDS_MAX):

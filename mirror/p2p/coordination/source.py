@@ -138,9 +138,7 @@ class Herd:
     crowded = released.Method("first_release.crowded")
 
     def expect(self, request: Request, digests: Iterable[Digest]) -> None:
-        """Do nothing. The method remains for programs written for earlier releases; a blob is now claimed when
-        requested.
-        """
+        """Do nothing. Programs written for earlier releases call this to announce blobs."""
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object. This costs the registry little, so it needs no lease."""
@@ -149,7 +147,8 @@ class Herd:
     async def open(self, request: Request) -> Content:
         """Open the whole object, or its rest from an offset, through a plan.
 
-        Any other range needs no lease, and comes from a holder or the registry.
+        Any other range needs no lease, and comes from a holder or the registry. Holders that are known to be much
+        slower than the registry are skipped at first. Raises `NotFoundError` for a blob that is left to the runtime.
         """
         self._direct.check(request)
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
@@ -158,13 +157,15 @@ class Herd:
             with suppress(SourceError, TimeoutError):
                 async with asyncio.timeout(AVOIDING_S):
                     return await self._open(request, WithAnonymousToken(self._upstream, self._routes.get_token), slow)
+            # No other source worked in time, so stop preferring the registry to the slow holders.
             self._rates.record_registry(request.repository.registry, 0.0, _now())
         return await self._open(request, self._upstream)
 
     async def open_at_holder(self, holders: Source, request: Request) -> Content:
         """Open the object at one of the `holders`, without a coordinator, and leave that holder if it is slow.
 
-        Raises `NotFoundError` if the registry is known to be much faster than all of them.
+        Raises `NotFoundError` if the registry is known to be much faster than all of them, or for a blob that is left
+        to the runtime (`direct_download`).
         """
         self._direct.check(request)
         if (slow := self._slow_holders(request)) and len(slow) == len(self._index.holders(request.digest)):
@@ -222,8 +223,7 @@ class Herd:
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
         if blob_plan.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
-            # If this stream resumed at an offset, a rival leader may lack those bytes. A large blob tries the rival
-            # anyway.
+            # If this stream resumed at an offset, a rival leader may lack those bytes. For a large blob, try anyway.
             follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
             content.successor = partial(_switch, driver, overtaking, content.positions.stop, follows_rival)
         else:
@@ -332,7 +332,7 @@ class _Driver:
         return opened
 
     async def successor(self, stop: int, follows_rival: bool, position: int) -> Content | None:
-        """A peer that replaces the registry from `position` on, if the plan wants one; see `Content.successor`."""
+        """Return a peer's response that replaces the registry's from `position` on, or None if the plan wants none."""
         now = asyncio.get_running_loop().time()
         if now < self._progress_at or self._plan.state is not State.FETCHING:
             return None
@@ -414,6 +414,7 @@ class _Driver:
             if self._rest is None:
                 raise
             return plan.PeersAnswered(search)
+        # A peer can replace the registry only if it sends exactly the missing bytes.
         if self._rest not in (None, content.positions):
             await self._discard()
             return plan.PeersAnswered(search)
@@ -421,8 +422,7 @@ class _Driver:
 
     async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
         size, crowd = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
-        # Waiting for a late coordinator costs less than a second copy of a large blob, or a copy for each node of a
-        # large zone.
+        # Waiting for a late coordinator costs less than a second copy of a large blob, or one per node of a large zone.
         is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
         patient = self._plan.state is State.CLAIMING and is_costly
         is_limited = self._pace.cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN

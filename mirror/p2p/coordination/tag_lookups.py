@@ -52,7 +52,9 @@ class ResolvedTag:
 
 
 class SharedTags:
-    """The registries, asked about tags together with other nodes; see `mirror.pull.tag_resolution.SharedLookup`.
+    """Resolves tags at the registry, and shares the results within the zone.
+
+    It implements `mirror.pull.tag_resolution.SharedLookup`.
 
     `is_known` returns whether the cluster knows an image for a request's tag.
     """
@@ -103,9 +105,7 @@ class SharedTags:
         return ResolvedTag(await self._upstream.resolve(request))
 
     async def _ask(self, request: Request) -> Descriptor:
-        """Resolve the tag as the leader. If the cluster knows no image to fall back on, wait out a short backoff and
-        retry.
-        """
+        """Resolve the tag as the leader. Retry after a short backoff if the cluster knows no image to fall back on."""
         now = asyncio.get_running_loop().time
         begun_at = now()
         while True:
@@ -134,6 +134,7 @@ class SharedTags:
 def _name(request: Request, invalidated_at: int) -> str:
     """The lease's name. It includes the accepted media types, because they can select another manifest."""
     accept = blake2b(request.accept.encode(), digest_size=8).hexdigest()
+    # These two words are part of the wire format, and mean without and with credentials.
     client_kind = "anybody" if request.authorization is None else "somebody"
     return f"{request.repository}:{request.reference} {accept} {client_kind} {invalidated_at}"
 

@@ -27,9 +27,7 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.quarantine import Quarantine
 
 SUSPECTS_MAX: Final = 3
-"""The maximum number of suspects that are audited for one retry. Each audit downloads the blob once more within the
-cluster.
-"""
+"""The maximum number of suspects that are audited for one retry. Each audit downloads the blob once more."""
 
 log = logging.getLogger("mirror.peers.audit")
 

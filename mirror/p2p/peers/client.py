@@ -95,7 +95,7 @@ class PeerClient:
             raise UnreachableError(reason(error)) from error
 
     async def knock(self, url: str, connect_s: float) -> None:
-        """Check that the peer's machine accepts connections, even if the peer is busy. Raises `UnavailableError`."""
+        """Check that the peer's machine accepts connections, even if the peer is busy. Raises as `open_socket` does."""
         (await open_socket(parse_endpoint(url), connect_s)).close()
 
     keep = released.Method("peer_connection.keep")

@@ -44,15 +44,14 @@ class Deadlines:
                 yield deadline
 
     def _allowance_s(self, now: float) -> float:
-        """Record the current lag, then return the allowance. After a stall, a deadline can fire before `_poll`
-        has run.
-        """
+        """Record the current lag, and return the allowance. After a stall, a deadline can fire before `_poll` does."""
         if self._poll_at is not None and now > self._poll_at:
             self.health.lagged(now - self._poll_at, now)
             self._poll_at = now
         return self.health.allowance_s(now)
 
     def _poll(self) -> None:
+        """Measure how late this timer fired, and set it again while any deadline runs."""
         loop = asyncio.get_running_loop()
         self._allowance_s(loop.time())
         self._poll_at = loop.time() + self.health.timing.lag_poll_s if self._running else None

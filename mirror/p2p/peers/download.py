@@ -1,6 +1,6 @@
 """Watches a download from a peer, and aborts (*cuts*) it if `mirror.p2p.peers.health` finds the peer down or too slow.
 
-| observation | when it is checked | the download is cut if |
+| observation | it is checked if | the download is cut if |
 |---|---|---|
 | few bytes at the start, or a stall | the peer has the whole blob | the peer fails a probe |
 | the rate, while the reader keeps up | another source could take over | the rate is too low several times in a row |
@@ -40,8 +40,7 @@ if TYPE_CHECKING:
     Compare = Callable[[int, float, bool], Coroutine[Any, Any, None]]
     """Compares a download's rate with other sources.
 
-    The arguments are the position in the blob, the steady rate, and whether this node waited for the peer the whole
-    time.
+    The arguments are the position in the blob, the steady rate, and whether this node kept waiting for the peer.
     """
 
 FULL_SHARE: Final = 0.25
@@ -54,12 +53,13 @@ It is this low because the kernel's own overhead uses up to half of the buffer.
 class DownloadWatch:
     """Checks the response `answer` from the peer `name` periodically, until the response is over.
 
-    If `doubt` is None, the peer is never probed. The attributes are:
+    `doubt` probes the peer when the download trickles or stalls. If it is None, the peer is never probed. The
+    attributes are:
 
     - `error`: why the watcher cut the download, or None.
     - `positions`: the byte range of the blob that the response carries. The caller sets it.
     - `ask_uploader`: asks the peer whether it is too slow. If None, `Timing.floor_bytes_s` is the lowest accepted rate.
-    - `compare`: receives the download's steady rates, if set.
+    - `compare`: receives the download's steady rates, once `judge_rate` has been called.
     """
 
     def __init__(self, name: str, answer: PeerResponse, health: Health, doubt: Doubt | None) -> None:
@@ -102,6 +102,7 @@ class DownloadWatch:
         if self._piece is None or came >= len(self.positions):
             return
         piece = self._piece()
+        # The reader is behind if bytes from before the last check are unread, or if it still holds a chunk in memory.
         reader_is_behind = came - unread_on(piece.socket) < before if isinstance(piece, SocketChunk) else bool(piece)
         if self.compare is not None:
             self._report(self.compare, came, waits_for_peer=not (reader_is_behind or self._is_full(piece)))
@@ -113,9 +114,7 @@ class DownloadWatch:
             self._judging = asyncio.create_task(self._judge(rate, self.positions.start + came))
 
     def _is_full(self, piece: Chunk) -> bool:
-        """Whether unread bytes pile up on this node. Then its runtime, disk or CPU limits the rate, and not the
-        peer.
-        """
+        """Whether unread bytes pile up on this node, so that its runtime, disk or CPU limits the rate."""
         unread = self._answer.unread
         if not unread or not isinstance(piece, SocketChunk):
             return unread > 0

@@ -1,8 +1,11 @@
 """The HTTP headers that agents send to each other. Member names in them are percent-encoded.
 
+The headers that steer downloads are listed here, and the others are described at their constants.
+
 In requests:
 
-- `Skvaller-Waited: 6`: how many seconds the downloader has waited for an upload slot, at any peer.
+- `Skvaller-Waited: 6`: how many seconds the downloader has waited for an upload slot, at any peer. This earns extra
+  slots (`mirror.p2p.peers.upload_slots`), so a request that deserves one states a larger number.
 - `Skvaller-Protection: registry.corp,*.corp`: the registries whose images the downloader serves only to authorized
   clients (`mirror.p2p.cluster.protection`).
 - `Skvaller-Takes-Pieces: 1`: the downloader can download this blob in pieces (`mirror.p2p.pieces`).
@@ -86,9 +89,7 @@ class Load:
 
     @classmethod
     def parse(cls, text: str | None) -> Load | None:
-        """Parse the header's value. A missing or invalid value returns None and is no error, because the load is only a
-        hint.
-        """
+        """Parse the header's value. Return None if it is missing or invalid, because the load is only a hint."""
         match = _LOAD.fullmatch(text or "")
         return cls(int(match[1]), int(match[2])) if match else None
 

@@ -1,8 +1,8 @@
 """Keeps one verdict on each peer: up, slow or down. There is no I/O: callers report evidence, and time is an argument.
 
 - *Up*: there is no evidence against the peer.
-- *Slow*: a download from the peer recently failed or was too slow, or the peer does not answer as a coordinator. It is
-  asked last.
+- *Slow*: a recent download from the peer failed or was too slow, or it does not answer as a coordinator. Such a peer is
+  still asked, but last.
 - *Down*: a *probe* (a test connection or test download) failed, or took far longer than another peer's. The peer is not
   asked for content until a probe succeeds. A request that has no other source probes it again early, and accepts a peer
   that is down only for being slow.
@@ -12,13 +12,12 @@
 
 A low rate alone does not show that a peer is slow: a whole rollout may wait for its registry, or share a slow network.
 So in a rollout the downloader asks the uploader. The uploader is too slow only if it has many bytes that it has not
-sent yet, and one of the two nodes recently downloaded much faster. If there is no rate to compare with, or the uploader
+sent yet, and the last downloads of either node were much faster. If there is no rate to compare with, or the uploader
 does not answer, the fixed minimum `Timing.floor_bytes_s` applies.
 
 An agent that gets little CPU reads responses late, and the other nodes of a busy pool are usually just as late. So the
 deadlines for responses and probes grow with the recent lag of this agent's own event loop. The extra time is the
-*allowance* (`Health.allowance_s`). The idea is the local health multiplier of Lifeguard (Dadgar, Phillips and Currey,
-2018).
+*allowance* (`Health.allowance_s`). The idea is the local health multiplier of Lifeguard (Dadgar et al., 2018).
 """
 
 from __future__ import annotations
@@ -39,18 +38,14 @@ own network (`Health.distrusts_all`).
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The limits by which a peer is judged. Lenient limits waste time on dead peers; strict limits reject busy
-    peers.
-    """
+    """The limits by which a peer is judged. Lenient ones waste time on dead peers; strict ones reject busy peers."""
 
     lag_poll_s: float = 0.05
     """How often the event loop's lag is measured while something waits for a peer."""
     lag_s_min: float = 0.02
     """How late a timer may fire on an idle agent. Only the delay beyond this counts as lag."""
     pause_s: float = 0.1
-    """The total lag that is ignored. One garbage collection or import causes this much, even on a node that is not
-    busy.
-    """
+    """The total lag that is ignored. One garbage collection or import causes this much, even on an idle node."""
     lag_memory_s: float = 10.0
     """How long a measured lag counts towards the allowance."""
     lag_factor: float = 4.0
@@ -102,11 +97,14 @@ class Timing:
     round_trips_s_max: float = 2.0
     """The largest extension that `round_trips` gives."""
     probe_s_max: float = 5.0
-    """The timeout for later probes. It exceeds the timeouts for connecting and responding, so the log says which of the
-    two failed.
+    """The timeout for the periodic probes of a peer that is down. It exceeds the timeouts for connecting and
+    responding, so the log says which of the two failed.
     """
     reprobe_s_min: float = 1.0
-    """The first pause between probes of a peer that is down. It doubles after each failed probe."""
+    """The first pause between probes of a peer that is down. It doubles after each failed probe.
+
+    It is also the timeout for the immediate second try after a probe timed out.
+    """
     reprobe_s_max: float = 30.0
     """The longest pause between probes of a peer that is down."""
 
@@ -144,22 +142,16 @@ class Timing:
     chain; lowering it makes nodes switch sources all the time.
     """
     floor_bytes_s: float = 256_000
-    """The lowest accepted rate if there is no rate to compare with. Raising it abandons more peers that are
-    only busy.
-    """
+    """The lowest accepted rate if there is no rate to compare with. Raising it abandons more busy peers."""
     buffered_bytes: int = 1_000_000
-    """How many bytes may be in buffers between two nodes. An uploader that is only this far ahead holds nothing
-    back.
-    """
+    """How many bytes may be in buffers between two nodes. They do not count as held back by the uploader."""
     steady_factor: float = 3.0
-    """A rate is steady, and is compared with other sources, if two measurements in a row differ by less than this
-    factor.
-    """
+    """A rate is steady enough to compare if two measurements in a row differ by less than this factor."""
     fair_s: float = 5.0
-    """How long an uploader does not consider itself slow after it served some downloader fast enough.
+    """How long an uploader keeps accepting new downloaders, despite complaints, after it served one fast enough.
 
-    A downloader that complains in this time probably has a bad route or a saturated link. Each downloader reports its
-    rate at least twice in this time.
+    A downloader that complains in this time probably has a bad route or a saturated link, so only that downloader
+    leaves. Each downloader reports its rate at least twice in this time.
     """
 
     answer_s: float = 0.5
@@ -178,13 +170,11 @@ class Timing:
     """The interval at which an unresponsive coordinator is checked for recovery."""
 
     avoid_s: float = 10.0
-    """How long a peer counts as slow after a failed download."""
+    """How long a peer counts as slow after a failed download, and this node after it proved to be a slow uploader."""
     avoid_corrupt_s: float = 300.0
     """How long a peer counts as slow after a download with wrong bytes."""
     forget_s: float = 60.0
-    """How often expired evidence is dropped. It would pile up where nodes come and go, because their names are not
-    reused.
-    """
+    """How often expired evidence is dropped. It would pile up, because new nodes get new names."""
 
 
 TIMING: Final = Timing()
@@ -207,9 +197,7 @@ class Probe(IntEnum):
     CONNECT = 0
     """Only opens a connection."""
     SAMPLE = 16 * 1024
-    """Checks that large packets arrive. The sample exceeds the largest packet (9,000 bytes), but takes few
-    round trips.
-    """
+    """Checks that large packets arrive. The sample exceeds the largest packet (9,000 bytes), yet is quick."""
     COMPARE = 64 * 1024
     """Compares the peer's speed with another peer's. The sample is larger, because a rate limiter often lets some tens
     of kilobytes pass at once.
@@ -238,6 +226,8 @@ class Download:
 
 @dataclass(slots=True)
 class _Down:
+    """Why and since when a peer is down, whether only for trickling, and how many probes it has failed."""
+
     reason: str
     since: float
     trickles: bool
@@ -260,9 +250,7 @@ class Health:
         self._down_in_a_row = 0
         self._swept_at = self._fair_at = self._slow_until = NEVER
         self.pace = 0.0
-        """The moving average of this node's download rates in rollouts, in bytes per second; 0 before the first
-        measurement.
-        """
+        """The moving average of this node's download rates in rollouts, in bytes per second. It starts at 0."""
 
     def verdict(self, name: str, now: float) -> Verdict:
         """The verdict on a peer."""
@@ -340,9 +328,7 @@ class Health:
         self._down_in_a_row = 0
 
     def needed(self, name: str, now: float) -> None:
-        """Record that a request has no source but this peer. For `Timing.needed_s`, a trickle does not make the peer
-        down.
-        """
+        """Record that a request has no source but this peer, which may then trickle for `Timing.needed_s`."""
         self._sweep(now)
         self._needed_until[name] = now + self.timing.needed_s
         if self.trickles(name):
@@ -365,16 +351,12 @@ class Health:
         return name in self._down and self._down[name].trickles
 
     def stays_down(self, name: str) -> bool:
-        """Whether a peer is down and has failed more than one probe. A single failure may mean that it was briefly
-        busy.
-        """
+        """Whether a peer is down and has failed more than one probe. A briefly busy peer may fail one."""
         return name in self._down and self._down[name].failures > 1
 
     @property
     def distrusts_all(self) -> bool:
-        """Whether `FAILURES_IN_A_ROW` peers went down in a row. No peer is then asked until some peer responds or
-        passes a probe.
-        """
+        """Whether `FAILURES_IN_A_ROW` peers went down in a row. No peer is then asked until one proves reachable."""
         return self._down_in_a_row >= FAILURES_IN_A_ROW
 
     # Coordinators.
@@ -412,8 +394,8 @@ class Health:
         """Return the download's rate once every `Timing.rate_s`, and None in between.
 
         The result is also None if the reader was slow or this agent lags, because the rate then says nothing about the
-        peer. The exception: a lagging agent returns a rate of 0 if it can ask the uploader (`can_ask`), so that it
-        still leaves an uploader that neither sends nor answers.
+        peer. But if nothing arrived and the uploader can be asked (`can_ask`), even a lagging agent returns the rate,
+        so that it leaves an uploader that neither sends nor answers.
         """
         download.reader_was_slow |= reader_is_slow
         if download.rate_since is None or now - download.rate_since < self.timing.rate_s:
@@ -431,8 +413,7 @@ class Health:
     def should_leave(self, download: Download, rate: float, says_slow: bool | None, now: float) -> bool:
         """Record a measured rate, and return whether to end the download.
 
-        `says_slow` is the result of the uploader's own `too_slow`, or None if the uploader was not asked or did not
-        answer.
+        `says_slow` is the result of the uploader's own `too_slow`, or None if it was not asked or did not answer.
         """
         is_slow = rate < self.timing.floor_bytes_s if says_slow is None else says_slow and not self.is_lagging(now)
         download.slow_rates = download.slow_rates + 1 if is_slow else 0
@@ -468,9 +449,7 @@ class Health:
         return holds_back
 
     def holds_back(self, ahead: float, rate: float) -> bool:
-        """Whether an uploader that sends at `rate` is so many bytes `ahead` that its own source cannot be the
-        bottleneck.
-        """
+        """Whether an uploader is too far `ahead` of what it sends at `rate` for its own source to be the bottleneck."""
         return ahead > rate * self.timing.rate_s + self.timing.buffered_bytes
 
     def is_slow_itself(self, now: float) -> bool:

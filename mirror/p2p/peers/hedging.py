@@ -53,8 +53,7 @@ class HedgeDelay:
 class Race(Generic[Asked, Given]):
     """Runs competing requests, as an async context manager.
 
-    `start` sets no limit. At most two requests run if the caller starts one only when none is running, or when `next`
-    returns None.
+    The caller should `start` a request when none is running, or when `next` returns None. At most two then run.
 
     `ask` sends one request, `let_go` releases an unused response, and `patience` computes the hedge delay. On exit,
     unfinished requests are cancelled, and responses that `next` did not return are passed to `let_go`. If the caller is

@@ -4,8 +4,7 @@ During a rotation, nodes have several secrets. A request carries one MAC for eac
 receiver accepts it if any of them matches one of its own.
 
 The MAC covers the receiver's name and epoch, the method, the path with its query, and the Range header. So it cannot be
-replayed at another node, or after a restart. It keeps out non-members that can reach the port. It does not hide content
-from members.
+replayed at another node, or after a restart. It keeps out non-members, but hides no content from members.
 """
 
 from __future__ import annotations

@@ -50,8 +50,8 @@ class _Path:
     - `watch`: the task that repeats the probe until the peer passes.
     - `probe`, `probed_at`, `deadline`: the running probe, its start time and its timeout.
     - `cuts`: callbacks that abort the peer's stalled or very slow downloads. They are called if a probe fails.
-    - `recovered`: wakes `watch` from its pause when the peer is up again. A peer has only one such task, so a new
-      failure would go unnoticed while that task sleeps.
+    - `recovered`: wakes `watch` from its pause when the peer is up again, so that it ends. No new probe of the peer can
+      start while the old `watch` exists.
     """
 
     name: str
@@ -107,8 +107,7 @@ class Paths:
     def is_open(self, name: str) -> bool:
         """Whether a request may be sent to a peer now.
 
-        After several peers went down in a row (`Health.distrusts_all`), this returns False and starts a probe of the
-        peer.
+        After several peers went down in a row (`Health.distrusts_all`), this returns False and probes the peer.
         """
         if self.health.reason(name):
             return False
@@ -174,7 +173,7 @@ class Paths:
         return DownloadWatch(name, answer, self.health, partial(self._doubt, name) if complete else None)
 
     async def reopen(self, names: Iterable[str]) -> bool:
-        """Probe these peers now, for a request that has no other source. Returns whether one of them can be asked."""
+        """Probe these peers early, for a request that has no other source. Returns whether one of them is not down."""
         names, now = list(names), _now()
         for name in names:
             self.health.needed(name, now)
@@ -188,6 +187,7 @@ class Paths:
         return not all(map(self.health.reason, names))
 
     def _doubt(self, name: str, probe: Probe, cut: Callable[[str], None]) -> None:
+        """Probe a peer whose download trickles or stalls, and call `cut` if the peer is or goes down."""
         self.look([name], probe)
         if reason := self.health.reason(name):
             cut(reason)
@@ -231,9 +231,7 @@ class Paths:
     async def _run_probe(
         self, path: _Path, size: int, within_s: float | None, connect_s: float, *, counts: bool
     ) -> None:
-        """Download a sample with the timeout `within_s`, unless that is None. For `Probe.COMPARE`, then compare
-        speeds.
-        """
+        """Download a sample within `within_s`, unless that is None. For `Probe.COMPARE`, then compare speeds."""
         name, health = path.name, self.health
         began = path.probed_at = _now()
         was_down = bool(health.reason(name))
@@ -247,7 +245,8 @@ class Paths:
                 health.probe_passed(name)
         except TimeoutError:
             if size == Probe.SAMPLE:
-                path.size = Probe.COMPARE  # large packets are lost, or it is slow
+                # Large packets are lost, or the peer is slow. So later probes also compare its speed.
+                path.size = Probe.COMPARE
             health.probe_failed(name, f"it did not answer within {_now() - began:.1f} s", began, counts=counts)
         except UnavailableError as error:
             health.probe_failed(name, str(error), began, counts=counts)

@@ -1,22 +1,24 @@
-"""Tracks the sources that served wrong bytes, or may have. Only a wrong hash excludes a source.
+"""Tracks the sources that served wrong bytes, or may have. Only a wrong hash excludes a peer.
 
-A blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits the blob to its store. If
-the runtime downloads a whole blob, does not commit it and asks for it again, the bytes may have been wrong. But the
-disk may also have been full, or the user may have cancelled the pull. So the blob is only *in doubt*:
+By default, a blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits the blob to
+its store. If the runtime downloads a whole blob, does not commit it and asks for it again, the bytes may have been
+wrong. But the disk may also have been full, or the user may have cancelled the pull. So the blob is only *in doubt*:
 
 - The agent hashes the blob on its next deliveries.
-- The blob's *origins*, the complete holders or the registry that its bytes came from, are *suspects*. They are used
-  after all other sources, so that wrong bytes fail one pull and not two.
-- `mirror.p2p.peers.audit` hashes each suspect's copy, and then clears the suspect or blames it.
+- The blob's *origins*, the complete holders or the registry that its bytes came from, are *suspects*. Suspect holders
+  are used after all other sources, so that wrong bytes fail one pull and not two.
+- `mirror.p2p.peers.audit` hashes the copies of suspect holders, and then clears or blames each.
 
 A *delivery* is one download of a blob by the runtime, and starts with a request for the whole blob. Range requests can
 complete a delivery, as when a runtime resumes or downloads in parallel. A client that reads only ranges makes no
 delivery. Neither does a client that keeps its images outside this node's store, such as podman.
 
-A *blamed* source is not asked for that digest for `BLAME_S`, nor for any digest while it is blamed for `DIGESTS_MAX` of
-them. Only origins are blamed, never a *relay*, which here is any node that passed the bytes on while downloading them.
-A relay may have switched sources after it named its origins, so the relays are asked for their origins again before the
-retry.
+A source is *blamed* for a digest when its bytes have the wrong hash. A blamed peer is not asked for that digest for
+`BLAME_S`, nor for any digest while it is blamed for `DIGESTS_MAX` of them. A blamed registry is still asked, but its
+configured mirrors are skipped.
+
+Only origins are blamed, never a *relay*, which here is any node that passed the bytes on while downloading them. A
+relay may have switched sources after it named its origins, so it is asked for them again before the retry.
 
 The clock is an argument of the constructor. The only I/O here is logging.
 """
@@ -47,7 +49,7 @@ With a shorter time, blobs are hashed needlessly. With a longer one, a quick ret
 SUSPECT_S: Final = 600.0
 """How long a delivery that was not committed is remembered, and its origins are suspect."""
 BLAME_S: Final = 300.0
-"""How long a source is not asked for a digest after it served wrong bytes for it."""
+"""How long a source stays blamed for a digest after it served wrong bytes for it."""
 LISTS_MAX: Final = 64
 """The maximum number of responses in one delivery whose `Lists` are kept separately.
 
@@ -163,9 +165,7 @@ class Quarantine:
         self._blamed: dict[str, dict[Digest, float]] = {}
 
     def gives(self, digest: Digest, lists: Lists, *, partial: bool = False) -> None:
-        """Record the start of a response to the runtime. `partial` says that it is a range. `lists` may grow
-        afterwards.
-        """
+        """Record the start of a response to the runtime. `partial` says that it is a range. `lists` may grow later."""
         case = self._case(digest, keep=True)
         if not case.in_doubt:  # a large blob may take most of `SUSPECT_S`
             case.since = self._clock()
@@ -178,8 +178,7 @@ class Quarantine:
             case.lists[:2] = [([*{*oldest[0], *second[0]}], [*{*oldest[1], *second[1]}])]
 
     def gave(self, digest: Digest, lists: Lists, *, to_end: bool, verified: bool, partial: bool = False) -> None:
-        """Record the end of a response to the runtime. A range (`partial`) belongs to the same delivery as earlier
-        responses.
+        """Record the end of a response to the runtime. A range (`partial`) continues the current delivery.
 
         `to_end` says that the blob's final byte was sent, and `verified` that the agent checked the hash.
         """
@@ -192,8 +191,7 @@ class Quarantine:
             self.committed(digest)
 
     def doubted(self, digest: Digest, *, from_start: bool) -> bool:
-        """Record that the runtime requests a blob that the store lacks, and return whether the agent should hash the
-        blob.
+        """Record that the runtime requests a blob that the store lacks, and return whether to hash the blob.
 
         `from_start` says that the request starts at the first byte, and so begins a new delivery.
         """
@@ -232,9 +230,7 @@ class Quarantine:
         return set() if were_asked else set(case.relays)
 
     def told(self, digest: Digest, givers: Iterable[str], *, all_said: bool = True) -> None:
-        """Add the origins that the relays named (`givers`) to the suspects. `all_said` is ignored: an audit decides the
-        blame.
-        """
+        """Add the origins that the relays named (`givers`) to the suspects. `all_said` is ignored."""
         case = self._case(digest)
         case.suspects |= set(givers) - case.cleared
 
@@ -284,7 +280,7 @@ class Quarantine:
             self._blamed.setdefault(names[0], {})[digest] = self._clock() + BLAME_S
 
     def blames_upstream(self, digest: Digest) -> bool:
-        """Whether the registry is blamed for this digest, or for so many others that it is excluded altogether."""
+        """Whether the registry is blamed for this digest, or for at least `DIGESTS_MAX` digests."""
         return not self._is_allowed("upstream", digest)
 
     def trusted(self, digest: Digest, holders: Sequence[Holder]) -> list[Holder]:

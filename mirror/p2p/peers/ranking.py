@@ -44,7 +44,7 @@ class Search:
     The caller sets:
 
     - `zone`: the zone to search in, or None for any zone.
-    - `waited_s`: how long the client has already waited.
+    - `waited_s`: how long the request has already waited, which earns it extra upload slots.
     - `ask_uploader`: lets the download's watcher ask the peer whether it is too slow.
     - `progress`, `referred`: copied from the coordinator's answer (`mirror.p2p.coordination.messages.Follow`).
 
@@ -72,8 +72,7 @@ class RankingInputs:
     """The inputs to a holder's rank, for display.
 
     - `near`: whether the holder is in this node's zone.
-    - `avoided_s`, `avoided_because`: for how many more seconds a failed download counts against it, and why that
-      failed.
+    - `avoided_s`, `avoided_because`: for how many more seconds a failed download counts against it, and why.
     - `load`: the fraction of its upload slots that is in use. It can exceed 1.
     """
 
@@ -113,9 +112,7 @@ class PeerRanking:
             del self._busy[holder.target.name]
 
     def hear(self, holder: Holder, load: Load) -> None:
-        """Record the load that a holder reported in a response. Call this before `begin` for that response's
-        download.
-        """
+        """Record the load that a holder reported in a response. Call this before `begin` for that response."""
         others = max(0, load.uploads - self._busy[holder.target.name])
         self._reports[holder.target.name] = _Report(others, load.slots, self._clock())
         self._sweep()

@@ -11,13 +11,12 @@ from typing import Final
 FACTOR: Final = 3.0
 """How many times as fast another source has to be before a download switches to it.
 
-A sample's bytes are discarded, so a sample is faster than a real download. A lower factor would replace healthy
-sources.
+A sample is faster than a real download, because its bytes are discarded. So a lower factor rejects healthy sources.
 """
 RECENT_S: Final = 60.0
 """How long a rate is trusted without a new measurement."""
 MEASURED_BYTES_MIN: Final = 2_000_000
-"""The smallest download whose rate is recorded. The time of a shorter one depends mostly on buffers and round trips."""
+"""The size from which a download has a meaningful rate. Below it, buffers and round trips dominate the time."""
 AVOIDED_S_MIN: Final = 0.5
 """The download time up to which a slow holder is still preferred to a faster registry."""
 ENTRIES_MAX: Final = 256

@@ -1,6 +1,6 @@
-"""A sample of bytes that one node downloads from another, to find out whether large packets arrive.
+"""Serves *samples*: short bodies that a peer downloads to test whether large packets arrive, and how fast.
 
-    GET /-/sample?bytes=16384    returns that number of zero bytes
+    GET /-/sample?bytes=16384    returns that number of zero bytes, up to `SAMPLE_BYTES_MAX`
 
 An agent that does not serve samples answers 404, which at least shows that it can be reached.
 """
@@ -22,9 +22,7 @@ PATH: Final = "/-/sample"
 SAMPLE_BYTES: Final = Probe.SAMPLE.value
 SAMPLE_BYTES_MAX: Final = 1024 * 1024
 APART_HEADER: Final = "Skvaller-Body-Apart"
-"""Says that the peer sends a response's body in other packets than its head. Agents of 0.1.0 send both in one
-packet.
-"""
+"""Says that the peer sends a response's head and body in separate packets. Agents of 0.1.0 send them together."""
 
 _NUMBER = re.compile(r"\d{1,7}", re.ASCII)
 

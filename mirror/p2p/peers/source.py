@@ -73,12 +73,10 @@ log = logging.getLogger("mirror.peers")
 TRIES_MAX: Final = 4
 """The maximum number of holders that `Peers.resolve` and `Peers.open` ask for one object."""
 CANDIDATES_MAX: Final = 16
-"""The maximum number of holders that a search starts with. The peers that a full peer names are put in front of
-them.
-"""
+"""The maximum number of holders that a search starts with. Peers that a full peer names go before them."""
 
 OTHERS_PROBED: Final = 3
-"""The number of other holders that are probed when one is late. The cause may be this node's own network."""
+"""How many of the best holders are probed too when one is late. The cause may be this node's own network."""
 
 HOPS_MAX: Final = 40
 """The maximum number of requests in `Peers.open_from`, which follows referrals down a chain or tree.
@@ -91,10 +89,10 @@ HOPS_S_MAX: Final = TIMING.hops_s_max
 """This and `HOPS_S` are defaults of `Timing`, under the names that earlier releases exported."""
 
 EXTRA_SLOT_WAIT_S: Final = 30.0
-"""The seconds that are added to `Skvaller-Waited` for a tiny blob, and also for a small blob while this agent lags.
+"""The seconds that are added to `Skvaller-Waited` for a small object. While this agent lags, larger ones qualify.
 
-A peer grants extra upload slots to a request that has waited. Such a small upload costs the peer little more than a
-refusal, and a retry would take longer.
+A peer grants extra upload slots to a request that has waited. A small upload costs the peer little more than a refusal,
+and a retry would take longer.
 """
 
 PART_BYTES_MAX: Final = 128 * 1024
@@ -163,7 +161,10 @@ class Peers:
         )
 
     async def open(self, request: Request, holders: Sequence[Holder] = ()) -> Content:
-        """Open the digest at one of these holders, by default those in the index. Small objects come back verified."""
+        """Open the digest at one of these holders, by default those in the index.
+
+        Small objects are verified by the rules of `mirror.core.content.verification`.
+        """
 
         ask = partial(self.open_at, request=request)
         return await self._in_turn(holders or self._holders(request), request, Search(), ask, TRIES_MAX, hedges=True)
@@ -184,6 +185,7 @@ class Peers:
         # Unless the caller hashes a blob, a small one is downloaded and verified before `open_at` returns. Hedging
         # would then fetch it twice.
         hedges = request.hashes and request.kind is Kind.BLOB
+        # Prefer the holder at which this node already has an upload slot for the object.
         if request.slot_at:
             holders = [holder for holder in holders if holder.target.name == request.slot_at] or holders
         return await self._in_turn(holders, request, search, ask, HOPS_MAX, hedges=hedges)
@@ -239,12 +241,10 @@ class Peers:
         *,
         hedges: bool,
     ) -> T:
-        """Return the first successful response of these holders, or of the peers that full holders name; see
-        `open_from`.
+        """Return the first successful response of these holders, or of the peers that full holders name.
 
         At most `tries` requests are sent. With `hedges`, the next peer is asked too when one is late. Hedging stops
-        once a peer was full or had no bytes yet, because the peers that it names may be late only because they wait for
-        bytes themselves.
+        once a peer was full or had no bytes yet, because the next peers may just be waiting for bytes themselves.
         """
         failure: UnavailableError | None = None
         retryable: FullError | NotYetError | None = None
@@ -306,7 +306,7 @@ class Peers:
         return list(islice(ranked, CANDIDATES_MAX))
 
     def _no_holder_error(self, request: Request, holders: Sequence[Holder]) -> SourceError:
-        """The error for a request that has no holder to ask."""
+        """Return the error for a search in which no holder had the object, or none could be asked."""
         if all(self.paths.is_open(holder.target.name) for holder in holders):
             return NotFoundError(f"no peer has {request.digest}")
         request.trace.note(StepKind.UNAVAILABLE, "peer")
@@ -325,9 +325,7 @@ class Peers:
         return answer.headers
 
     async def _fetch_sample(self, name: str, size: int, connect_s: float) -> None:
-        """Run one probe for `Paths`; a `size` of 0 only connects. A member that has left passes, which ends its
-        probing.
-        """
+        """Run one probe for `Paths`; a `size` of 0 only connects. A member that has left passes, so probing ends."""
         if (holder := self._index.member(name)) is None:
             return
         if size:
@@ -362,9 +360,7 @@ class Peers:
         return content
 
     def _content(self, holder: Holder, request: Request, answer: PeerResponse) -> Content:
-        """Turn a response into `Content`. Raises `NotFoundError` if its bytes pass through this node, or through too
-        many.
-        """
+        """Turn a response into `Content`. Raises `NotFoundError` if its lineage contains this node or is too long."""
         descriptor, positions, _ = read_head(request, answer)
         if len(positions or ()) != answer.length and answer.status != 416:
             raise UnavailableError("the peer sent more than the requested range")
@@ -397,6 +393,7 @@ class Peers:
         return headers
 
     async def _ask(self, method: str, holder: Holder, request: Request, waited_s: float = 0.0) -> PeerResponse:
+        """Request an object from a peer, and return the open response. Any refusal is raised as a `SourceError`."""
         repository = request.repository
         path = f"/v2/{repository.name}/{request.kind.value}/{request.digest}?ns={repository.registry}"
         headers = {ID_HEADER: request.trace.id, **self._headers(holder, [repository])}
@@ -461,9 +458,11 @@ class Peers:
 class LastResort:
     """Wraps the registries, and falls back to peers that are normally skipped when a registry fails.
 
-    It first tries the holders that were down and now pass a probe. It then tries the holders that `suspects` returns,
-    which may have wrong bytes. That is safe because the caller hashes a blob that has suspects
-    (`mirror.p2p.peers.quarantine`).
+    If the registry is unavailable, it first tries the holders that were down and now pass a probe. It then tries the
+    holders that `suspects` returns, which may have wrong bytes. That is safe because the caller hashes a blob that has
+    suspects (`mirror.p2p.peers.quarantine`).
+
+    There is no fallback for a tag, nor for a 401 to a client that has yet to send its credentials.
     """
 
     def __init__(

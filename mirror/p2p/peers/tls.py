@@ -49,9 +49,7 @@ class PeerTls:
         self._listener.sni_callback = self._choose
 
     def server_context(self) -> ssl.SSLContext:
-        """Return the listener's context. It never has to be replaced, because each connection gets the current
-        certificates.
-        """
+        """Return the listener's context. It needs no replacing: each connection gets the current certificates."""
         return self._listener
 
     def client_context(self) -> ssl.SSLContext:
@@ -60,6 +58,7 @@ class PeerTls:
         return self._client
 
     def _choose(self, connection: ssl.SSLObject | ssl.SSLSocket, _: str | None, __: ssl.SSLContext) -> None:
+        """Give a new connection the current certificates. This is the listener's SNI callback."""
         self._refresh()
         connection.context = self._server
 
@@ -81,9 +80,7 @@ class PeerTls:
         return _context(self._files, server_side=True), _context(self._files, server_side=False)
 
     def _state(self) -> object:
-        """Return a value that changes when a file changes, including when Kubernetes points its symlink to a
-        new file.
-        """
+        """Return a value that changes when a file changes, or when Kubernetes points its symlink to a new file."""
         state: list[object] = []
         for file in (self._files.certificate, self._files.key, self._files.authority):
             try:

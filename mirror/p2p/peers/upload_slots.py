@@ -4,8 +4,9 @@ More uploads would only slow each other down. So a node without a free slot answ
 to ask. The status is never 429, which runtimes retry at once.
 
 The node names its *readers*, the members that are downloading the same blob from it, before other holders. Readers can
-forward the blob while it arrives, so the nodes form a chain, in which each node sends the blob once. In a large zone
-they form a tree, in which each node sends it twice, unless they exchange pieces (`mirror.p2p.pieces`).
+forward the blob while it arrives. So a node also refuses a request if that blob already has enough readers. In a small
+zone one reader is enough, and the nodes form a chain. In a large zone they form a tree with two readers per node,
+unless they exchange pieces (`mirror.p2p.pieces`).
 
 These requests are treated differently:
 
@@ -54,18 +55,16 @@ CHILDREN_MAX: Final = 2
 With `k` readers per node, a large rollout takes about `k` times as long as one upload.
 """
 FAR_CHILDREN_MAX: Final = 1
-"""How many readers of one blob may be in other zones. The rest is kept for this zone's nodes, which have no other
-source.
+"""How many readers of one blob may be in other zones, not counting one that reports `OVERTAKING_WAIT_S`.
+
+The other slots are kept for this zone's nodes, which have no other source.
 """
 CHAIN_MAX: Final = 32
-"""The number of nodes in the largest zone that forms a chain. In a longer chain, one slow node delays too many
-others.
-"""
+"""The size of the largest zone that forms a chain. In a longer chain, one slow node delays too many others."""
 WAIT_S: Final = 3.0
 """The waiting time for which a reader earns one extra slot.
 
-A lower value weakens the limit in a slow network. A higher value brings readers closer to their fallback to the
-registry.
+A lower value weakens the limit in a slow network. With a higher one, more readers fall back to the registry.
 """
 OVERTAKING_WAIT_S: Final = 90.0
 """The waiting time that a node reports when it bypasses a slow peer to read from that peer's source.
@@ -75,7 +74,7 @@ This earns the node a slot beside the slow peer, even from another zone (`mirror
 WAITED_DIGITS_MAX: Final = 4
 """The maximum number of digits in `Skvaller-Waited`. No reader waits for hours, so a longer number is ignored."""
 ANSWERS_MAX: Final = 64
-"""The maximum number of open responses, including extra slots and parallel ranges.
+"""The maximum number of open responses that need a slot, including extra slots and parallel ranges.
 
 If more slots than this are configured, their number is the limit.
 """
@@ -105,7 +104,7 @@ class SlotDependencies:
     near: Callable[[str], bool]
     """Whether a member is in this node's zone."""
     slow: Callable[[], bool]
-    """Whether a reader recently found this node too slow. New readers then try other nodes first."""
+    """Whether this node recently uploaded too slowly, or is short of CPU. New readers then try other nodes first."""
     chains: Callable[[], bool] = lambda: False
     """Whether this node's zone is small enough to form chains (`goes_in_chains`)."""
     holds: Callable[[Digest], bool] = lambda _digest: True
@@ -113,7 +112,7 @@ class SlotDependencies:
 
 
 class UploadSlots:
-    """Admits `slots` uploads at a time, and reports the load in each response."""
+    """Admits `slots` uploads at a time, apart from the module's exceptions, and reports the load in each response."""
 
     def __init__(self, app: ASGIApp, observer: SlotsObserver, slots: int, surroundings: SlotDependencies) -> None:
         self._app = app
@@ -190,6 +189,7 @@ class UploadSlots:
         near, readers = self._surroundings.near, set(blob.readers)
         if reader in readers:
             return False
+        # Readers in this zone and readers in other zones are counted separately.
         alike = {each for each in readers if near(each) == near(reader)}
         if not near(reader) and len(alike) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
             return True
@@ -238,7 +238,7 @@ def goes_in_chains(zone_size: int) -> bool:
 
 
 def requested_blob(scope: Scope) -> Digest | None:
-    """The digest in a GET of a blob. None for other requests, and for malformed ones, which the registry refuses."""
+    """Return the digest in a GET of a blob, or None for other requests. The app behind rejects malformed ones."""
     before, _, last = scope.get("path", "").rpartition("/")
     try:
         return Digest.parse(last) if scope.get("method") == "GET" and before.endswith("/blobs") else None
