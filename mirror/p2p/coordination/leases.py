@@ -190,7 +190,7 @@ class _Lease:
     """One member's lease, with the reports of its followers.
 
     - `offset`, `begun_with`: how many bytes the leader has now, and had when the lease was granted.
-    - `heard_at`, `further_at`: the times of the last renewal, and of the last renewal that showed progress.
+    - `heard_at`, `progressed_at`: the times of the last renewal, and of the last renewal that showed progress.
     - `done_at`: when the leader finished the download.
     - `doubted_at`, `lost_by`: when a follower first reported the leader as lost, and all followers that have.
     - `stuck`: whether the leader was less than `AHEAD_BYTES` ahead of that follower. If it was, only a renewal with
@@ -215,7 +215,7 @@ class _Lease:
     passed_at: float = float("inf")
     heir: str = ""
     begun_with: int = field(init=False)
-    further_at: float = float("-inf")
+    progressed_at: float = float("-inf")
     followers: dict[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -236,7 +236,7 @@ class _Lease:
         The general rules apply in a small zone, and to a member that reports a problem with the leader. While the
         leader makes no progress, they also apply to its direct followers, and after a long wait to any member.
         """
-        is_moving = self.done_at is not None or now - self.further_at <= DOUBTED_S + allowance_s
+        is_moving = self.done_at is not None or now - self.progressed_at <= DOUBTED_S + allowance_s
         progress = is_moving and (self.done_at is not None or claim.offset < self.offset)
         failed = claim.lost + claim.absent
         if not claim.crowd or self.leader in failed or not (progress or claim.waited_s < PATIENCE_S + allowance_s):
@@ -248,7 +248,7 @@ class _Lease:
 
     def detour(self, claim: Claim, now: float) -> Follow | None:
         """Return another follower to follow if the member cannot reach a leader that makes progress, or else None."""
-        if claim.waited_s < DETOUR_S or now - self.further_at > 2 * RENEW_S or self.leader not in claim.lost:
+        if claim.waited_s < DETOUR_S or now - self.progressed_at > 2 * RENEW_S or self.leader not in claim.lost:
             return None
         return self._attached(claim, now)
 
@@ -269,7 +269,7 @@ class _Lease:
 
     def replaces(self, member: str, renewal: Renewal, now: float) -> bool:
         """Whether `member`, which also downloads from the registry, should follow this lease's leader instead."""
-        is_healthy = self.doubted_at is None and now - self.further_at <= 2 * RENEW_S
+        is_healthy = self.doubted_at is None and now - self.progressed_at <= 2 * RENEW_S
         is_second = renewal.scope is Scope.CLUSTER and member != self.leader
         return is_second and is_healthy and renewal.offset < self.offset + AHEAD_BYTES
 
@@ -295,14 +295,14 @@ class _Lease:
 
     def renew(self, offset: int, now: float) -> bool:
         """Record that the leader is alive and has reached `offset`. Returns whether that is progress."""
-        further = offset > self.offset
+        has_progressed = offset > self.offset
         self.heard_at, self.offset = now, max(offset, self.offset)
-        if further:
-            self.further_at = now
-        if further or not self.stuck:
+        if has_progressed:
+            self.progressed_at = now
+        if has_progressed or not self.stuck:
             self.doubted_at = None
             self.lost_by.clear()
-        return further
+        return has_progressed
 
     def holds(self, now: float, allowance_s: float) -> bool:
         """Whether the lease is still valid. Gossip's view of the leader is checked by `Leases._held`."""
@@ -394,7 +394,7 @@ class _Object:
             return Wait(AGAIN_S)
         self.lead(member, claim.offset, now)
         self.deposed = None
-        self.settle()
+        self.end_contest()
         return Lead()
 
     def confirm(self, member: str, offset: int, now: float) -> None:
@@ -402,11 +402,11 @@ class _Object:
         if self.lease is None or self.lease.leader != member or self.lease.done_at is not None:
             self.lead(member, offset, now)
             self.deposed = None
-            self.settle()
+            self.end_contest()
         assert self.lease is not None
         self.lease.renew(offset + 1, now)  # one byte more, so that the renewal counts as progress
 
-    def settle(self) -> None:
+    def end_contest(self) -> None:
         """End the contest, because there is a leader."""
         self.contest_since = None
         self.contenders.clear()
@@ -431,7 +431,7 @@ class _Object:
         former = self.deposed
         return former if former and former.leader == member and now - former.heard_at <= RENEWED_S else None
 
-    def restored(self, former: _Lease) -> bool:
+    def restore(self, former: _Lease) -> bool:
         """Return the lease to its former leader if the successor has no bytes yet. Returns whether it did."""
         if self.lease is None or not self.lease.has_nothing:
             return False
@@ -461,8 +461,8 @@ class Leases:
 
     def leaders(self, object_name: str) -> list[str]:
         """The leaders of an object that this coordinator knows."""
-        known = (self._objects.get((scope, object_name)) for scope in Scope)
-        return [each.lease.leader for each in known if each is not None and each.lease is not None]
+        states = (self._objects.get((scope, object_name)) for scope in Scope)
+        return [each.lease.leader for each in states if each is not None and each.lease is not None]
 
     def answer(self, member: str, question: Question, now: float) -> Verdict:
         """Answer a member's question."""
@@ -470,82 +470,82 @@ class Leases:
             case Claim() if question.slow:
                 return self._slow_claim(member, question, self._object(question, now), now)
             case Claim():
-                known = self._object(question, now)
-                if question.limited and len(known.limited) < 2:
-                    known.limited.add(member)
-                return self._claim(member, question, known, now)
+                state = self._object(question, now)
+                if question.limited and len(state.limited) < 2:
+                    state.limited.add(member)
+                return self._claim(member, question, state, now)
             case Renewal():
-                known = self._object(question, now)
-                self._renew(member, question, known, now)
-                if known.lease is not None and known.lease.replaces(member, question, now):
-                    return Follow(known.lease.leader)
+                state = self._object(question, now)
+                self._renew(member, question, state, now)
+                if state.lease is not None and state.lease.replaces(member, question, now):
+                    return Follow(state.lease.leader)
             case Release():
                 self._release(member, question, self._object(question, now), now)
         return Noted()
 
-    def _slow_claim(self, member: str, claim: Claim, known: _Object, now: float) -> Verdict:
+    def _slow_claim(self, member: str, claim: Claim, state: _Object, now: float) -> Verdict:
         """Answer a member whose download is already running, and too slow."""
-        lease = known.lease
+        lease = state.lease
         running = lease if lease is not None and lease.done_at is None and self._held(lease, now) else None
         if not claim.trial:
-            return known.overtake(member, claim, running, now)
+            return state.overtake(member, claim, running, now)
         if claim.slow == member:
-            return known.allow_direct(member, running, now)
-        return known.allow_trial(member, claim, running, now)
+            return state.allow_direct(member, running, now)
+        return state.allow_trial(member, claim, running, now)
 
-    def _claim(self, member: str, claim: Claim, known: _Object, now: float) -> Verdict:  # noqa: PLR0911 - a table
+    def _claim(self, member: str, claim: Claim, state: _Object, now: float) -> Verdict:  # noqa: PLR0911 - a table
         """Answer an ordinary claim.
 
         The first case that applies decides: the object itself is here, the member already leads, another member leads,
         the registry must not be asked yet, or the lease is free.
         """
-        if given := known.given(claim, now):
+        if given := state.given(claim, now):
             return given
-        lease = known.lease
+        lease = state.lease
         if claim.got and (lease is None or lease.leader == member or lease.has_nothing or not self._held(lease, now)):
-            known.confirm(member, claim.offset, now)
+            state.confirm(member, claim.offset, now)
             return Lead()
         if lease is not None and lease.leader == member:
             if lease.doubted_at is None or claim.offset >= lease.offset:
-                return known.still_leads(lease, claim, now)
+                return state.still_leads(lease, claim, now)
             # The leader crashed and came back with fewer bytes than its followers, which cannot reach it yet.
-            known.contest_since = known.contest_since or now
-            known.lease = lease = None
+            state.contest_since = state.contest_since or now
+            state.lease = lease = None
         if lease is not None:
             lease.doubt(member, claim, now)
-            lease.barren_s = known.barren_s + self._allowance_s()
-            if verdict := self._follower(lease, member, claim, known, now):
+            lease.barren_s = state.barren_s + self._allowance_s()
+            if verdict := self._follower(lease, member, claim, state, now):
                 return verdict
-        if now < known.closed_until:
-            return Closed(known.closed_until - now, known.registry_closed)
-        if now < known.refused_until and not claim.known:
+        if now < state.closed_until:
+            return Closed(state.closed_until - now, state.registry_closed)
+        if now < state.refused_until and not claim.known:
             return Probe()  # at once: each client needs a challenge of its own before it comes with credentials
-        if (rest_s := self._grace_s(claim, known, now)) > 0:
+        if (rest_s := self._grace_s(claim, state, now)) > 0:
             return Wait(min(AGAIN_S, rest_s))
         # Hold a contest even if the member lost a complete holder: other nodes with more bytes probably lost it too.
-        orphaned = claim.lost or known.contest_since is not None or (lease is not None and lease.done_at is None)
-        if orphaned and (waiting := _contend(member, claim, known, now, held=False)):
+        orphaned = claim.lost or state.contest_since is not None or (lease is not None and lease.done_at is None)
+        if orphaned and (waiting := _contend(member, claim, state, now, held=False)):
             return waiting
         if lease is not None and lease.done_at is None:
             # Remember the replaced leader so that it can lead again, unless it has dropped bytes that followers need.
-            known.deposed = lease if lease.passed_at > now else None
-        known.lead(member, claim.offset, now)
-        known.settle()
+            state.deposed = lease if lease.passed_at > now else None
+        state.lead(member, claim.offset, now)
+        state.end_contest()
         return Lead()
 
-    def _follower(self, lease: _Lease, member: str, claim: Claim, known: _Object, now: float) -> Verdict | None:
+    def _follower(self, lease: _Lease, member: str, claim: Claim, state: _Object, now: float) -> Verdict | None:
         """The answer to a member that does not have the lease; None if it may compete for it."""
         if not self._held(lease, now):
             return lease.late_detour(member, claim, now)
-        follow = lease.in_crowd(member, claim, known.referrals, now, self._allowance_s())
-        return follow or _behind(lease, member, claim, known, now)
+        follow = lease.in_crowd(member, claim, state.referrals, now, self._allowance_s())
+        return follow or _behind(lease, member, claim, state, now)
 
-    def _grace_s(self, claim: Claim, known: _Object, now: float) -> float:
+    def _grace_s(self, claim: Claim, state: _Object, now: float) -> float:
         """Return how much longer to wait before granting a lease, in case a leader exists or a better one claims.
 
         Leaders renew at all coordinators, so the member's wait for an earlier, silent coordinator counts too.
         """
-        waited_s = now - known.known_since
+        waited_s = now - state.known_since
         if self._young():
             return GRACE_S - waited_s
         if claim.limited:
@@ -557,99 +557,99 @@ class Leases:
         holds = lease.holds(now, self._allowance_s())
         return holds and (self._alive(lease.leader) or now - lease.heard_at <= GONE_S)
 
-    def _renew(self, member: str, renewal: Renewal, known: _Object, now: float) -> None:
+    def _renew(self, member: str, renewal: Renewal, state: _Object, now: float) -> None:
         """Record a renewal. It can also restore a replaced leader, or make a leader known to this coordinator."""
-        lease = known.lease
+        lease = state.lease
         if lease is not None and lease.leader == member:
             if not lease.renew(renewal.offset, now):
                 return
-        elif former := known.former(member, now):
-            if not former.renew(renewal.offset, now) or not known.restored(former):
+        elif former := state.former(member, now):
+            if not former.renew(renewal.offset, now) or not state.restore(former):
                 return
         elif lease is not None and self._held(lease, now):
             return
         else:
-            known.lead(member, renewal.offset, now)
-        known.settle()
+            state.lead(member, renewal.offset, now)
+        state.end_contest()
 
-    def _release(self, member: str, release: Release, known: _Object, now: float) -> None:
-        if former := known.former(member, now):
-            known.deposed = None
+    def _release(self, member: str, release: Release, state: _Object, now: float) -> None:
+        if former := state.former(member, now):
+            state.deposed = None
             if release.end is End.DONE:
-                known.restored(former)
-        if known.lease is None or known.lease.leader != member:
+                state.restore(former)
+        if state.lease is None or state.lease.leader != member:
             return
-        known.small = None
+        state.small = None
         match release.end:
             case End.DONE:
-                known.lease.done_at, known.lease.doubted_at = now, None
-                known.small, known.small_at = release.small, now
-                if known.small is not None:
-                    self._smalls.append((now, known))
+                state.lease.done_at, state.lease.doubted_at = now, None
+                state.small, state.small_at = release.small, now
+                if state.small is not None:
+                    self._smalls.append((now, state))
                 return
             case End.REFUSED:
-                known.refused_until = now + REFUSED_S
-                if known.lease.offset:
+                state.refused_until = now + REFUSED_S
+                if state.lease.offset:
                     # The refused leader had the most bytes, so it enters the contest. A new leader far behind it would
                     # make the nodes that are ahead wait, or escape.
-                    known.contest_since = now
-                    known.contenders = {member: known.lease.offset}
+                    state.contest_since = now
+                    state.contenders = {member: state.lease.offset}
             case End.CLOSED:
-                if not self._close(member, release, known, now):
-                    known.contest_since = now
+                if not self._close(member, release, state, now):
+                    state.contest_since = now
             case End.LOST:
                 # Its followers lose it as well, and the most advanced of them is to lead.
-                known.contest_since = now
-        known.lease = None
+                state.contest_since = now
+        state.lease = None
 
     @staticmethod
-    def _close(member: str, release: Release, known: _Object, now: float) -> bool:
+    def _close(member: str, release: Release, state: _Object, now: float) -> bool:
         """Handle `End.CLOSED`, and return whether members now have to stop asking the registry.
 
         If the registry did not respond at all, the leader may be at fault, so this takes `UNANSWERED_MAX` reports.
         """
         if release.retry_s:
-            known.closed_until = now + min(release.retry_s, CLOSED_S_MAX)
-            known.registry_closed = release.registry
+            state.closed_until = now + min(release.retry_s, CLOSED_S_MAX)
+            state.registry_closed = release.registry
             return True
-        known.unanswered.add(member)
-        if len(known.unanswered) < UNANSWERED_MAX:
+        state.unanswered.add(member)
+        if len(state.unanswered) < UNANSWERED_MAX:
             return False
-        known.unanswered.clear()
-        known.closed_until = now + PATIENCE_S
-        known.registry_closed = False
+        state.unanswered.clear()
+        state.closed_until = now + PATIENCE_S
+        state.registry_closed = False
         return True
 
     def _forget_smalls(self, now: float) -> None:
         """Drop the small objects that are too old to be served."""
         while self._smalls and now - self._smalls[0][0] > DONE_S:
-            at, known = self._smalls.popleft()
-            if known.small is not None and known.small_at == at:
-                known.small = known.lease = None
+            at, state = self._smalls.popleft()
+            if state.small is not None and state.small_at == at:
+                state.small = state.lease = None
 
     def _object(self, question: Question, now: float) -> _Object:
         self._forget_smalls(now)
         key = question.scope, question.object
-        known = self._objects.pop(key, None)
-        if known is None or now - max(known.asked_at, known.closed_until) > OBJECT_IDLE_S:
-            known = _Object(now, now, STARVED_S if question.scope is Scope.ZONE else BARREN_S)
-        known.asked_at = now
-        self._objects[key] = known
+        state = self._objects.pop(key, None)
+        if state is None or now - max(state.asked_at, state.closed_until) > OBJECT_IDLE_S:
+            state = _Object(now, now, STARVED_S if question.scope is Scope.ZONE else BARREN_S)
+        state.asked_at = now
+        self._objects[key] = state
         while len(self._objects) > OBJECTS_MAX:
             self._objects.popitem(last=False)
-        return known
+        return state
 
 
-def _behind(lease: _Lease, member: str, claim: Claim, known: _Object, now: float) -> Verdict:
+def _behind(lease: _Lease, member: str, claim: Claim, state: _Object, now: float) -> Verdict:
     """The answer to a claim while another member's lease holds."""
     lease.followers.pop(member, None)
     patience_s = STRANDED_S if lease.leader in claim.lost + claim.absent else PATIENCE_S
-    if claim.waited_s >= patience_s and known.escapes.take(now):
+    if claim.waited_s >= patience_s and state.escapes.take(now):
         return Lead(escape=True)
     if detour := lease.detour(claim, now):
         return detour
     if lease.doubted_at is not None and lease.leader in claim.lost:
-        return _contend(member, claim, known, now, held=True) or Wait(AGAIN_S)
+        return _contend(member, claim, state, now, held=True) or Wait(AGAIN_S)
     rest_s = lease.barren_until() - now
     if rest_s <= NEARLY_S and lease.heir in {"", member}:
         lease.heir = member
@@ -657,7 +657,7 @@ def _behind(lease: _Lease, member: str, claim: Claim, known: _Object, now: float
     return lease.follow(member, now)
 
 
-def _contend(member: str, claim: Claim, known: _Object, now: float, *, held: bool) -> Wait | None:
+def _contend(member: str, claim: Claim, state: _Object, now: float, *, held: bool) -> Wait | None:
     """Enter a member in the contest for a lost leader's lease. Return None if the member has won, and otherwise `Wait`.
 
     The member with the most bytes wins, unless it fails to claim again in time. `held` says that the old lease still
@@ -667,11 +667,11 @@ def _contend(member: str, claim: Claim, known: _Object, now: float, *, held: boo
 
         python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late --without contest
     """
-    if known.contest_since is None:
-        known.contest_since = now
-    known.contenders[member] = claim.offset
-    undecided = held or now - known.contest_since < CONTEST_S
+    if state.contest_since is None:
+        state.contest_since = now
+    state.contenders[member] = claim.offset
+    undecided = held or now - state.contest_since < CONTEST_S
     # By then the old lease has ended, and the best contender has had two chances to claim again.
-    late = now - known.contest_since > 2 * CONTEST_S + DOUBTED_S + 2 * AGAIN_S
-    best = max(known.contenders.values())
+    late = now - state.contest_since > 2 * CONTEST_S + DOUBTED_S + 2 * AGAIN_S
+    best = max(state.contenders.values())
     return Wait(AGAIN_S) if undecided or (claim.offset < best and not late) else None

@@ -289,16 +289,16 @@ def _bytes_out(value: object) -> str:
 def _read(data: bytes, kinds: dict[str, Any]) -> Any:
     document = orjson.loads(data)
     if not (isinstance(document, list) and len(document) == 2 and isinstance(document[0], str)):
-        raise ValueError("not a word of the herd's")
+        raise ValueError("a message must be a list of its type and its fields")
     if document[0] not in kinds:
-        raise ValueError(f"an unknown word: {document[0][:40]!r}")
+        raise ValueError(f"unknown message type: {document[0][:40]!r}")
     return _read_as(kinds[document[0]], document[1])
 
 
 def _read_as(kind: Any, value: object) -> Any:
     """Build the dataclass `kind` from a JSON object. Unknown fields are ignored."""
     if not isinstance(value, dict):
-        raise ValueError(f"{kind.__name__} is an object")
+        raise ValueError(f"a {kind.__name__} must be a JSON object")
     read = {name: field(value[name]) for name, field in _readers(kind) if name in value}
     try:
         return kind(**read)

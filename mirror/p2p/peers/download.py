@@ -74,14 +74,14 @@ class DownloadWatch:
         self._answer = answer
         self._health = health
         self._doubt = doubt
-        self._piece: Callable[[], Chunk] | None = None
+        self._current_chunk: Callable[[], Chunk] | None = None
         self._judging: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._timer = None if answer.over else self._loop.call_later(health.timing.trickle_s, self._check)
 
     def judge_rate(self, piece: Callable[[], Chunk]) -> None:
         """Judge the rate too, from now on. `piece` returns the chunk that the reader is consuming, or empty bytes."""
-        self._piece = piece
+        self._current_chunk = piece
         self._download.rate_since, self._download.rate_from = self._loop.time(), self._answer.came
 
     def close(self) -> None:
@@ -89,7 +89,7 @@ class DownloadWatch:
         for running in (self._timer, self._judging, self._comparing):
             if running is not None:
                 running.cancel()
-        self._timer = self._judging = self._comparing = self._piece = self.compare = None
+        self._timer = self._judging = self._comparing = self._current_chunk = self.compare = None
 
     def _check(self) -> None:
         if self._answer.over:
@@ -99,9 +99,9 @@ class DownloadWatch:
         before, came = download.came, self._answer.came
         if (probe := health.progressed(download, came, now)) and self._doubt:
             self._doubt(probe, self._cut)
-        if self._piece is None or came >= len(self.positions):
+        if self._current_chunk is None or came >= len(self.positions):
             return
-        piece = self._piece()
+        piece = self._current_chunk()
         # The reader is behind if bytes from before the last check are unread, or if it still holds a chunk in memory.
         reader_is_behind = came - unread_on(piece.socket) < before if isinstance(piece, SocketChunk) else bool(piece)
         if self.compare is not None:

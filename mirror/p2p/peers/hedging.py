@@ -68,7 +68,7 @@ class Race(Generic[Asked, Given]):
     ) -> None:
         self._ask = ask
         self._let_go = let_go
-        self._patience = patience
+        self._delay = patience
         self._running: dict[asyncio.Task[Given], Asked] = {}
         self._winner: list[asyncio.Task[Given]] = []  # the last one that `next` returned
 
@@ -104,7 +104,7 @@ class Race(Generic[Asked, Given]):
         With `may_hedge`, return None if the only running request is late. The caller should then start a second one.
         """
         assert self._running, "a request is started first"
-        delay_s = self._patience.wait_s if may_hedge and len(self._running) == 1 else None
+        delay_s = self._delay.wait_s if may_hedge and len(self._running) == 1 else None
         done, _ = await asyncio.wait(self._running, timeout=delay_s, return_when=asyncio.FIRST_COMPLETED)
         if not done:
             return None
@@ -116,5 +116,5 @@ class Race(Generic[Asked, Given]):
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         result = await self._ask(asked)
-        self._patience.note(loop.time() - started_at)
+        self._delay.note(loop.time() - started_at)
         return result

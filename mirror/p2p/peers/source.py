@@ -132,7 +132,7 @@ class Peers:
         self._name = name
         self._protection = protection
         self._timing = ranking.health.timing
-        self._patience = HedgeDelay(self._timing)
+        self._hedge_delay = HedgeDelay(self._timing)
         self.paths = paths or Paths(self._fetch_sample, members, ranking.health)
         self._client = PeerClient(tls, self.paths.deadlines.timeout, self._timing)
         self.received_bytes = self._client.received_bytes
@@ -252,7 +252,7 @@ class Peers:
         seen = {holder.target.name for holder in candidates}
         clock = asyncio.get_running_loop().time
         began = clock()
-        async with Race(ask, _discard, self._patience) as race:
+        async with Race(ask, _discard, self._hedge_delay) as race:
             while True:
                 candidates = [holder for holder in candidates if self.paths.is_open(holder.target.name)]
                 limit_s = self._timing.hops_s if retryable else self._timing.hops_s_max

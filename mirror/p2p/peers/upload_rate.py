@@ -35,7 +35,7 @@ class UploadRate:
     """Shares `bytes_per_s` among all uploads."""
 
     def __init__(self, bytes_per_s: int) -> None:
-        assert bytes_per_s > 0, "no limit needs no object"
+        assert bytes_per_s > 0, "without a limit, no UploadRate is created"
         self._bytes_per_s = bytes_per_s
         self._booked_until = 0.0
         self.uploads = 0
@@ -109,7 +109,7 @@ def _parts(piece: Chunk, rate: UploadRate) -> Iterator[tuple[Chunk, int]]:
             start += len(chunk)
             yield chunk, len(chunk)
         return
-    assert not isinstance(piece, PieceMapChunk), "nobody is given these"
+    assert not isinstance(piece, PieceMapChunk), "piece maps are never uploaded"
     while piece.sent < piece.length:
         size = min(rate.turn_bytes, piece.length - piece.sent)
         part = (

@@ -118,7 +118,7 @@ class UploadSlots:
         self._app = app
         self._observer = observer
         self._slots = slots
-        self._surroundings = surroundings
+        self._dependencies = surroundings
         self._rng = random.Random()  # noqa: S311 - spreads load
         self._blobs: dict[Digest, _Blob] = {}
 
@@ -146,14 +146,14 @@ class UploadSlots:
             await self._admit(digest, scope, receive, send_with_load)
 
     async def _admit(self, digest: Digest, scope: Scope, receive: Receive, send: Send) -> None:
-        surroundings, headers = self._surroundings, Headers(scope=scope)
+        dependencies, headers = self._dependencies, Headers(scope=scope)
         reader, waited = read_member(headers.get(READER_HEADER)), headers.get(WAITED_HEADER, "")
         extra = int(int(waited) / WAIT_S) if waited.isdecimal() and len(waited) <= WAITED_DIGITS_MAX else 0
         forwards = sum(each.is_forwarded for each in self._blobs.values())
-        blob = self._blobs.get(digest) or _Blob(is_forwarded=forwards < FORWARDS_MAX and not surroundings.holds(digest))
+        blob = self._blobs.get(digest) or _Blob(is_forwarded=forwards < FORWARDS_MAX and not dependencies.holds(digest))
         others = self._others(digest, blob, reader)
-        prefers_others = others and not extra and surroundings.slow()
-        if reader in surroundings.lineage(digest):
+        prefers_others = others and not extra and dependencies.slow()
+        if reader in dependencies.lineage(digest):
             await _refusal(Code.BLOB_UNKNOWN, "the blob comes from the member that asks for it")(scope, receive, send)
         elif prefers_others or not self._has_slot(blob, reader, extra) or self._has_enough(blob, reader, extra):
             self._observer.refused("slots")
@@ -186,14 +186,14 @@ class UploadSlots:
 
     def _has_enough(self, blob: _Blob, reader: str, extra: int) -> bool:
         """Whether a blob already has its maximum number of readers. A present reader may always open further ranges."""
-        near, readers = self._surroundings.near, set(blob.readers)
+        near, readers = self._dependencies.near, set(blob.readers)
         if reader in readers:
             return False
         # Readers in this zone and readers in other zones are counted separately.
         alike = {each for each in readers if near(each) == near(reader)}
         if not near(reader) and len(alike) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
             return True
-        if self._surroundings.chains():
+        if self._dependencies.chains():
             # The only reader keeps no copy. If a redirected member comes back, it was too far behind to follow that
             # reader, so it may start a new chain.
             return len(alike - {blob.only_reader if reader in blob.redirected else None}) > extra
@@ -201,15 +201,15 @@ class UploadSlots:
 
     def _others(self, digest: Digest, blob: _Blob, reader: str) -> list[str]:
         """The nodes to ask instead, best first. Readers come in random order, so that their subtrees grow evenly."""
-        surroundings = self._surroundings
+        dependencies = self._dependencies
         readers = list(dict.fromkeys(blob.readers))
         self._rng.shuffle(readers)
         readers.sort(key=lambda name: name == blob.only_reader)
         # The node that was redirected just before this reader is at the end of the chain, or on its way there. A reader
         # that retries gets the same name again and never a later node's, so that two nodes cannot wait for each other.
-        before = takewhile(lambda name: name != reader, blob.redirected if surroundings.chains() else ())
-        end = [name for name in before if surroundings.near(name) == surroundings.near(reader)][-1:]
-        names = dict.fromkeys((*end, *readers, *surroundings.alternatives(digest)))
+        before = takewhile(lambda name: name != reader, blob.redirected if dependencies.chains() else ())
+        end = [name for name in before if dependencies.near(name) == dependencies.near(reader)][-1:]
+        names = dict.fromkeys((*end, *readers, *dependencies.alternatives(digest)))
         return [name for name in names if name not in ("", reader)]
 
 

@@ -128,9 +128,9 @@ def test_a_question_that_is_not_well_formed_is_refused(document: object) -> None
 
 
 def test_questions_and_verdicts_are_not_interchangeable() -> None:
-    with pytest.raises(ValueError, match="unknown word"):
+    with pytest.raises(ValueError, match="unknown message type"):
         read_question(write(Lead()))
-    with pytest.raises(ValueError, match="unknown word"):
+    with pytest.raises(ValueError, match="unknown message type"):
         read_verdict(write(Renewal(Scope.ZONE, "o", 0)))
 
 
