@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -138,6 +139,8 @@ class Peers:
         self.received_bytes = self._client.received_bytes
         self.refused = 0
         """How many requests peers refused because they do not accept this node as a member."""
+        self.refused_at = 0.0
+        """When the last of those requests was refused, by `time.monotonic`."""
 
     async def __aenter__(self) -> Peers:
         return self
@@ -421,6 +424,7 @@ class Peers:
             raise NotYetError("its first bytes have not come yet")
         if answer.status == 403:
             self.refused += 1
+            self.refused_at = time.monotonic()
         if answer.status == 404:
             raise NotFoundError(f"{holder.target.name} no longer has {request.digest}")
         raise UnavailableError(f"it answered {answer.status}")
