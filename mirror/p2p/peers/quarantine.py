@@ -271,12 +271,16 @@ class Quarantine:
             case.suspect(given)
         elif names and digest not in self._still_blamed(names[0]):
             self._observer.blamed()
-            log.error(
-                "%s gave wrong bytes for %s, and is not asked for it for %.0f s; if that happens again, check its disk",
-                names[0],
-                digest,
-                BLAME_S,
-            )
+            if names[0] == "upstream":
+                log.error("the registry or its cache gave wrong bytes for %s", digest)
+            else:
+                log.error(
+                    "%s gave wrong bytes for %s, and is not asked for it for %.0f s; "
+                    "if that happens again, check its disk",
+                    names[0],
+                    digest,
+                    BLAME_S,
+                )
             self._blamed.setdefault(names[0], {})[digest] = self._clock() + BLAME_S
 
     def blames_upstream(self, digest: Digest) -> bool:
