@@ -169,6 +169,7 @@ def describe_node(
             "refused_connections": counters.refused_connections,
             "refused_peers": refused(),
             "refused_by_peers": peers.refused,
+            "refused_by_peers_age_s": round(time.monotonic() - peers.refused_at) if peers.refused else 0,
             "registry_states": {
                 name: {"state": each.state.value, "since": round(time.time() - each.lasted_s), "reason": each.reason}
                 for name, each in condition.states().items()

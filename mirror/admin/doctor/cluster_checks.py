@@ -19,6 +19,8 @@ CLOCK_OFFSET_S_MAX: Final = 5.0
 
 Clocks matter because timestamps decide which digest of a tag is the newest.
 """
+REFUSAL_S: Final = 600
+"""How long a refusal by another node counts as a problem. Later it is a hint, as its cause may be gone."""
 NAMED_MAX: Final = 5
 """The maximum number of nodes or zones that a finding lists by name."""
 _OUTAGE_REMEDIES: Final = {
@@ -99,11 +101,14 @@ def check_secret(facts: NodeFacts) -> Iterator[Finding]:
     if agent is None:
         return
     if agent["refused_by_peers"]:
+        is_recent = agent.get("refused_by_peers_age_s", 0) < REFUSAL_S  # agents of earlier releases report no age
         yield Finding(
             "secret",
-            Level.PROBLEM,
+            Level.PROBLEM if is_recent else Level.HINT,
             f"Other nodes refused {agent['refused_by_peers']} requests of this one since it started.",
-            "This node cannot authenticate to them, so it gets no images from them.",
+            "This node cannot authenticate to them, so it gets no images from them."
+            if is_recent
+            else f"None was refused in the last {REFUSAL_S // 60} minutes, so the cause may be gone.",
             "Compare the secret_file (sha256sum) on both nodes. During a rotation, all must list the new one first.",
         )
     if refused := agent["refused_connections"] + agent["refused_peers"]:

@@ -26,6 +26,11 @@ def test_a_healthy_agent_has_no_problems() -> None:
     assert told() == told(**registry("up")) == []
 
 
+def test_a_refusal_by_a_peer_is_a_problem_only_while_it_is_recent() -> None:
+    assert told(refused_by_peers=1, refused_by_peers_age_s=60)
+    assert told(refused_by_peers=1, refused_by_peers_age_s=3600) == []
+
+
 def test_a_joining_agent_is_not_yet_reported_as_alone() -> None:
     assert told(members=[]) == []
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -99,6 +100,15 @@ async def test_a_bad_peer_is_replaced_by_another_one(script: Script, reason: str
             assert await read_all(content.body, 1000) == DATA
             assert content.holder == "peer-1"
     assert request.trace.steps == [(reason, "peer", "peer-0")]
+
+
+async def test_a_refusal_of_this_node_is_counted_with_its_time() -> None:
+    async with scripted(BAD["forbidden"][0]) as server, peers_at(server.url) as peers:
+        before = time.monotonic()
+        with pytest.raises(UnavailableError):
+            await peers.open(BLOB)
+        assert peers.refused == 1
+        assert peers.refused_at >= before
 
 
 async def test_a_peer_that_failed_is_not_asked_first_again() -> None:
