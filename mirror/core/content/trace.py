@@ -46,7 +46,7 @@ class StepKind(StrEnum):
     ABSENT = "absent"
     """The source lacks the object: it is not in the store, the index has no holder, or the registry answered 404."""
     STALE = "stale"
-    """A peer that the index lists as a holder no longer has the object."""
+    """A holder did not serve the object: it no longer has it, or a rule for private images forbids sharing it."""
     FULL = "full"
     """All upload slots of the peer are taken."""
     UNAVAILABLE = "unavailable"
@@ -112,7 +112,7 @@ class Step(NamedTuple):
 _NAMES: Final = {"store": "the store", "peer": "a peer", "upstream": "the registry"}
 _ABSENT: Final = {"store": "not in the store", "peer": "no peer has it", "upstream": "the registry does not have it"}
 _MESSAGES: Final = {
-    StepKind.STALE: "{} no longer has it",
+    StepKind.STALE: "{} lacks it or may not share it",
     StepKind.FULL: "{} has no free upload slot",
     StepKind.UNAVAILABLE: "{} is unavailable",
     StepKind.CORRUPT: "{} gave wrong bytes",

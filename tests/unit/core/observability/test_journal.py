@@ -80,12 +80,13 @@ async def test_a_pull_is_one_entry_and_one_line_with_source_bytes_time_steps_and
         await fetch(session, **{ID_HEADER: "pull-7"})
     (entry,) = journal.recent()
     assert (entry.source, entry.holder, entry.bytes, entry.size, entry.status) == ("peer", "node-c", 3000, 3000, 200)
-    assert entry.steps == ("not in the store", "node-b no longer has it")
+    assert entry.steps == ("not in the store", "node-b lacks it or may not share it")
     assert entry.complete
     assert 0 <= entry.seconds <= entry.duration_s < 5
     (line,) = caplog.messages
     expected = (
-        rf"registry.test/lib/app blob {str(DIGEST)[:19]}: 3.0 kB from node-c in \d.\d\d s.* \(node-b no longer has it\)"
+        rf"registry.test/lib/app blob {str(DIGEST)[:19]}: 3.0 kB from node-c in \d.\d\d s.* "
+        r"\(node-b lacks it or may not share it\)"
     )
     assert re.fullmatch(rf"{expected} \[pull-7\]", line)
     (record,) = caplog.records

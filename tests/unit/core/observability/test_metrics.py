@@ -125,7 +125,7 @@ def test_every_kind_of_step_has_a_message(what: StepKind) -> None:
 
 
 def test_a_steps_message_depends_on_its_source() -> None:
-    assert str(Step(StepKind.STALE, "peer", "node-b")) == "node-b no longer has it"
+    assert str(Step(StepKind.STALE, "peer", "node-b")) == "node-b lacks it or may not share it"
     assert str(Step(StepKind.ABSENT, "store")) == "not in the store"
     assert str(Step(StepKind.LED, "peer")) == "this node led its zone"
     assert str(Step(StepKind.LED, "upstream")) == "this node fetched it for others"
