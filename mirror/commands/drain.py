@@ -36,7 +36,11 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     )
     parser.add_argument("--undo", action="store_true", help="let the node take copies again")
     parser.add_argument(
-        "--timeout", type=duration, default=600, metavar="SECONDS", help="give up after this long [default: 600]"
+        "--timeout",
+        type=duration,
+        default=600,
+        metavar="SECONDS",
+        help="give up if copies are still missing after this long [default: 600]",
     )
     add_token_option(parser)
     add_agent_option(parser)
