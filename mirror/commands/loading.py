@@ -59,6 +59,7 @@ def defer_package(name: str, **modules: str) -> None:
             return getattr(import_module(modules[attribute]), attribute)
         if find_spec(f"{name}.{attribute}") is not None:
             raise AttributeError(attribute)  # `from package import module` then imports the submodule itself
+        # Any other name needs the real `__init__`. Remove this hook first, so that `__init__` runs only once.
         del vars(package)["__getattr__"]
         try:
             loader.exec_module(package)

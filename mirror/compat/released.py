@@ -63,4 +63,5 @@ def _importer() -> FormerPaths:
     return FormerPaths(MODULES, NAMES)
 
 
+# As the last finder, it is asked only for modules that do not exist under the requested path.
 sys.meta_path.append(_LazyFinder())

@@ -33,6 +33,7 @@ def describe_error(error: BaseException, *, with_file: bool = True) -> str:
     names the file.
     """
     host, port = getattr(error, "host", None), getattr(error, "port", None)
+    # `to` is inserted into messages: " to host:port", or "" if the exception names no server.
     to = f" to {f'[{host}]' if ':' in str(host) else host}:{port}" if host and port else ""
     if type(error).__name__ == _DISCONNECTED:
         return "the connection was closed without an answer"
@@ -41,7 +42,7 @@ def describe_error(error: BaseException, *, with_file: bool = True) -> str:
         return _CONNECTION[errno.ETIMEDOUT]
     if isinstance(cause, socket.gaierror):
         return f"the name {host} cannot be resolved" if host else str(cause.strerror)
-    if hasattr(cause, "library") or hasattr(cause, "verify_message"):
+    if hasattr(cause, "library") or hasattr(cause, "verify_message"):  # an `ssl.SSLError`
         return _of_openssl(cause, to)
     if isinstance(cause, OSError):
         return _of_system(cause, to, with_file=with_file)

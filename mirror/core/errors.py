@@ -73,7 +73,9 @@ class NotFoundError(SourceError):
 
 
 class UnusableError(SourceError):
-    """The source responded, but its response cannot be forwarded completely."""
+    """The source responded, but the agent cannot pass the response on. For example, a list is incomplete or too
+    large.
+    """
 
 
 class UnavailableError(SourceError):

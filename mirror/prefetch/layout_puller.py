@@ -76,8 +76,10 @@ class LayoutPuller:
         """Do nothing: the store evicts the objects of an unfinished pull like any others, least recently used first."""
 
     async def expire(self, *, disk_full: bool) -> bool:
-        """Do nothing, because the store evicts objects by itself.
+        """Do nothing, because the store evicts objects by itself. Returns False: no image is left for a later call to
+        release.
 
-        This method lets the puller serve as a `Stager` too, which is safe because it creates no image in a runtime.
+        This method lets the puller serve as a `Stager`, which fetches images without giving them a name in the runtime.
+        That holds for this puller, because it never creates an image in a runtime.
         """
         return False

@@ -115,10 +115,10 @@ def answer_members(
     """
 
     def is_ready(image: str, digest: object) -> bool:
-        """Whether a job that is added now would fetch the build `digest`.
+        """Whether a job that is added now would fetch `digest`, to which the pushed tag `image` points on the sender.
 
-        That is not certain while the image is being pulled, because the job would join that pull, which may be for an
-        older build.
+        The tag must point to the same digest on this node. The image must also not be in the middle of a pull, because
+        the job would join that pull, which may be for an older digest. A request without a digest is always ready.
         """
         status = wishes.get(image)
         return not digest or (pushed(image) in (digest, None) and not (status and status.state is State.PULLING))
@@ -134,6 +134,7 @@ def answer_members(
         except InvalidReferenceError as error:
             raise ValueError(str(error)) from error
         if not images:
+            # Unfinished jobs come first, and within each kind those that changed most recently.
             latest = sorted(wishes.all(), key=lambda each: (each.ended, -each.since))
             reports = [Report.of(each) for each in latest[:REPORTS_MAX]]
         elif document.get("wish") is True:

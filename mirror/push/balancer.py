@@ -3,8 +3,9 @@
 A push needs space on the node that receives it, and clients tend to use the same node every time. Without moves, that
 node would fill up and refuse pushes while other nodes still have space.
 
-The *target* of a move is the node that `mirror.push.placement` would choose instead of this one. The image has to fit
-there, and "emptier" means by at least `MARGIN_PERCENT`.
+`mirror.push.placement` computes which nodes are *chosen* to hold an image. The *target* of a move is the node that it
+would choose instead of this one. The image has to fit there. "Emptier" means at least `MARGIN_PERCENT` less full than
+this node is before the move.
 
 - An image that a client has just pushed to this node moves if the target is emptier before the move. That frees space
   for the next push.
@@ -89,7 +90,8 @@ class Balancer:
     def _should_move(self, record: Record, placement: Placement, percent: int, *, is_new: bool = False) -> bool:
         """Whether to move an image. `percent` is how full this node is. `is_new` means that it was just pushed.
 
-        An image stays if it is replaced, is already moving, or has a spare copy (see `mirror.push.placement`).
+        An image stays if its name now has another record, if it is already moving, or if a node that is not chosen
+        still has a copy. `mirror.push.placement` explains why a move would be unsafe in the last case.
         """
         me, copies, chosen = self._reports.me, placement.catalog.copies(record), placement.chosen(record)
         if (
@@ -98,11 +100,11 @@ class Balancer:
             or not set(placement.holders(record)) <= set(chosen)
         ):
             return False
-        # The difference is the target. It is empty if no node would replace this one.
+        # The target is the node that is chosen only if this one requests a move. There may be none.
         for name in set(placement.chosen(record, moving=me)) - set(chosen):
-            other = placement.usage[name]
-            afterwards = other.percent + 100 * record.size / max(1, other.capacity)
-            return afterwards < 100 and (other.percent if is_new else afterwards) + MARGIN_PERCENT <= percent
+            target = placement.usage[name]
+            afterwards = target.percent + 100 * record.size / max(1, target.capacity)
+            return afterwards < 100 and (target.percent if is_new else afterwards) + MARGIN_PERCENT <= percent
         return False
 
     async def _move(self, record: Record) -> bool:
@@ -110,13 +112,13 @@ class Balancer:
 
         Returns False if a node declines the copy, if this node is chosen for the image after all, or after a timeout.
         """
-        me, declined = self._reports.me, len(self._reports.catalog.copies(record).declined)
+        me, declined_before = self._reports.me, len(self._reports.catalog.copies(record).declined)
         self._reports.publish(record.name, "moves", [Report(State.MOVES, me, record)])
         deadline = monotonic() + self._timing.confirm_s + record.size / self._timing.confirm_bytes_per_s
         try:
             while self._directory.records.get(record.name) == record:
                 placement = self._reports.placement()
-                is_declined = len(placement.catalog.copies(record).declined) > declined
+                is_declined = len(placement.catalog.copies(record).declined) > declined_before
                 if is_declined or me in placement.chosen(record) or monotonic() > deadline:
                     return False
                 await asyncio.sleep(self._timing.poll_s)

@@ -1,8 +1,8 @@
-"""The pushed blobs on this node, and the space that they take.
+"""The pushed blobs on this node, and the space that they take. Manifests are stored as blobs too.
 
-A blob stays while it is *pinned*, either by a record or by a copy that is being made. A blob without a pin stays for a
-limited time in two cases: an *uploaded* blob waits for its manifest, and a *spare* blob belongs to a replaced or
-dropped image. Only blobs without a pin are deleted early to free space.
+A blob stays while it is *pinned*: an image on this node needs it, or an image that is being copied to this node does. A
+blob without a pin stays for a limited time in two cases: an *uploaded* blob waits for its manifest, and a *spare* blob
+belongs to a replaced or dropped image. Only blobs without a pin are deleted early to free space.
 
 The bookkeeping changes on the event loop. The files are created and deleted in threads.
 """
@@ -70,9 +70,9 @@ class Blobs:
         self._disk: Disk | None = None
         self._capacity = bytes_max
         self._pins: Counter[Digest] = Counter()
-        self._unpinned: dict[Digest, None] = {}
+        self._unpinned: dict[Digest, None] = {}  # the blobs that `sweep` examines; some may have been pinned since
         self._uploaded: dict[Digest, float] = {}  # until when each is kept
-        self._spare: dict[Digest, float] = {}
+        self._spare: dict[Digest, float] = {}  # until when each is kept
         self._renaming_or_deleting = asyncio.Lock()  # a blob may be pushed again while a thread deletes it
         self._background: set[asyncio.Task[None]] = set()
         self._move: asyncio.Event | None = None
@@ -124,8 +124,10 @@ class Blobs:
         return ""
 
     def usage(self, needed: Iterable[Digest]) -> Usage:
-        """Return how full the node would be with only the `needed` blobs, in bytes or in blob count, whichever is
-        higher.
+        """Return how full the node would be with only the `needed` blobs, and its capacity in bytes.
+
+        The percentage is that of the bytes or that of `BLOBS_MAX`, whichever is higher. A node that cannot write is
+        reported as full.
         """
         sizes, capacity = [self.sizes.get(each, 0) for each in needed], min(self._capacity, self.bytes_max)
         if not capacity or self._files.problem:
@@ -145,8 +147,9 @@ class Blobs:
     async def _free_space(self) -> None:
         """Delete the blobs without a pin, except those that were uploaded or touched within `UPLOADED_S_MIN`."""
         self._spare.clear()
-        recent = self._clock() + UPLOADED_S - UPLOADED_S_MIN
-        self._uploaded = {digest: until for digest, until in self._uploaded.items() if until > recent}
+        # `_uploaded` has expiry times. A blob that was touched `UPLOADED_S_MIN` ago expires at `cutoff`.
+        cutoff = self._clock() + UPLOADED_S - UPLOADED_S_MIN
+        self._uploaded = {digest: until for digest, until in self._uploaded.items() if until > cutoff}
         self.sweep()
         await self.settled()
         await self.measure()

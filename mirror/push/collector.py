@@ -1,10 +1,15 @@
 """Garbage collection for pushed images: applies `mirror.push.lifetimes` to replaced, removed and expired images.
 
+A *record* maps a name (a tag or a digest) to an image, and a *tombstone* is a record that says that the name is gone.
+An image is *replaced* if its tag has moved to another image. It stays for up to `REPLACED_S`, or for as long as
+containers use it.
+
 When a user removes an image, the node that got the request removes the image's referrers (signatures and the like) at
 once.
 
-An expired image is removed by a vote, normally of two nodes (`mirror.push.expiry`). So is a referrer that has lost its
-subject in any other way.
+An expired image is removed by a *vote*: nodes publish that they consider it removable, and when enough agree, normally
+two, they write a tombstone (`mirror.push.expiry`). A vote also removes a referrer whose subject is gone, if the
+referrer was not removed together with it.
 
 A subject is removed before its referrers, so that a failure does not leave an image unsigned.
 """
@@ -56,7 +61,7 @@ class Collector:
         self._expiry = expiry
         self._timing = timing
         self._now = now
-        self._vote_from: dict[Record, float] = {}  # the time from which this node votes to remove each
+        self._vote_from: dict[Record, float] = {}  # when this node's vote to remove each image begins
         self._changed = asyncio.Event()
         self._keeping = asyncio.Lock()
         directory.watch(lambda _: self._changed.set())
@@ -66,15 +71,15 @@ class Collector:
         self._expiry.start(self._now(), monotonic(), has_met=has_met)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch_untagged())
-            seen: object = None
+            searched: object = None
             while True:
                 placement, now = self._reports.placement(), self._now()
                 self._expiry.observe(now, monotonic(), is_alone=placement.is_alone(self._reports.me))
-                self._changed.set()  # a container may have started
-                ended = (each for each in placement.catalog.winners.values() if _has_expired(each, now))
-                used = {each: self._expiry.may_be_used(each, self._directory.manifests(each)) for each in ended}
+                self._changed.set()  # wakes `_watch_untagged`, because a container may have started
+                expired = (each for each in placement.catalog.winners.values() if _has_expired(each, now))
+                used = {each: self._expiry.may_be_used(each, self._directory.manifests(each)) for each in expired}
                 # Search again only if the records or their use have changed, or once per `sweep_s`.
-                if seen != (seen := (placement.catalog.revision, used, monotonic() // self._timing.sweep_s)):
+                if searched != (searched := (placement.catalog.revision, used, monotonic() // self._timing.sweep_s)):
                     await self._find_removable(placement, used)
                 await self._vote()
                 await asyncio.sleep(self._timing.members_s)
@@ -86,10 +91,13 @@ class Collector:
     # Replacing.
 
     async def review_untagged(self) -> None:
-        """Review this node's images that have lost their tag.
+        """Review this node's images that have lost their tag, because the tag was moved or removed.
 
-        An image that containers use gets a record under its digest, unless the user removed that digest. An image whose
-        tag or digest was removed is then dropped from the replaced images.
+        An image that containers use gets a record under its digest, so that they can still pull it. If the tag was only
+        moved, recent use is enough. There is no such record if the user has removed the digest itself.
+
+        If the user removed the tag or the digest, the image is then dropped at once from the replaced images, instead
+        of staying for `REPLACED_S`.
         """
         async with self._keeping:
             for record in list(self._directory.replaced):
@@ -165,8 +173,9 @@ class Collector:
             others = await self._images(repository, having=manifests | {each.digest for each in referrers})
         except SourceError:
             return []
-        # The referrers of other subjects are treated as ordinary images here. If they lose their subject too, the
-        # caller's next call or a later vote removes them.
+        # `is_attached` makes a referrer depend on its subject. Set it only for the referrers of the `removed` images,
+        # so that other referrers stay for now. If those lose their subject too, the caller's next call or a later vote
+        # removes them.
         others = [replace(each, is_attached=each.record in referrers) for each in others]
         stay = staying([*others, *(each for each in removed if each.is_used)])
         return [each for each in referrers if each not in stay]
@@ -174,40 +183,43 @@ class Collector:
     # Expiring, and referrers without a subject.
 
     async def _find_removable(self, placement: Placement, expired: Mapping[Record, bool]) -> None:
-        """Find the images that this node votes to remove.
+        """Find the images that this node will vote to remove, and record in `_vote_from` when each vote begins.
 
-        `expired` maps each expired image to whether it may be in use.
+        The vote to remove a referrer begins only after `orphaned_s`. `expired` maps each expired image to whether it
+        may be in use.
         """
         candidates: dict[Repository, list[Record]] = {}
         for each in placement.catalog.winners.values():
             if each.digest and (each in expired or follows_subject(each)) and placement.votes(self._reports.me, each):
                 candidates.setdefault(each.name.repository, []).append(each)
-        before, self._vote_from = self._vote_from, {}
+        earlier_votes, self._vote_from = self._vote_from, {}
         for repository, records in candidates.items():
             with suppress(SourceError):  # it is tried again, and until then everything stays
                 stay = await self._staying(repository, expired)
                 for each in (each for each in records if each not in stay):
                     pause_s = self._timing.orphaned_s if subject_of(each) else 0
-                    self._vote_from[each] = before.get(each, monotonic() + pause_s)
+                    self._vote_from[each] = earlier_votes.get(each, monotonic() + pause_s)
 
     async def _staying(self, repository: Repository, expired: Mapping[Record, bool]) -> set[Record]:
         """Return the records of a repository that must be kept. `expired` is described at `_find_removable`."""
         images, catalog = await self._images(repository), self._reports.catalog
         # A replaced image stays for `REPLACED_S`. Until then, a record under its digest does not expire either.
-        recent = {each.digest for each in catalog.replaced_in(repository)}
+        replaced_digests = {each.digest for each in catalog.replaced_in(repository)}
 
         def with_expiry(image: Image) -> Image:
-            if image.record not in expired or image.record.name.reference in recent:
+            """Return an expired image as one without a name, so that its name no longer keeps it."""
+            if image.record not in expired or image.record.name.reference in replaced_digests:
                 return image
             return replace(image, is_named=False, is_used=image.is_used or expired[image.record])
 
         subjects = [each for each in images if not subject_of(each.record)]
         referrers = [each for each in images if subject_of(each.record)]
-        # Referrers are judged as if no subject had expired, so that they are removed only after their subject. They all
-        # stay while a current image's root manifest is unread, because it may be an index that lists their subject.
+        # A referrer must be removed only after its subject, so the referrers are judged as if no subject had expired.
+        # They all stay while this node has not read the root manifest of some current image, because that manifest may
+        # be an index that lists their subject.
         stay = {each.record for each in referrers}
-        listed = (each.record for each in subjects if catalog.find(each.record.name) == each.record)
-        if all(each.digest and self._repositories.knows(each.digest) for each in listed):
+        current = (each.record for each in subjects if catalog.find(each.record.name) == each.record)
+        if all(each.digest and self._repositories.knows(each.digest) for each in current):
             stay &= staying([*subjects, *map(with_expiry, referrers)])
         return stay | staying(map(with_expiry, subjects))
 
@@ -219,7 +231,8 @@ class Collector:
         for record in votes:
             name = record.name
             if catalog.find(name) == record and self._expiry.is_agreed(self._reports.placement().voters(record), me):
-                # One version higher: the tombstone beats this record, but no later push (`VERSION_STEP`).
+                # The tombstone is one version higher, so it wins over this record. A later push adds `VERSION_STEP` to
+                # the version, so it still wins over the tombstone.
                 tombstone = Record(name, None, pushed_at=int(self._now()), version=record.version + 1)
                 try:
                     await self._directory.save(tombstone, ())
@@ -240,8 +253,9 @@ class Collector:
         for record, below in found:
             subject = subject_of(record)
             is_attached = subject is not None and catalog.has_mark(State.ATTACHED, record)
-            # Earlier releases set no marks, and left referrers behind. A tombstone for the subject also proves that the
-            # repository has had the subject.
+            # The mark `ATTACHED` records that the repository has had a referrer's subject. Set it if the subject is
+            # here now, or if the subject has a tombstone. The second case covers referrers that earlier releases, which
+            # set no marks, have left behind.
             if subject and not is_attached and (subject in present or catalog.is_removed_by_digest(record, subject)):
                 catalog.mark(State.ATTACHED, record)
                 is_attached = True

@@ -2,6 +2,9 @@
 
 A check is a function that turns facts about the node into findings. The other checks are in `cluster_checks`, `docker`,
 `storage` and `unpacking`.
+
+One of the facts is the *test pull* (`facts.probe`), in which the doctor makes containerd pull. `facts.probe.asked` is
+true if that pull reached the agent, which proves that the configuration works even if its files cannot be read.
 """
 
 from __future__ import annotations
@@ -278,6 +281,7 @@ def check_credentials(facts: NodeFacts) -> Iterator[Finding]:
 
 def check_layers(facts: NodeFacts) -> Iterator[Finding]:
     """Check that this node keeps its layers, so that it can serve them."""
+    # What the agent has observed takes precedence over what containerd's configuration says.
     if findings := list(check_kept_layers(facts.agent or {})):
         yield from findings
         return
@@ -348,11 +352,12 @@ def check_hosts(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
+    """Check one hosts.toml file. Yields nothing if the file is correct."""
     mirror = facts.agent_url.rstrip("/")
     urls = [url.rstrip("/") for url, _ in file.hosts]
     again = "Run `skvaller configure` again."
     whose = "every registry without a directory of its own" if file.directory == "_default" else file.directory
-    elsewhere = [url for url in urls if _is_loopback(url) and url != mirror]
+    other_local_urls = [url for url in urls if _is_loopback(url) and url != mirror]
     if file.error:
         yield Finding(
             "hosts", Level.PROBLEM, f"{file.path} cannot be read: {file.error}", f"{whose} is not mirrored.", again
@@ -387,11 +392,11 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
                 "containerd resolves tags at the registry, so pulls by tag fail during an outage.",
                 'Add "resolve" to the capabilities.',
             )
-    elif elsewhere:
+    elif other_local_urls:
         yield Finding(
             "hosts",
             Level.PROBLEM,
-            f"{file.path} points to {elsewhere[0]}, but the agent is at {mirror}.",
+            f"{file.path} points to {other_local_urls[0]}, but the agent is at {mirror}.",
             f"{whose} is not mirrored.",
             f"Run `skvaller configure --mirror {mirror}`, or give the agent that port.",
         )
@@ -438,20 +443,24 @@ def check_podman_files(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_podman(facts: NodeFacts) -> Iterator[Finding]:
-    """Check that podman uses the port or path at which the agent serves each registry."""
+    """Check that podman uses the port or path at which the agent serves each registry.
+
+    The agent serves a registry under a path that starts with the registry's name, and also on the registry's own port
+    if `registry_ports` gives it one.
+    """
     if facts.agent is None or not facts.podman:
         return
     ports = facts.agent["registry_ports"]
-    good = []
+    mirrored = []
     for mirror in facts.podman:
         registry, slash, path = mirror.place.partition("/")
-        host = urlsplit(facts.agent_url)
-        places = {f"{host.netloc}/{mirror.place}"}
+        agent = urlsplit(facts.agent_url)
+        served_at = {f"{agent.netloc}/{mirror.place}"}
         if registry in ports:
-            places.add(f"{host.netloc.removesuffix(f':{host.port}')}:{ports[registry]}{slash}{path}")
-        if mirror.location in places:
+            served_at.add(f"{agent.netloc.removesuffix(f':{agent.port}')}:{ports[registry]}{slash}{path}")
+        if mirror.location in served_at:
             if facts.podman_review is None or mirror.prefix not in facts.podman_review.skipped:
-                good.append(mirror.prefix)
+                mirrored.append(mirror.prefix)
             continue
         yield Finding(
             "podman",
@@ -461,8 +470,8 @@ def check_podman(facts: NodeFacts) -> Iterator[Finding]:
             f"Run `skvaller configure --runtime podman` again, with --registry-ports as the agent has it "
             f"({','.join(f'{name}={port}' for name, port in ports.items()) or 'none'}) or with --registry {registry}.",
         )
-    if good:
-        yield Finding("podman", Level.OK, f"podman asks the mirror for {', '.join(good)}.")
+    if mirrored:
+        yield Finding("podman", Level.OK, f"podman asks the mirror for {', '.join(mirrored)}.")
 
 
 def check_probe(facts: NodeFacts) -> Iterator[Finding]:

@@ -78,33 +78,39 @@ def read_existing_hosts(config_path: Path, own_port: int) -> Mapping[str, Existi
 
 
 def read_hosts(name: str, text: str, directory: Path, own_port: int) -> ExistingHosts:
-    """Parse the hosts.toml of the registry `name`. Raises one of `TOML_ERRORS`."""
+    """Parse the hosts.toml of the registry `name`. Raises one of `TOML_ERRORS`.
+
+    The file's top-level keys describe the registry itself, and `server` can give it another URL. Each table under
+    `host` describes a host that containerd tries before the registry. `name` is `FOR_ALL` for the file in `_default`.
+    """
     document = parse_toml(without_block(text)[0])
     server = document.get("server")
     registry_endpoint = _endpoint(str(server), document, directory) if server else _settings(name, document, directory)
     # containerd replaces the server docker.io with the host of Docker Hub's API.
     if server and registry_endpoint is not None and _address(registry_endpoint) == ("docker.io", 443):
         registry_endpoint = usual_endpoint("docker.io")
-    address = None if name == FOR_ALL else _address(registry_endpoint or usual_endpoint(name))
+    registry_address = None if name == FOR_ALL else _address(registry_endpoint or usual_endpoint(name))
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
         raise HostsTextError("its `host` is not a table")
-    # `gives` is whether images may be pulled from the registry itself, and not only from its mirrors.
-    gives = "pull" in read_capabilities(document)
-    if server is None and _is_for_k3s(text, directory):  # any host but the agent then forbids the registry
-        gives = gives and all(_is_this_agent(_endpoint(url, {}, directory), own_port) for url in hosts)
+    may_use_registry = "pull" in read_capabilities(document)
+    # On K3s and RKE2, a file without `server` forbids the registry as soon as it lists a host other than the agent.
+    if server is None and _is_for_k3s(text, directory):
+        may_use_registry = may_use_registry and all(
+            _is_this_agent(_endpoint(url, {}, directory), own_port) for url in hosts
+        )
     mirrors = []
     for url, table in hosts.items():
         if not isinstance(table, dict) or "pull" not in read_capabilities(table):
             continue
         endpoint = _endpoint(url, table, directory)
-        if _address(endpoint) == address or _host(endpoint) == name:  # this host is the registry itself
-            registry_endpoint, gives = endpoint, True
+        if _address(endpoint) == registry_address or _host(endpoint) == name:  # this host is the registry itself
+            registry_endpoint, may_use_registry = endpoint, True
         elif not _is_this_agent(endpoint, own_port):
             mirrors.append(replace(endpoint, lets_log_in=True))
-    if mirrors and not gives:
+    if mirrors and not may_use_registry:
         return ExistingHosts(tuple(mirrors), replaces_registry=True)
-    if not gives:
+    if not may_use_registry:
         return ExistingHosts((), replace(registry_endpoint or Endpoint(_usual_url(name)), gives=False))
     # A `server` in `_default` replaces every registry.
     if name == FOR_ALL and registry_endpoint is not None and registry_endpoint.url:
@@ -151,7 +157,7 @@ def _endpoint(url: str, table: Mapping[str, Any], directory: Path) -> Endpoint:
     ]
     url = Endpoint.read_url(url)
     is_plain = urlsplit(url).scheme == "http" and urlsplit(url).port != 80
-    named = [name for key in ("ca", "client") for each in _list(table.get(key)) for name in _list(each) if name]
+    file_names = [name for key in ("ca", "client") for each in _list(table.get(key)) for name in _list(each) if name]
     return Endpoint(
         url,
         override_path=table.get("override_path") is True,
@@ -161,8 +167,9 @@ def _endpoint(url: str, table: Mapping[str, Any], directory: Path) -> Endpoint:
         headers=tuple(headers),
         resolves="resolve" in read_capabilities(table),
         rewrites=_rewrites(table),
+        # containerd tries TLS first for an http:// host that has TLS settings, unless its port is 80.
         tls_first=is_plain and not table.keys().isdisjoint({"ca", "client", "skip_verify"}),
-        lacks_files=not all((directory / str(name)).is_file() for name in named),
+        lacks_files=not all((directory / str(name)).is_file() for name in file_names),
     )
 
 

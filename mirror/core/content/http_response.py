@@ -83,7 +83,12 @@ def read_head(request: Request, response: Head) -> tuple[Descriptor, range | Non
     """Interpret the response to a GET by digest, whose status is in `OPENED`. Raises `UnavailableError` if it is
     unusable.
 
-    Returns the descriptor, the positions that will be delivered, and the number of body bytes to skip first.
+    Returns three values:
+
+    - The object's descriptor.
+    - The positions in the object that the caller will get. They are None if the size is unknown, and empty if the
+      requested range is beyond the end.
+    - The number of body bytes to skip first. It is 0 unless the server ignored the range and sends the whole object.
     """
     descriptor, positions, skip = _read_head(request, response)
     if request.size is not None and descriptor.size not in {None, request.size}:

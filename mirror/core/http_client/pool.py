@@ -29,6 +29,7 @@ class Pool:
     def __init__(self, idle_s: float, size_max: int) -> None:
         self._idle_s = idle_s
         self._size_max = size_max
+        # The server of each connection, whether it is idle or in use.
         self._servers: WeakKeyDictionary[Connection, Hashable] = WeakKeyDictionary()
         self._idle: dict[Connection, asyncio.TimerHandle] = {}  # oldest first
         self._is_closed = False

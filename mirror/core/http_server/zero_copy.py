@@ -37,6 +37,8 @@ DISK_THREADS: Final = 4
 """The number of threads that load files into the page cache. They are separate from the threads that open files, so
 that reading large blobs from disk does not delay a manifest.
 """
+# The attributes that this module needs on uvicorn's `RequestResponseCycle` (one request with its response), and on its
+# `HttpToolsProtocol` (one connection).
 _CYCLE: Final = frozenset(
     ["scope", "disconnected", "response_started", "response_complete", "chunked_encoding", "expected_content_length"]
 )
@@ -45,6 +47,7 @@ _PROTOCOL: Final = frozenset(["scheme", "scope", "transport", "flow"])
 
 def mismatch() -> str:
     """The private names that this module uses and the installed uvicorn lacks; "" if it has them all."""
+    # Instance attributes do not exist on the class, so look for their names in the code that sets or uses them.
     missing = set(_CYCLE - set(RequestResponseCycle.__init__.__code__.co_names))
     missing |= {"transport"} - set(RequestResponseCycle.send.__code__.co_names)
     missing |= _PROTOCOL - set(HttpToolsProtocol.__init__.__code__.co_names)
@@ -89,7 +92,7 @@ class ZeroCopyProtocol(LimitedProtocol):
         super().__init__(shared.observer, *args, **kwargs)
         self._shared = shared
         self._sender: Sender | None = None
-        self._source_s = 0.0
+        self._source_s = 0.0  # how long the latest zero-copy message waited for its file or socket
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop the sender too: its duplicate of the descriptor would keep the connection open."""

@@ -49,6 +49,9 @@ def route_text(source: str, holder: str, reader: str | None) -> str:
 def steps_text(steps: Sequence[str], holder: str) -> str:
     """The unusual steps of a request, in parentheses after a space, or "".
 
+    `steps` are the entries of the request's trace, as text (`mirror.core.content.trace.Step`). `holder` is the peer
+    that served the request, if any.
+
     Steps that the source already implies are left out, such as that a downloaded layer was not in the store. So are
     repeats.
     """

@@ -189,15 +189,18 @@ _ORIGINS: Final = {
 class TagStatus:
     """What the cluster knows about a tag, for this node's platform.
 
-    - `verified`: the digest in the registry's newest answer, while a running agent advertises that answer and `meaning`
-      agrees with it. Only such a verification can make a tag fresh.
-    - `verified_at`: the Unix time of that verification, or 0.
-    - `stored`: with a verification, the digest that the stores' image names alone would give. Without one, the digest
-      of `meaning`.
-    - `invalidated_at`: the Unix time of the newest invalidation, or 0.
-    - `meaning`: the fact that determines the tag's digest, chosen by `mirror.p2p.cluster.tag_precedence.decide`.
+    A *fact* says which digest the tag had at some time, and how a node learned that. An *answer* is a fact that comes
+    from the registry or from a push, as opposed to an image that was imported on a node.
+
     - `facts`: all facts about the tag.
-    - `recalled`: whether the tag was invalidated, and no answer of the registry or push has followed.
+    - `meaning`: the fact that determines the tag's digest, chosen by `mirror.p2p.cluster.tag_precedence.decide`.
+    - `verified`: the digest of the newest verification (a `V` key). It is None if no running agent advertises one, or
+      if `meaning` has another digest. Only a verification can make a tag `fresh`.
+    - `verified_at`: the Unix time of that verification, or 0.
+    - `stored`: if `verified` is set, the digest that the image names in the nodes' stores (the `T` keys) would give on
+      their own. Otherwise it is the digest of `meaning`.
+    - `invalidated_at`: the Unix time of the newest invalidation, or 0.
+    - `recalled`: whether the tag was invalidated, and no answer has followed.
     """
 
     verified: Digest | None = None

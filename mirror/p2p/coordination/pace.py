@@ -25,7 +25,8 @@ It is based on a delay of 3 s, measured with 1 % of a core.
 class Pace:
     """Answers downloaders' `Look` questions, and says whether this node is slow or overloaded.
 
-    `ahead` takes an object's name, as in claims, and a position. It returns how many more bytes this node has.
+    `ahead` takes an object's name (`mirror.p2p.cluster.keys.object_name`) and a position in the object. It returns how
+    many bytes this node has beyond that position, or infinity if the object is complete.
     """
 
     def __init__(
@@ -35,7 +36,7 @@ class Pace:
         self._clock = clock
         self.health = health or Health()
         self.cpu = CpuWatch()
-        self.count_downloaders: Callable[[], int] = int
+        self.count_downloaders: Callable[[], int] = int  # `int()` returns 0
         """Returns how many members are downloading from this node. The peer listener sets it when it is created."""
 
     @property
@@ -66,5 +67,5 @@ class Pace:
         return Seen(self.too_slow(look), ahead, self.count_downloaders(), registry_rate, self.cpu.is_short)
 
     def too_slow(self, look: Look) -> bool:
-        """Whether the downloader that asks should leave this node."""
+        """Whether this node is so slow that the downloader should switch to another source."""
         return self.health.too_slow(self._ahead(look.object, look.position), look.rate, look.pace, self._clock())

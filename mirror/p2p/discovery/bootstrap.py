@@ -87,6 +87,8 @@ class Bootstrap:
         """
         try:
             while self._sources:
+                # An agent that is alone is among the first too. A source's `must` is true while this agent holds its
+                # Lease.
                 is_among_first = sum(other < name for other in others()) < POLLERS_MAX
                 waits = [await self._poll(*each) for each in self._sources.items() if is_among_first or each[1].must]
                 await asyncio.sleep(min(waits, default=POLL_INTERVAL_S))

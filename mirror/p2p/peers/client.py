@@ -117,16 +117,16 @@ class PeerClient:
         return connection
 
     async def _exchange(self, connection: Connection, request: bytes) -> Response:
-        missing = "it did not answer"
+        timeout_message = "it did not answer"
         try:
             async with self._timeout(self._timing.first_bytes_s):
                 response = await exchange(self._pool, connection, request, HEAD_BYTES_MAX)
                 if response.length is None:
                     raise UnavailableError("it answered without a Content-Length")
-                missing = "its answer began, and the body did not come (large packets may be lost on the way)"
+                timeout_message = "its answer began, and the body did not come (large packets may be lost on the way)"
                 await response.wait_for_body(READ_BYTES)
         except TimeoutError as error:
-            raise UnreachableError(f"{missing} within {self._timing.first_bytes_s:g} s") from error
+            raise UnreachableError(f"{timeout_message} within {self._timing.first_bytes_s:g} s") from error
         response.parser.check()
         response.splices, response.silence_s = True, self._timing.body_silence_s
         return response

@@ -59,7 +59,8 @@ async def open_socket(place: Place, within_s: float) -> socket.socket:
             async with asyncio.timeout(within_s):
                 await _connect(plain, address, port)
         except TimeoutError as error:
-            if not is_connected(plain):  # else only this process was late
+            # The timeout can also expire because this process stalled. If the socket has connected meanwhile, use it.
+            if not is_connected(plain):
                 raise UnreachableError(f"it cannot be reached within {within_s:.2g} s") from error
         except OSError as error:
             raise UnreachableError(reason(error)) from error

@@ -44,7 +44,11 @@ class Deadlines:
                 yield deadline
 
     def _allowance_s(self, now: float) -> float:
-        """Record the current lag, and return the allowance. After a stall, a deadline can fire before `_poll` does."""
+        """Record the current lag, and return the allowance.
+
+        The lag is how far `_poll` is overdue. It is measured here, not only in `_poll`, because after a stall a
+        deadline's timer can fire first. That deadline would otherwise expire without an allowance for the stall.
+        """
         if self._poll_at is not None and now > self._poll_at:
             self.health.lagged(now - self._poll_at, now)
             self._poll_at = now

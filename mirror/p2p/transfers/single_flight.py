@@ -8,6 +8,8 @@ While one request opens the source, the table has an *opening* for the blob, and
   source with its own credentials.
 
 `Transfers._begin` decides where the bytes go: into a file, into memory, or through a relay.
+
+A blob that may arrive in pieces has a *piece map*, which records the pieces that are here. Attributes call it `gaps`.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class Transfers:
     """All transfers of this node, by registry, kind and digest.
 
     - `corrupt` is called when a blob's hash is wrong. It gets the digest, the members from which the bytes originated,
-      and the members that relayed them.
+      and the members that only forwarded them.
     - `pieces` returns whether large blobs may currently be downloaded in pieces.
     """
 
@@ -155,8 +157,9 @@ class Transfers:
         return float("inf")
 
     async def join(self, request: Request, *, verified: bool = True) -> Content | None:
-        """Open the object from its transfer or from memory. Return None if neither can serve it; see
-        `Transfer.open`.
+        """Open the object from its transfer or from memory. Return None if neither can serve it.
+
+        With `verified`, the reader of a small blob waits for the check of its hash (`Transfer.open`).
         """
         key = _key(request)
         transfer = self._transfers.get(key)
@@ -192,7 +195,10 @@ class Transfers:
         return transfer is not None
 
     def unread(self, request: Request) -> None:
-        """Record that no client has read the object, so that the next request is counted under its real source."""
+        """Record that the request which started the object's download will not read it, as when the agent reads ahead.
+
+        The metrics then count the next request under the object's real source, instead of as `in_flight`.
+        """
         key = _key(request)
         if transfer := self._transfers.get(key):
             transfer.unread()
@@ -250,7 +256,7 @@ class Transfers:
         if transfer is not None and verify and transfer.has_passed(request):
             transfer = None  # The old transfer continues for its readers, and this request starts a new one.
         content: Content | None = None
-        # The comparison of booleans is false only if the request needs a hash and the transfer computes none.
+        # Join the transfer, unless this request needs a hash and the transfer computes none (False >= True).
         if transfer is not None and transfer.verifies >= verify:
             if transfer.paused:
                 await self._retry(transfer, request, source)
@@ -262,15 +268,15 @@ class Transfers:
         return content or await alone.open(request)
 
     async def _retry(self, transfer: Transfer, request: Request, source: Source) -> None:
-        """Continue a paused transfer with this request's credentials. Raises as `source` does."""
-        loop = transfer.content.body
-        assert isinstance(loop, ResumingBody), "only a resume loop runs out of sources"
+        """Continue a transfer that ran out of sources, with this request's credentials. Raises as `source` does."""
+        resuming_body = transfer.content.body
+        assert isinstance(resuming_body, ResumingBody), "only a resume loop runs out of sources"
         async with self._opening(request):
-            await loop.retry(source, replace(request, hashes=True, gaps=transfer.gaps))
+            await resuming_body.retry(source, replace(request, hashes=True, gaps=transfer.gaps))
             if transfer.paused:
                 transfer.go_on(transfer.content)
             else:  # it was closed meanwhile
-                await loop.aclose()
+                await resuming_body.aclose()
 
     async def _begin(
         self, request: Request, source: Source, *, verify: bool, instead_of: Relay | None = None
@@ -294,6 +300,7 @@ class Transfers:
 
         `instead_of` is the relay that the new transfer replaces, if any.
         """
+        # `hashes` tells the source that the transfer hashes a small blob, so the source need not verify it first.
         key, whole = _key(request), replace(request.in_part(None), hashes=not verify)
         async with self._opening(request) as opening, AsyncExitStack() as cleanup:
             if instead_of is not None:
@@ -303,29 +310,33 @@ class Transfers:
                 # The new transfer hides the old one from all requests, so free the old one's space now.
                 await replaced.aclose()
             file, gaps = None if verify else await self._file_with_gaps(whole), None
-            copy = None
+            runtime_copy = None
             if file is not None:
                 cleanup.push_async_callback(file.abort)
                 gaps = opening.gaps = PieceMap(file, whole.size or 0)
                 cleanup.push_async_callback(partial(gaps.stop, for_good=True))
             content = await source.open(replace(whole, gaps=gaps))
+            # `only_reader` allows a relay. Rule that out if a relay is being replaced, or if the body is partial.
             content.only_reader &= instead_of is None and not content.partial
             needs_hash = verify or is_hashed_in_transit(whole, content.descriptor.size)
             try:
+                # The file for pieces was made for the expected size. Discard it if the response has another size.
                 if gaps is not None and (content.positions or range(0)).stop != gaps.pieces.size:
                     await cleanup.aclose()
                     file = gaps = None
                 if file is None:
-                    copy = await self._runtime_copy(whole, content)
-                    file = await self._file_for(whole, content, needs_hash=needs_hash, is_backed=copy is not None)
+                    runtime_copy = await self._runtime_copy(whole, content)
+                    file = await self._file_for(
+                        whole, content, needs_hash=needs_hash, is_backed=runtime_copy is not None
+                    )
             except BaseException:
                 await content.body.aclose()
                 raise
-            cleanup.pop_all()
+            cleanup.pop_all()  # from here on, the relay or the transfer owns the file
             if content.only_reader and gaps is not None and isinstance(file, SpoolFile):
                 return self._relay(replace(whole, gaps=gaps), source, content, file)
             if file is not None:
-                self._add(replace(whole, gaps=gaps), source, content, file, copy)
+                self._add(replace(whole, gaps=gaps), source, content, file, runtime_copy)
         if file is not None:
             return await self.join(request)
         if small := self._small.open(key, request):
@@ -391,6 +402,8 @@ class Transfers:
     ) -> Ingest | None:
         """Choose the file for an open response. Return None if the object stays in memory, is relayed, or fits
         nowhere.
+
+        `is_backed` means that readers can get older bytes from the runtime's file, so that a window is enough.
         """
         size = content.descriptor.size
         if not content.positions or size is None:
@@ -449,11 +462,11 @@ class Transfers:
             self._running.discard(transfer)
         if not (transfer.joinable or transfer.paused) and self._transfers.get(key) is transfer:
             del self._transfers[key]
-            givers, relays = transfer.content.givers, transfer.content.relays
-            # Do not report a small blob that another member relayed. That member hashes it too, and knows better where
-            # it came from.
-            if isinstance(transfer.failure, CorruptError) and not (relays and transfer.size <= VERIFY_FIRST_BYTES_MAX):
-                self._corrupt(key[2], givers, relays)
+            sources, via = transfer.content.givers, transfer.content.relays
+            # Do not report a small blob that another member forwarded. That member hashes it too, and knows better
+            # where it came from.
+            if isinstance(transfer.failure, CorruptError) and not (via and transfer.size <= VERIFY_FIRST_BYTES_MAX):
+                self._corrupt(key[2], sources, via)
 
 
 class SharedSource:
