@@ -195,7 +195,7 @@ class Tags:
         The repetitions then run in the background, only to find out whether the agent is cut off or the registry is
         down.
         """
-        repository, outages = request.repository, self._outages
+        repository, outages, is_waiting = request.repository, self._outages, True
 
         def send(*, is_first: bool = False) -> asyncio.Task[Descriptor]:
             known = self._known(request)
@@ -204,8 +204,8 @@ class Tags:
             alone = not is_first or outages.condition.wait_s(repository.registry) < WAIT_S
             # only the first request is traced, so that a pull counts as one miss
             sent = request if is_first else replace(request, trace=RequestTrace())
-            verify = partial(self._verify, known=known, alone=alone)
-            return self._requests.send(key, lambda: (log_in or _as_client)(verify, sent))
+            verify = partial(self._verify, known=known, alone=alone, publishes=is_waiting)
+            return self._requests.send((key, is_waiting), lambda: (log_in or _as_client)(verify, sent))
 
         def ask() -> Coroutine[Any, Any, Descriptor]:
             return outages.ask(Pull(repository, authenticated=authenticated, kept=kept), first, send)
@@ -226,6 +226,10 @@ class Tags:
         except asyncio.CancelledError:  # the client's time ran out; reach a verdict anyway, for the next pull
             outages.diagnose(("tag", repository.registry), ask)
             raise
+        finally:
+            # Later repetitions only test the registry. No node would pull a new image that they found, so publishing it
+            # would leave the tag without an image to serve in an outage.
+            is_waiting = False
 
     async def _handle_refusal(self, request: Request, refusal: RefusedError, *, authenticated: bool) -> Descriptor:
         """The last known image, if an outage or a rule overrides a refusal. Otherwise the client gets the refusal."""
@@ -278,8 +282,8 @@ class Tags:
         self._authorization.attested(request.repository, request.kind, digest)
         return descriptor
 
-    async def _verify(self, request: Request, *, known: TagStatus, alone: bool) -> Descriptor:
-        """Ask the registry, and publish its answer. Unless `alone` is set, other nodes may share the request."""
+    async def _verify(self, request: Request, *, known: TagStatus, alone: bool, publishes: bool) -> Descriptor:
+        """Ask the registry. With `publishes`, all nodes learn its answer. With `alone`, no node shares the request."""
         repository, tag = request.repository, request.reference
         assert isinstance(tag, Tag)
         rules = self._policy().of(repository.registry)
@@ -290,6 +294,8 @@ class Tags:
             age_max_s = 0.0 if alone else rules.tag_age_max_s(repository.name, tag)
             meaning = await self._together.meaning(request, age_max_s, known.invalidated_at)
         self._outages.resolved(repository.registry)
+        if not publishes:
+            return meaning.descriptor
         digest, at = meaning.descriptor.digest, asked_at - meaning.age_s
         if not meaning.age_s:
             at = known.date_of_answer(digest, at)

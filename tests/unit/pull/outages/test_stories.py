@@ -97,6 +97,17 @@ def test_a_registry_that_answers_only_probes_is_down_after_a_minute(challenge, r
     play(scene, challenge=challenge)
 
 
+def test_a_repetition_after_the_end_of_its_pull_does_not_change_the_last_known_image() -> None:
+    async def scene(world: World) -> None:
+        world.meets("tag", FOREVER)
+        assert await world.pull() == LEFT
+        await asyncio.sleep(HANGS_S)
+        assert (world.requests["tag"], world.heard.tags[V1.reference].last) == (2, OLD)
+        assert world.condition.wait_s(REGISTRY) == WAIT_S
+
+    play(scene)
+
+
 @pytest.mark.parametrize("kind", ["tag", "cache"])
 def test_a_cache_that_copies_for_40_seconds_after_each_push_never_causes_an_old_image(kind) -> None:
     async def scene(world: World) -> None:
