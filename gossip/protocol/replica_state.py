@@ -18,7 +18,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """One replica's settings, membership and sets, the views derived from them, and its random generator."""
+    """The data of one replica.
+
+    - `membership` has the records of the members, and `set` has the keys of all owners.
+    - `lookup` and `hash` are derived from those two. `lookup` answers queries, and `hash` is what anti-entropy
+      compares.
+    """
 
     config: Config
     membership: Membership

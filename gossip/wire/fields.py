@@ -182,6 +182,7 @@ def claims(value: object, most: int) -> tuple[Claim, ...]:
     """Decode at most `most` claims. Only a SUSPECT record may have an accuser."""
     found = []
     for entry in array(value, most):
+        # An empty entry gives the record None, which `member` rejects.
         record, *accuser = array(entry, 2) or [None]
         claim = Claim(member(record), name(accuser[0]) if accuser else "")
         if accuser and claim.member.status is not Status.SUSPECT:
@@ -204,6 +205,7 @@ def versions(value: object) -> tuple[Version, ...]:
     found = []
     for entry in array(value, VERSIONS_PER_MESSAGE_MAX):
         owner, *numbers = array(entry, 8) or [None]
+        # The short form (see `versions_out`): the record is in the set's epoch, has never refuted, and is ALIVE.
         if len(numbers) == 3:
             numbers += [*numbers[:2], 0, 0]
         counter, nonce, version, life_counter, life_nonce, refutation, status = listed(numbers, 7)

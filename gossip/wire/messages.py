@@ -13,11 +13,13 @@ Membership, sent to one member:
 - `Ping`: a direct probe. The response is `Ack`.
 - `PingRequest`: SWIM's ping-req. The response is the target's `Ack`, or a `Nack`.
 
-Anti-entropy, sent to one member (`gossip.protocol.comparison`):
+Anti-entropy, sent to one member (`gossip.protocol.comparison`). A *fingerprint* is one hash over all live members,
+and a *bucket* is a group of members with a hash of its own. A *state transfer* is a response in several `Part`s, and
+may include *snapshots*, which are complete sets.
 
 - `Compare`: the sender's fingerprint. If the receiver's differs, the response is `Buckets` or `Busy`.
 - `Buckets`: the hash of each bucket of the sender's state.
-- `Versions`: the sender's versions in the buckets that differ. The response is what it lacks, in `Part`s.
+- `Versions`: the sender's versions in the buckets that differ. The response is what the sender lacks, in `Part`s.
 - `Pull`: a request to fill gaps in some sets. The response is `Deltas`, or `Part`s if it is large.
 - `More`: a request for the next `Part`.
 - `Busy`: the response instead of `Buckets` or `Part`s, if the sender is serving too many other members.
@@ -170,8 +172,9 @@ class Nack:
 class Pull:
     """A request for deltas, with the sender's current version of each set that has a gap.
 
-    Version 0 requests a snapshot. A pull from the owner's own current version reports that the sender's copy had
-    another audit hash (`gossip.protocol.member_records`).
+    Version 0 requests a snapshot. A pull that goes to a set's owner and names the owner's current version asks for
+    nothing new. It reports that the sender's copy of that version had another audit hash
+    (`gossip.protocol.member_records`).
     """
 
     have: tuple[Standing, ...]

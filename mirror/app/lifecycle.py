@@ -99,9 +99,10 @@ async def run_agent(
     agent, bootstrap = await create_agent(live, metrics, stopping.is_set, little_cpu=little_cpu)
     async with AsyncExitStack() as stack:
         services = await create_services(stack, agent)
+        # A changed address ends the agent as a stall does, so that the supervisor restarts it with the new address.
         if settings.address == AUTO:
             services.tasks.append(partial(watch_address, agent.settings, on_stall))
-        sockets: list[socket.socket] = []
+        sockets: list[socket.socket] = []  # the listening sockets, which `serve` adds and the watchdog may close
         # A job agent gets the longer limits too. It competes with builds for the CPU, and some of its clients cannot
         # fall back to the registry if the watchdog ends the process.
         limit_factor = LITTLE_CPU_LIMIT_FACTOR if little_cpu or agent.settings.job_registries else 1.0
@@ -126,6 +127,7 @@ async def serve(
     loop = asyncio.get_running_loop()
     metrics_listener = HttpServer(create_metrics_page(agent.metrics), settings.address, settings.metrics_port, 1)
     metrics_socket = metrics_listener.bind()
+    # Closing `membership` makes this node leave the cluster, which has to happen before the tasks end.
     async with AsyncExitStack() as membership, asyncio.TaskGroup() as tasks:
         background: list[asyncio.Task[None]] = []
 
@@ -197,7 +199,10 @@ async def end_all(
 
 
 async def prepare_loop(loop: asyncio.AbstractEventLoop, stop: Callable[[], None], *, grpc: bool) -> None:
-    """Start the worker threads and handle the stop signals. Raises `OSError` if too few threads can be started."""
+    """Start the worker threads, and make SIGTERM and SIGINT call `stop`.
+
+    `grpc` says whether threads have to be left for gRPC. Raises `OSError` if too few threads can be started.
+    """
     thread_count = threads_left(min(THREADS_MAX, (os.cpu_count() or 1) + 4), grpc=grpc)
     loop.set_default_executor(started_threads(thread_count))
     await start_resolver_threads()
@@ -211,7 +216,7 @@ async def exchange_rules(live: LiveSettings, cluster: Cluster) -> None:
     Pulls also trigger the exchange. This loop keeps it going while no client pulls.
     """
     while True:
-        effective_policy(live, cluster)
+        effective_policy(live, cluster)  # called for its side effect, the exchange
         cluster.switch_log.look()
         await asyncio.sleep(to_tick(RULES_S))
 

@@ -82,6 +82,7 @@ async def read_or_make(api: KubernetesApi, name: str, key: str) -> bytes:
         data = document.get("data") or {}
         if data.get(key):
             return base64.b64decode(data[key])
+        # The secret is a line of base64 text. The API requires every value in base64, so it is encoded twice.
         made = base64.b64encode(base64.b64encode(secrets.token_bytes(32)) + b"\n").decode()
         try:
             # The document has the resourceVersion that was read, so this fails if another pod wrote in between.

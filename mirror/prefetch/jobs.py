@@ -4,6 +4,9 @@ A job is requested by a command, by the settings, or by activity in the cluster 
 image share one job. A failed job is retried after `RETRIES_S`. A job that only a command requested is not retried,
 because the user sees the failure.
 
+A job either pulls its image or *stages* it. Staging puts the content on the node without the image's name, so a pod
+still has to pull it with its own credentials.
+
 This module does no I/O: the clock is passed in, and a callback wakes the worker.
 """
 
@@ -35,14 +38,18 @@ class Source(Enum):
 
     COMMAND = "command"
     ROLLOUT = "rollout"
+    """A rollout of the image has begun on other nodes."""
     JOIN = "join"
+    """This node is new, and most similar nodes use the image."""
     CONFIGURED = "configured"
+    """The settings list the image."""
     COPIES = "copies"
+    """The image is in use, and too few nodes have it."""
 
 
 _ORDER: Final = tuple(Source)
 WITH_CREDENTIALS: Final = frozenset({Source.COMMAND, Source.CONFIGURED})
-"""The sources whose jobs may use credentials. Other jobs pull an image only if it is public, and otherwise stage it."""
+"""The sources whose jobs may use credentials. Other jobs can pull only a public image, and otherwise stage it."""
 
 
 class State(Enum):
@@ -77,6 +84,7 @@ class Status:
     sources: frozenset[Source]
     state: State = State.WAITING
     wanted_at: float = 0.0
+    """When the job was added to the queue."""
     since: float = 0.0
     """When the job entered this state."""
     reason: str = ""
@@ -87,9 +95,11 @@ class Status:
     seconds: float = 0.0
     """How long the pull took, once it is done."""
     failures: int = 0
+    """How often the job has failed in a row."""
     again_at: float | None = None
     """When the job is retried, after a failure or a temporary obstacle such as a runtime that is down."""
     digest: Digest | None = None
+    """The digest that other nodes run under this tag, if known (see `JobRequest`)."""
     turns: int = 0
     """How often the job was moved back in the queue for being too slow."""
 
@@ -119,13 +129,16 @@ class JobQueue:
         failed job starts again at once only for a command; for other sources it waits for its retry time.
         """
         old = self._all.get(wish.image)
+        # A source that repeats its request for an unfinished job adds nothing, so no limit applies.
         if not (old and wish.source in old.sources and not old.ended) and not self._has_capacity(wish):
             return False
-        before = old.sources - ({Source.COMMAND} if old.ended else set()) if old else frozenset()
-        sources = before | {wish.source}
-        keeps = old and (not old.ended or (old.state is State.FAILED and wish.source is not Source.COMMAND))
-        if old and keeps:
+        # A command's request ends with its job. The requests of other sources last until they are withdrawn.
+        earlier_sources = old.sources - ({Source.COMMAND} if old.ended else set()) if old else frozenset()
+        sources = earlier_sources | {wish.source}
+        joins_old = old and (not old.ended or (old.state is State.FAILED and wish.source is not Source.COMMAND))
+        if old and joins_old:
             again_at = old.again_at
+            # Only a command had requested the failed job, so it has no retry time yet.
             if old.state is State.FAILED and again_at is None:
                 again_at = old.since + RETRIES_S[0]
             self._all[wish.image] = replace(old, sources=sources, again_at=again_at, digest=wish.digest or old.digest)

@@ -52,6 +52,7 @@ class StartupWait:
         if self._first_member_at is None:
             self._first_member_at = now
         names = {each.name for each in told}
+        # A member without the attribute `PLATFORM` never advertises its images, so it is not awaited.
         awaited = [each for each in members if PLATFORM in each.attributes and each.name not in names]
         return now - self._first_member_at >= ADVERTISING_S_MAX or not (behind or awaited)
 
@@ -70,6 +71,8 @@ def similar_members(me: Member, told: Iterable[Member], new: Iterable[Member]) -
 def most_used(used: Mapping[Use, Iterable[Member]], among: Collection[Member], percent: int) -> list[str]:
     """Return the images that at least `percent` of the members in `among` use, the most used first.
 
+    `used` maps each pair of an image name and a digest to the members that run it.
+
     A tag counts as one image even if the members run different digests of it, because a new node pulls the tag's
     current digest anyway.
     """
@@ -85,4 +88,5 @@ def usual_digests(used: Mapping[Use, Iterable[Member]], among: Collection[Member
     """Return, for each image name, the digest that most of the members in `among` run."""
     names = {each.name for each in among}
     counts = {use: sum(each.name in names for each in members) for use, members in used.items()}
+    # The most used digest of an image sorts last, and so overwrites the others.
     return {use.image: use.digest for use in sorted(counts, key=lambda use: (counts[use], use))}

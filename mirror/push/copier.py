@@ -1,4 +1,12 @@
-"""Copies the pushed images that this node should hold, and gossips the reason if it cannot."""
+"""Copies the pushed images that this node should hold, and gossips the reason if it cannot.
+
+A *record* maps a name to an image, and has a version. A record without a digest is a *tombstone*, which marks a removed
+name. An *offer* is a record whose version is 0: it announces a push or a removal that is not committed yet.
+
+To copy a record, this node downloads its objects and saves the record. For an offer, it only downloads the objects, and
+then reports that it is *ready*. If it cannot make a copy, it *declines*, so that another node takes over. A *repair* is
+a copy that is not part of a running push, for example one that replaces a lost copy.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +45,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Copy:
-    """This node's attempts to take a copy of a record or an offer."""
+    """This node's attempts to take a copy of a record or an offer.
+
+    - `declined` is the reason why this node declines, or "".
+    - `is_ready` says that the objects of an offer have arrived.
+    - `is_saving` says that a record is being written to disk, or has been written.
+    """
 
     task: asyncio.Task[None] | None = None
     declined: str = ""
@@ -65,14 +78,16 @@ class Copier:
         A task that is writing its record, or is downloading a wanted image, continues. `offers` are all current offers
         for the name. This node keeps reporting that it is ready for an offer while the offer is among them.
         """
-        copies, digests = self._copies.pop(name, {}), {each.digest for each in wanted}
-        offered = {each.digest for each in copies if not each.version}
+        copies, wanted_digests = self._copies.pop(name, {}), {each.digest for each in wanted}
+        offered_digests = {each.digest for each in copies if not each.version}
         for record, copy in list(copies.items()):
             assert copy.task is not None
             if copy.task.done():
                 stays = copy.is_ready and record in offers
-            else:  # the download for an offer serves its record too
-                stays = copy.is_saving or record in wanted or (record.digest in digests and not copy.declined)
+            else:
+                # A download also continues if another wanted record has its digest. For example, an offer is replaced
+                # by its committed record, which needs the same objects.
+                stays = copy.is_saving or record in wanted or (record.digest in wanted_digests and not copy.declined)
             if not stays:
                 del copies[record]
                 copy.task.cancel()
@@ -80,7 +95,7 @@ class Copier:
             if record not in copies:
                 copy = copies[record] = _Copy()
                 # A record that follows an offer does not wait behind repairs, because its blobs are already here.
-                is_awaited = not record.version or record.digest in offered
+                is_awaited = not record.version or record.digest in offered_digests
                 copy.task = tasks.create_task(self._copy(record, copy, is_awaited=is_awaited))
         if copies:
             self._copies[name] = copies
@@ -102,7 +117,7 @@ class Copier:
         """
         if not record.version and (problem := clock_problem(record, self._now())):
             self._decline(record, copy, problem)
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # until cancelled: `copy_only` would drop the report of a finished task
         failures = 0
         while True:
             try:

@@ -66,6 +66,7 @@ class PushService:
     - `peers` fetches blobs from other nodes' push directories, which it finds with a `mirror.push.source.HolderIndex`.
     - `runtimes` fetches blobs from the stores of all nodes.
     - `protects` returns whether any registry is protected.
+    - `guard` limits this node's copies when the disk is short of space.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class PushService:
         runtimes: Source | None = None,
         guard: DiskGuard | None = None,
     ) -> None:
+        # Advertises the objects in this node's push directory, as they come and go.
         def changed(digest: Digest, kind: Kind, is_here: bool) -> None:
             (node.add if is_here else node.remove)(object_key(digest, kind))
 
@@ -117,6 +119,7 @@ class PushService:
     async def run(self) -> None:
         """Run replication, hash the copies regularly and delete abandoned uploads, until cancelled."""
         with closing(self._directory):
+            # Whether this node knew other members before it was restarted.
             has_met = bool((await asyncio.to_thread(KnownMembers.beside, self._settings.epoch_file)).seeds())
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.replica.run(has_seeds=bool(self._settings.seeds), has_met=has_met))
@@ -172,7 +175,12 @@ class PushService:
         return str(record.digest) if record else ""
 
     async def answer(self, _query: object) -> dict[str, Any]:
-        """Return the local API's list of pushed images."""
+        """Return the local API's list of pushed images.
+
+        `bytes`, `bytes_max`, `problem` (why no more fits) and `draining` describe this node. The other keys describe
+        the cluster: `drained` lists the drained members, `keepers` counts the nodes that keep copies, and `platforms`
+        lists the members' platforms.
+        """
         await self.replica.reports.joined.wait()
         ending: set[Record] = set()
         with suppress(TimeoutError, SourceError):
@@ -200,6 +208,10 @@ class PushService:
         """Describe each image for the API.
 
         `ending` has the referrers of replaced images, which are shown as expiring in `REPLACED_S`.
+
+        `holders` has only the nodes that count towards `copies_wanted`, and so omits one that is shutting down. `lost`
+        means that no running node has the image. `declined` maps each node that cannot make a copy to its reason.
+        `follows_subject` means that the image is a referrer that is removed together with its subject.
         """
         soon = int(time.time() + REPLACED_S)
         placement = self.replica.reports.placement()

@@ -131,7 +131,7 @@ class Ingest(Protocol):
         ...
 
     async def abort(self) -> None:
-        """Discard the object and free its space. Does nothing after `commit`."""
+        """Discard the object and free its space. An object that `commit` has put into the store stays there."""
         ...
 
 

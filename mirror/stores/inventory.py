@@ -37,7 +37,9 @@ _PLATFORM: Final = re.compile(r"[a-z0-9_./-]{1,20}")
 class Inventory(NamedTuple):
     """What a store has of an image.
 
-    - `platforms` has names such as `linux/amd64`. It is empty if the image runs anywhere, or on too many to list.
+    - `platforms` has names such as `linux/amd64`. It is empty if the image runs anywhere, or on too many to list. For
+      an image index, it has the platforms whose images are complete. If none is, it has those whose manifests are in
+      the store, or else all that the index lists.
     - `complete` tells whether the store has the image's config and every layer without external `urls`. It is false
       if the manifest cannot be read.
     - `parts` are the objects that the image refers to. If one is added or removed, the inventory is out of date.
@@ -57,7 +59,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
     Raises `OSError` only if the process temporarily lacks resources, such as file descriptors or memory.
     """
 
-    steps: dict[Digest, Step] = {}
+    steps: dict[Digest, Step] = {}  # the manifests that could be read, each with the objects that it lists
 
     def step(digest: Digest) -> Step | None:
         if len(steps) <= ENTRIES_MAX:
@@ -89,6 +91,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         return Inventory(_names([platform]), has_all(objects), frozenset(each.digest for each in objects))
 
     entries = [each for each in entries if _platform(each) != "unknown/unknown"] or entries  # without attestations
+    # `images` has the config and layers of each entry whose manifest is in the store.
     images = {each.digest: steps[each.digest].objects for each in entries if each.digest in steps}
     present = [each for each in entries if each.digest in images]
     complete = [each for each in present if has_all(images[each.digest])]

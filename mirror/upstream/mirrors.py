@@ -1,7 +1,8 @@
 """Asks a registry's other mirrors, such as a company's cache, and then the registry.
 
-A mirror that fails is skipped. But the runtime also uses the mirrors that its own files name, perhaps with a login that
-the agent never sees. The agent must not skip such a cache where the runtime would not:
+A mirror that fails is normally skipped. A *cache* is a mirror that the runtime's own files name
+(`Endpoint.lets_log_in`). Without the agent, the runtime would use that cache, perhaps with a login that the agent never
+sees. So the agent does not skip a cache in the cases in which the runtime would not:
 
 | the cache | the agent |
 |---|---|
@@ -56,6 +57,8 @@ class _LateError(UnavailableError):
 class Mirrors:
     """Tries the endpoints of a registry in order.
 
+    `caches` records which caches serve or refuse the agent.
+
     `ping` requests `/v2/` from a registry's mirror, and raises `UnavailableError` if there is no answer.
     """
 
@@ -95,6 +98,8 @@ class Mirrors:
             raise not_allowed(registry)
         if read_host(itself.url).endswith(".invalid"):  # `skvaller doctor` pulls such a name
             raise NotFoundError(f"{registry} does not exist, by RFC 6761 section 6.4")
+        # The client's token may have been issued for a cache. The registry must not see such a token, and is then asked
+        # anonymously.
         if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
             return await self._ask_itself(itself, request, ask)
         try:
@@ -106,6 +111,9 @@ class Mirrors:
     async def _ask_itself(self, itself: Endpoint, request: Request, ask: Ask[T]) -> T:
         """Ask the last endpoint. It is the registry, or a cache if the runtime's files replace the registry
         with one.
+
+        A 401 or 403 from a cache that has never served the agent becomes a `LoginMissingError`, so that it is not taken
+        for an outage.
         """
         try:
             answer = await ask(itself, request)
@@ -133,20 +141,22 @@ class Mirrors:
         self._reached(registry, mirror.url)
         if error.status == 404 and is_signature_lookup(request):
             raise error  # Docker without the agent would also stop at this 404
+        # Other refusals skip the mirror. So does any refusal for a client that takes whole images from one server.
         if error.status not in {401, 403} or request.all_or_nothing:
             return
         may_log_in = request.authorization is None and _offers_login(mirror, request, error)
         has_served = self._caches.refused(registry, mirror, is_final=not may_log_in)
-        if may_log_in:
+        if may_log_in:  # relay the challenge, so that the runtime logs in at the cache
             raise error if has_served else LoginMissingError(error.status, error.headers, error.body)
         if self._registries.is_runtimes(registry, mirror):
-            # A cache that has served before may now be broken. Its refusal is passed on, so that the rule `refused =
-            # "keep"` can serve the last known image.
+            # "Not found" leaves the request to the runtime, which may have a login for this cache. But a cache that has
+            # served before may now be broken. Its refusal is passed on, so that the rule `refused = "keep"` can serve
+            # the last known image.
             lacks_login = NotFoundError(f"the agent has no login for {read_host(mirror.url)}")
             raise error.without_challenge() if has_served else lacks_login
 
     def _reached(self, registry: str, url: str | None = None) -> None:
-        """Clear the record of an untrusted mirror once it no longer matters.
+        """Clear the record that a mirror's certificate is not trusted, once that no longer matters.
 
         `url` is a mirror that has answered, which clears only its own record. None means that some mirror has served
         the request, which clears the record of any mirror.

@@ -119,7 +119,8 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
                 each.check_alive()
             raise
         ended = time.perf_counter()
-        # The node now advertises each object. It also advertises the tag if it resolved the tag at the registry.
+        # The node now advertises each object. The nodes that pulled before the registry was stopped resolved the tag
+        # there, so they also advertise the tag.
         pairs += len(objects) + (1 if agent.name in NODES[:-1] else 0)
         await known_everywhere(agents, pairs)
         pulls.append(Pulled(agent.name, objects, ended - started, registry.requests - requests, registry.bytes - size))

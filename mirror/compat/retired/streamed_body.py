@@ -87,7 +87,9 @@ class StreamedBody:
             skipped = min(self._skip, len(chunk))
             self._skip -= skipped
             part = chunk[skipped:] if left is None else chunk[skipped : skipped + left]
-            yield part  # empty while bytes are skipped: the resume loop sees that the server is not silent
+            # While bytes are skipped, `part` is empty. It is yielded anyway, so that `mirror.core.content.resuming`
+            # sees that the server is still sending.
+            yield part
             if left is not None:
                 left -= len(part)
                 if left == 0:
@@ -130,7 +132,8 @@ class StreamedBody:
 async def open_streamed(request: Request, response: Incoming, origin: str, silence_s: float = SILENCE_S) -> Content:
     """Turn the response to a GET by digest into a `Content`, and wait for its first bytes.
 
-    The response's status must be in `OPENED`. If it is unusable, this closes it and raises `UnavailableError`.
+    The response's status must be in `mirror.core.content.http_response.OPENED`. An unusable response is closed, and
+    raises `UnavailableError`. `origin` names the source of the content.
     """
     try:
         descriptor, positions, skip = read_head(request, response)

@@ -35,9 +35,11 @@ _HEAD: Final = "# The container runtime's proxy. `skvaller install` renews this 
 def runtime_proxy(machine: Machine, containerd_socket: Path) -> dict[str, str] | None:
     """Return the proxy variables of the runtime that pulls on this machine.
 
-    The result is empty if the runtime uses no proxy, and None if the runtime cannot be inspected.
+    If containerd and Docker both pull here and both have a proxy, containerd's is returned. The result is empty if the
+    runtimes that could be inspected use no proxy. It is None if the answer is unknown: no runtime could be inspected,
+    or no proxy was found and an installed Docker is not running.
     """
-    found = []
+    found = []  # the variables of each runtime that could be inspected; empty for one without a proxy
     if not machine.docker_only:
         with suppress(OSError):
             found.append(read_proxy(processes.environment(processes.listener(containerd_socket))))
@@ -78,8 +80,8 @@ def write_proxy(
         return Change(file, Action.SKIPPED, "you have edited it")
     if not variables:
         return record.remove(file)
-    pages = [urlsplit(seed).hostname for seed in seeds if seed.startswith(("http://", "https://"))]
-    variables = {**variables, "no_proxy": ",".join(filter(None, [variables.get("no_proxy"), *pages]))}
+    seed_hosts = [urlsplit(seed).hostname for seed in seeds if seed.startswith(("http://", "https://"))]
+    variables = {**variables, "no_proxy": ",".join(filter(None, [variables.get("no_proxy"), *seed_hosts]))}
     text = _HEAD + "".join(f"{name}={_quoted(value)}\n" for name, value in variables.items())
     return record.write(file, text.encode(errors="surrogateescape"), SECRET_MODE)
 

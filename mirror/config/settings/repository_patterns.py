@@ -31,6 +31,7 @@ def _full_pattern(pattern: str) -> str:
         raise ValueError(f"{_ALLOWED} (not {pattern[:100]!r})")
     if "/" not in pattern and is_registry(pattern):
         pattern += "/*"
+    # An image name cannot contain `*`, so validate and expand an example that the pattern matches.
     example = pattern.replace("*", "0")
     try:
         full = str(parse_image_name(example)[0])
@@ -38,6 +39,8 @@ def _full_pattern(pattern: str) -> str:
         raise ValueError(f"{_ALLOWED} (not {pattern[:100]!r})") from None
     if "*" not in pattern:
         return full
+    # A pattern that names its registry, or matches any, needs no prefix.
     if pattern.startswith("*") or is_registry(pattern.partition("/")[0]):
         return pattern.lower()
+    # Give the pattern the prefix that the example got: `team/*` becomes `docker.io/team/*`.
     return full.removesuffix(example) + pattern

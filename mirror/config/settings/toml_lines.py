@@ -56,18 +56,19 @@ def _is_toml(text: str) -> bool:
 def line_of(text: str, keys: tuple[str, ...]) -> int | None:
     """The line, counted from 1, that matches the longest prefix of the path `keys`. None if no line matches."""
     table: tuple[str, ...] = ()
-    best, length = None, 0
+    best_line, best_length = None, 0
     for number, line in enumerate(text.splitlines(), 1):
         if header := _HEADER.fullmatch(line):
-            here = table = _key_parts(header["keys"])
+            line_keys = table = _key_parts(header["keys"])
         elif key := _KEY.match(line):
-            here = (*table, *_key_parts(key["keys"]))
+            line_keys = (*table, *_key_parts(key["keys"]))
         else:
             continue
-        common = min(len(here), len(keys))  # a table may have no header of its own, only its subtables
-        if common > length and here[:common] == keys[:common]:
-            best, length = number, common
-    return best
+        # The line's path may be longer than `keys`: the table `a` may appear only as the header `[a.b]`.
+        common = min(len(line_keys), len(keys))
+        if common > best_length and line_keys[:common] == keys[:common]:
+            best_line, best_length = number, common
+    return best_line
 
 
 def _key_parts(dotted: str) -> tuple[str, ...]:

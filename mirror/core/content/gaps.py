@@ -37,7 +37,7 @@ class PieceMap:
     """
 
     wanted = False
-    """Whether many nodes want the blob, so that pieces are better than a stream from one peer."""
+    """Whether many nodes want the blob, so that pieces are better than a *stream*: one response with all the rest."""
     starved = False
     """Whether the last wait for a piece failed, and no piece has arrived since."""
 
@@ -45,6 +45,7 @@ class PieceMap:
         self.file = file
         self.pieces = Pieces(size)
         self.closed = False
+        """Whether the download has ended, so that no piece will arrive any more."""
         self.in_order = False
         """Whether no pieces are requested, because a single response delivers the rest of the blob or the map is
         closed.
@@ -89,7 +90,11 @@ class PieceMap:
         return max(position, self._has(position // self.pieces.piece_bytes))
 
     def written(self, size: int) -> None:
-        """Record that the first `size` bytes have been written in order."""
+        """Record that the first `size` bytes have been written in order.
+
+        The pieces within those bytes become complete. The next piece is marked as arriving, with the bytes that it has
+        so far.
+        """
         pieces = self.pieces
         while not pieces.whole:
             piece, have = pieces.first, size - pieces.first * pieces.piece_bytes
@@ -135,7 +140,8 @@ class PieceMap:
 
     def resume(self) -> None:
         """Accept pieces again after `stop`."""
-        # The stream that has ended left its last piece marked as arriving (`written`).
+        # A stream that broke off left its last piece marked as arriving (`written`). Remove the mark, so that the rest
+        # of that piece is requested.
         if self.in_order and self.pieces.first in self.pieces.coming:
             self.pieces.end(self.pieces.first)
         self.in_order = False

@@ -52,7 +52,7 @@ class GossipCollector(Collector):
         self._node = node
 
     def collect(self) -> Iterable[Metric]:
-        """All families."""
+        """Yield one metric for each counter and gauge. A counter that is a mapping gets the label `reason`."""
         counters, gauges = self._node.counters, self._node.gauges()
         for field in fields(counters):
             value = getattr(counters, field.name)

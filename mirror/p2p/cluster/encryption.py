@@ -37,7 +37,7 @@ async def log_unencrypted_members(node: Node) -> None:
     events = node.events()
     async for _ in events:
         await asyncio.sleep(to_tick(BATCH_S))
-        events.pending()
+        events.pending()  # discard them: the one check below covers them all
         names = unencrypted_members(node)
         if names and not before:
             log.warning(

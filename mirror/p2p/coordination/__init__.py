@@ -10,7 +10,8 @@ the leader too, because a leader renews its lease at the first three members in 
 **Zones.** Only one copy of a blob should cross into each zone. So leases have two levels: the nodes of a zone claim at
 the zone's coordinator, and the zone's leader then claims at the cluster's coordinator.
 
-- A zone's leader that has no bytes `leases.STARVED_S` after it got the lease is replaced, once a follower reports that.
+- If a zone's leader has held the lease for `leases.STARVED_S` and still has no bytes, it is replaced as soon as a
+  follower reports that.
 - A replaced leader may still be searching for a source, and would bring a second copy into the zone. So before a zone's
   leader accepts a peer's response, it asks the zone's coordinator whether it still has the lease.
 
@@ -37,9 +38,10 @@ follower may wait long for its turn although nothing has failed. These rules kee
   its response to the runtime before the first piece arrives, so that the runtime keeps waiting.
 - A stream cannot be queued. It has to start within `plan.Timing.progress_hold_s`, before the runtime gives up.
 
-**Failover.** When a leader is lost, refused by the registry or stuck, the node that has the most bytes leads, from its
-own offset. Credentials never go to another node. A new leader that needs credentials ends its response, and its runtime
-retries with its own credentials. If two nodes lead at once, one tries to follow the other.
+**Failover.** When a leader is lost, refused by the registry or stuck, the node that has the most bytes becomes the
+leader, and downloads the rest of the blob. It does not get the old leader's credentials, which never go to another
+node. If it needs credentials, it ends its response to its runtime, and the runtime retries with its own. If two nodes
+lead at once, one tries to follow the other.
 
 **Time limits.** A runtime does not wait forever, so a node that finds no source goes to the registry without a lease.
 That is called an *escape*.
@@ -50,9 +52,10 @@ That is called an *escape*.
 - All waiting nodes would reach the limit together, and each would download a copy. So the coordinator lets a few nodes
   escape some seconds earlier (`leases.PATIENCE_S`): first one, and then a growing number.
 
-**Rate limits.** When the registry answers a leader with 429, or with a 5xx and Retry-After, the coordinator tells nodes
-that claim the blob not to ask the registry for the time that the registry named, but for two minutes at most. If that
-wait is too long for a runtime, its agent fails the request, and the runtime asks the registry itself.
+**Rate limits.** The registry may answer a leader with 429, or with a 5xx and Retry-After. The coordinator then tells
+the nodes that claim the blob to wait before they ask the registry. They wait as long as the registry demanded, but at
+most two minutes. If that is too long for a runtime, its agent fails the request, and the runtime asks the registry
+itself.
 
 | module | job |
 |---|---|

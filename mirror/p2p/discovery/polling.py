@@ -1,4 +1,4 @@
-"""The interface of seed sources that have to be polled, which are HTTP lists and Leases."""
+"""The interface of seed sources that have to be polled: lists that are served over HTTP, and Kubernetes Leases."""
 
 from __future__ import annotations
 

@@ -33,7 +33,11 @@ log = logging.getLogger("mirror.peers.audit")
 
 
 class Audits:
-    """Audits in the background, one download at a time, until `aclose`. `open_at` opens a blob at exactly one peer."""
+    """Runs audits in the background, one download at a time, until `aclose`.
+
+    - `suspects` returns the suspect holders of a blob.
+    - `open_at` opens a blob at the given holder, without falling back to another source.
+    """
 
     def __init__(
         self,
@@ -52,6 +56,7 @@ class Audits:
         digest = request.digest
         if digest in self._running or not (suspects := self._suspects(digest)):
             return
+        # Request the whole blob, and keep the audit's attempts out of the records of the runtime's request.
         whole = replace(request.in_part(None), missed=set(), trace=RequestTrace())
         task = self._running[digest] = asyncio.create_task(self._audit(suspects[:SUSPECTS_MAX], whole))
         task.add_done_callback(lambda _: self._running.pop(digest))

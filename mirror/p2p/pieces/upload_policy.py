@@ -1,5 +1,8 @@
 """Decides which piece a node sends in response to a request. The decision is made at once, without waiting for
 pieces.
+
+A node prefers the piece that it has sent least often, so that different pieces spread. An *urgent* piece goes first: it
+is the requester's first missing piece, for which its runtime has waited long.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ UPLOADS_MAX: Final = 6
 slower.
 """
 NAMES: Final = 4
-"""How many other members a response names."""
+"""How many other members a response names, so that the requester learns where else to ask for pieces."""
 ON_TRACK: Final = 2.0
 """A piece that is still arriving is forwarded if it has taken at most this multiple of the usual time, or is urgent."""
 
@@ -47,7 +50,8 @@ class Nothing:
 class Uploader(Generic[Key]):
     """Picks the pieces that this node uploads, and counts the running uploads.
 
-    `pieces` returns the pieces that this node has of a blob. `pace` is this node's own download rate.
+    `pieces` returns the pieces that this node has of a blob. `pace` is this node's own download rate. `contacts` is
+    told whether an upload slot is free, which this node mentions in its own requests.
     """
 
     def __init__(self, pieces: Callable[[Key], Pieces | None], pace: Pace, contacts: Contacts) -> None:
@@ -59,6 +63,8 @@ class Uploader(Generic[Key]):
     def answer(self, wanted: Iterable[tuple[Key, Wanted]], now: float) -> Upload[Key] | Full | Nothing:
         """Pick an urgent piece, or else the one that this node has sent least often. The first blob wins a tie.
 
+        `wanted` has each requested blob with the pieces that the requester lacks.
+
         If the result is an `Upload`, the caller has to call `end` when the upload is over.
         """
         if self.uploads >= UPLOADS_MAX:
@@ -66,13 +72,13 @@ class Uploader(Generic[Key]):
         choices = []
         for key, lacked in wanted:
             if (pieces := self._pieces(key)) and (choice := pieces.choose(lacked, self._ready(pieces, lacked, now))):
-                times, piece = choice
-                rank = -1 if lacked.is_urgent(piece) else times
-                choices.append((rank, times, pieces, Upload(key, piece, lacked.begun.get(piece, 0))))
+                times_sent, piece = choice
+                rank = -1 if lacked.is_urgent(piece) else times_sent
+                choices.append((rank, times_sent, pieces, Upload(key, piece, lacked.begun.get(piece, 0))))
         if not choices:
             return Nothing()
-        _, times, pieces, upload = min(choices, key=lambda each: each[0])
-        pieces.gave(upload.piece, times)
+        _, times_sent, pieces, upload = min(choices, key=lambda each: each[0])
+        pieces.gave(upload.piece, times_sent)
         self._count(1)
         return upload
 

@@ -2,6 +2,9 @@
 
 `mirror.p2p.pieces.upload_policy` picks the piece. The request is then rewritten to a range request for the blob, so the
 permissions, rate limit and metrics of ordinary uploads apply.
+
+The middleware also sees the ordinary requests for a blob, whose response is a *stream*: the bytes in order, from this
+one node. If many members ask for a stream of the same blob, it tells them to exchange pieces instead.
 """
 
 from __future__ import annotations
@@ -34,8 +37,9 @@ OBJECTS_MAX: Final = 256
 STREAMS_MAX: Final = 4
 """How many members may request one blob within `RECENT_S` before it counts as popular.
 
-Only requests that accept pieces are counted. Such a request for a popular blob is told to use pieces, if the zone is
-too large for chains and this node takes part in the blob's exchange. For few members, streams cost less CPU.
+Only requests whose sender could use pieces instead (`TAKES_PIECES_HEADER`) are counted. For a popular blob, such a
+sender is told to use pieces if the zone is too large for chains, and this node has pieces of the blob or soon will.
+Fewer members get streams, which cost less CPU.
 """
 RECENT_S: Final = 15.0
 """How long a member's request for a blob counts towards `STREAMS_MAX`."""
@@ -58,6 +62,7 @@ class Availability:
         self._in_flight = pieces
         self._opens = opens
         self._holds = holds
+        # By digest and size. It keeps a blob's upload counts when the blob moves from its download into the store.
         self._served: OrderedDict[tuple[Digest, int], Pieces] = OrderedDict()
 
     def takes_part(self, registry: str, digest: Digest) -> bool:
@@ -120,6 +125,7 @@ class PieceUploader:
         headers, app = Headers(raw=scope.get("headers", [])), self._app
         if asks_for_piece or headers.get(TAKES_PIECES_HEADER) == "1":
             reader = read_member(headers.get(READER_HEADER))
+            # The response names a few other members that the requester can ask for pieces.
             names = {ALTERNATIVES_HEADER: write_names(self._contacts.some(NAMES, reader))}
             neighbour = reader if reader and self._near(reader) else None
             if neighbour:
@@ -131,7 +137,10 @@ class PieceUploader:
         await app(scope, receive, send)
 
     def _answer(self, query: bytes, neighbour: str | None, headers: dict[str, str]) -> ASGIApp:
-        """Return the response to a request for a piece. The caller has to run it, or its upload slot is never freed."""
+        """Return the response to a request for a piece. The caller has to run it, or its upload slot is never freed.
+
+        `neighbour` is the requesting member if it is in this node's zone, and otherwise None.
+        """
         try:
             wanted = read_question(query)
         except ValueError:
@@ -142,6 +151,7 @@ class PieceUploader:
         answer = self._uploader.answer([(each, each.wanted) for each in wanted], now)
         if isinstance(answer, Upload):
             return partial(self._upload, answer, headers | {PIECE_HEADER: str(wanted.index(answer.object))})
+        # 503 and 404 mean "ask again later". 410 tells the requester to ask for a stream instead.
         if any(self._supply.takes_part(each.repository.registry, each.digest) for each in wanted):
             return Response(None, 503 if isinstance(answer, Full) else 404, headers)
         return Response(None, 410, headers)
@@ -161,6 +171,7 @@ class PieceUploader:
                     message["status"] = 410
                 MutableHeaders(scope=message).update(headers)
             await send(message)
+            # The piece counts as sent once the last message of a 206's body has gone out.
             arrived = not (begins or refused or message.get("more_body", False))
 
         try:

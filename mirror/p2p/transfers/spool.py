@@ -12,9 +12,11 @@ reclaims under pressure, and a file that is deleted within half a minute is usua
 - A larger blob starts with less room, and its file grows while the spool has space to spare.
 - A file that cannot grow becomes a window.
 
-**In memory.** Memory has its own limit, and is not subject to the disk guard. It holds two kinds of file:
+**In memory.** Files in memory share a limit of their own, which does not depend on the disk's free space. There are two
+kinds:
 
-- the window of a large blob that containerd is storing at the same time;
+- the window of a large blob that containerd is storing at the same time, so that the older bytes are in containerd's
+  file;
 - a small blob for which the disk has no space.
 
 **Holes.** A window frees bytes by *punching a hole* (`fallocate`), which keeps the offsets of the other bytes. The page
@@ -65,8 +67,8 @@ MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 MEMORY_FILE_BYTES: Final = 16 * 1024 * 1024
 """The maximum size of one file in memory.
 
-Once this much memory is in use, a new window gets half of this size. That still covers the bytes that are buffered
-between the agent and the runtime.
+If the files in memory already take this much together, a new window gets only half of this size. Half still covers the
+bytes that are buffered between the agent and the runtime.
 """
 MEMORY_PUNCH_BYTES: Final = 2 * 1024 * 1024
 """`PUNCH_BYTES` for a file in memory: one huge page."""
@@ -103,7 +105,7 @@ class Spool:
         # reserved for new blobs: no file grows into this space
         self._spare_bytes = max(bytes_max // 16, WINDOW_BYTES_MIN)
         self._limit = bytes_max  # lower if the disk has less free space
-        self._used = 0
+        self._used = 0  # the sum of the rooms of the files on disk
         self._files: set[SpoolFile] = set()
         self._measuring = asyncio.Lock()
         self._measured_at = float("-inf")
@@ -163,7 +165,8 @@ class Spool:
         return None if len(self._files) >= FILES_MAX or room > self._free else room
 
     async def lend(self, more: int, size: int) -> bool:
-        """Grant `more` bytes to the file of a blob of `size` bytes.
+        """Set aside `more` bytes of disk space for the file of a blob of `size` bytes. The caller adds them to the
+        file's room.
 
         Return False if the spool has no space to spare, or if the blob is too large ever to fit whole.
         """
@@ -207,6 +210,7 @@ class Spool:
         async with self._measuring:
             if clock() - self._measured_at < MEASURE_S:
                 return
+            # The files' own bytes are missing from the disk's free space, but are part of the limit.
             held, had_space = sum(file.held for file in self._files), self._limit >= WINDOW_BYTES_MIN
             free, reason = await in_thread_or_here(self._free_on_disk)
             self._limit = min(self._bytes_max, held + free)
@@ -268,6 +272,7 @@ class SpoolFile:
         self._digest = digest
         self._file = IncomingFile(_make_in_memory if in_memory else spool.make, digest, self._reserve)
         self._reserved = 0  # a bit for each allocated block of RESERVED_BYTES, because pieces arrive in any order
+        # The positions before which bytes were freed (`punch`), and were never written (`skip`).
         self._punched = self._skipped = 0
         self._ended = False
 
@@ -320,11 +325,16 @@ class SpoolFile:
         except OSError as error:
             _log.warning("cannot write to the spool; is spool_dir full? %s", error)
         finally:
+            # A file that is still in memory could not be moved, and does not use the disk space.
             self._spool.give_back(more if self.in_memory else 0)
         return not self.in_memory
 
     def shrink(self, needed: int) -> None:
-        """Release the space that a window does not need. `needed` bytes have to fit now."""
+        """Reduce the room of a window that has just freed bytes.
+
+        On disk, the room goes down to the spool's usual window size, but not so far that `needed` bytes no longer fit.
+        In memory, it goes down to what is left of the blob.
+        """
         if self.in_memory:
             self.room = min(self.room, self.size - self._punched)
             return

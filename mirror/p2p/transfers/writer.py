@@ -1,7 +1,7 @@
 """The writer of a transfer: it fills the file from a response body, as fast as the readers allow.
 
 The body switches to another source by itself when one fails (`mirror.core.content.resuming`), so the writer never sees
-a change of source. The body yields three kinds of chunk:
+a change of source. The writer handles three kinds of chunk:
 
 | chunk | from | the writer |
 |---|---|---|
@@ -95,6 +95,8 @@ class Writer:
         gaps = self._readers.gaps
         async with aclosing(self._content.body.pieces()) as pieces:
             async for piece in pieces:
+                # The body has switched from pieces to a single response. Stop the tasks that write pieces, because the
+                # writer now appends to the file itself.
                 if gaps is not None and not (gaps.in_order or isinstance(piece, PieceMapChunk)):
                     await gaps.stop()
                 if isinstance(piece, SocketChunk | PieceMapChunk):
@@ -127,8 +129,10 @@ class Writer:
         self._readers.grown()
 
     async def _follow(self, piece: PieceMapChunk) -> None:
-        """As pieces arrive in the file, count the bytes up to the first gap as written, and record which members sent
-        them.
+        """As pieces arrive in the file, count the bytes up to the first gap as written. Return early if `piece` fails.
+
+        Also record in the content which members the bytes originate from (`givers`), and which only passed them on
+        (`relays`).
         """
         start, gaps = self._file.written, piece.gaps
         while piece.sent < piece.length:
@@ -151,9 +155,9 @@ class Writer:
         If the connection fails, set `piece.failure` and return early. Raises `UnavailableError` if the file cannot be
         written.
         """
-        length = wanted = 0
+        length = wanted = 0  # the bytes that the last write moved, and the bytes that it was asked to move
         while piece.sent < piece.length:
-            # If the previous call filled its whole batch, more bytes are probably ready, so do not wait for them.
+            # If the last write moved all that it was asked to, more bytes are probably ready, so do not wait for them.
             is_fast = 0 < length == wanted
             wanted = min(BATCH_BYTES, piece.length - piece.sent)
             await self._readers.wait_for_space(wanted)
