@@ -119,7 +119,6 @@ class ImageNames:
                 else:
                     yield await self._update({name: await self._read(containerd, name) for name in changed_names})
                 with suppress(TimeoutError):
-                    # In Python 3.11, `wait_for` loses a cancellation that arrives together with the event.
                     async with asyncio.timeout(list_at - time.monotonic()):
                         await changed.wait()
                 await asyncio.sleep(GATHER_S)
