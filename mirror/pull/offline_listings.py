@@ -4,8 +4,11 @@ Tags are the mirrored ones that the cluster knows (`mirror.p2p.cluster.tags`). R
 node's store that belong to the repository. The registry may have more, so the response has a warning (distribution-spec
 1.1, "Warnings"). If nothing is known, the request fails instead of returning an empty list.
 
-A protected registry's lists go only to the clients that `Authorization.admits_unasked` accepts. The tags that nodes
-know under a loopback name come from other registries, so they are never listed.
+A protected registry's lists go only to clients that it has authorized before, unless the operator has set
+`unreachable = "open"` (`Authorization.admits_unasked`).
+
+The tags of a registry such as `localhost:5000` are never listed. That name means a different registry on each node, so
+the tags that other nodes know do not apply here.
 """
 
 from __future__ import annotations

@@ -351,6 +351,9 @@ class Upstream:
 
         Some registries answer 404 to hide a private repository, so the 404 alone does not prove that the tag was
         deleted. `image` is the digest that the tag last pointed to.
+
+        The repository is visible if the client may have that image, or may list the tags. For a client without
+        credentials, it is also visible if the registry asks for no login at all.
         """
         registry = request.repository.registry
         with suppress(SourceError, TimeoutError):
@@ -425,8 +428,10 @@ class Upstream:
         return ParallelBody(self._downloads, url, response, positions, partial(self._fetched, registry))
 
     async def _describe(self, endpoint: Endpoint, request: Request) -> Descriptor:
+        """Describe an object at one endpoint. This tries HEAD first, and falls back to GET."""
         describe = self._describe_blob if request.kind is Kind.BLOB else self._describe_manifest
-        # a refused password is not sent twice, which could lock the account
+        # Sending a wrong password twice could lock the account. So with a password, a blob is requested only with GET,
+        # and a 401 to a manifest's HEAD is final.
         has_password = is_basic(request.authorization)
         async with asyncio.timeout(self._answer_s_max(endpoint, request)):
             if has_password and request.kind is Kind.BLOB:
@@ -547,7 +552,7 @@ class Upstream:
         login: str | None = None,
     ) -> Response:
         """Call `_exchange`, and record whether the server answered. `is_real` is false for probes and `/v2/`."""
-        if not endpoint.gives:
+        if not endpoint.gives:  # the runtime's settings forbid pulls from this endpoint
             raise not_allowed(registry)
         server = Server.REGISTRY if endpoint == self._itself(registry) else Server.MIRRORS
         try:
