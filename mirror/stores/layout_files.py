@@ -430,7 +430,5 @@ def _record_use(descriptor: int, status: os.stat_result) -> None:
     """Update a file's access time, unless it is recent. With the usual mount options, a read rarely updates it."""
     if time.time() - status.st_atime < USE_RESOLUTION_S:
         return
-    try:
+    with suppress(OSError):  # the file may belong to another user, or the disk may be read-only
         os.utime(descriptor, ns=(time.time_ns(), status.st_mtime_ns))
-    except PermissionError:
-        return  # the file belongs to another user, so its time stays unchanged

@@ -668,6 +668,19 @@ async def test_files_that_a_power_failure_may_have_damaged_are_hashed_at_startup
     assert f"{spoilt} does not match its digest" in caplog.text
 
 
+async def test_a_blob_is_served_from_a_disk_that_has_become_read_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+
+    store = OciLayout(tmp_path, 1000)
+    await keep(store, b"a layer")
+    os.utime(path_of(tmp_path, Digest.of(b"a layer")), (0, time.time()))
+    monkeypatch.setattr(os, "utime", refuse)
+    assert await read(store, asked(Digest.of(b"a layer"))) == b"a layer"
+
+
 async def test_a_file_deleted_behind_the_stores_back_is_detected_when_requested(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, manifest())
