@@ -1,4 +1,7 @@
-"""Failure detection in the reduced model, following `gossip.protocol.failure_detector` and `gossip.state.membership`.
+"""Failure detection in the reduced model (`gossip.planning.reduced`), which simulates large clusters without replicas.
+
+The model identifies a node by its number and a claim by one bit, so that a set of claims is a bit mask. The rules
+follow `gossip.protocol.failure_detector` and `gossip.state.membership`.
 
 The neighbours of a crashed member see its connection break, and those of a member that lost power miss its heartbeats.
 After a direct and an indirect probe they suspect it. Each node that learns of the suspicion starts a timeout, which
@@ -49,7 +52,14 @@ class Flood(Protocol):
 
 @dataclass(slots=True)
 class _Suspicion:
-    """One node's suspicion of one failed member. `down` is true once that node considers the member DOWN."""
+    """One node's suspicion of one failed member.
+
+    - `started`: when the node learned of the first claim.
+    - `confirmed`: when it learned of a second accuser.
+    - `accusers`: how many members it knows to suspect the failed one.
+    - `expires`: when it will declare the member DOWN itself.
+    - `down`: whether it already considers the member DOWN.
+    """
 
     started: float
     confirmed: float = inf
@@ -147,6 +157,9 @@ class Deaths:
             self._flood.claim(node, bit)
 
     def _expiry(self, suspicion: _Suspicion) -> float:
+        """Return when a suspicion times out. As in Lifeguard, the wait shrinks with the logarithm of the
+        confirmations.
+        """
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
         confirmed = min(suspicion.accusers - 1, CONFIRMATIONS)
         wait_s = most - (most - least) * math.log(confirmed + 1) / math.log(CONFIRMATIONS + 1)

@@ -44,11 +44,13 @@ WHOLE_RETRY_S: Final = 0.1
 class _Gap:
     """A missing version of one owner's set.
 
+    - `epoch`, `version`: the newest version of the set that is known to exist.
     - `source`: the member to pull from first, which revealed the gap.
     - `due`: the time of the next pull.
     - `since`: when the gap was found.
     - `whole`: whether a snapshot is needed, because the delta is too long to apply at once.
-    - `pulls`: the number of pulls that count towards `PULLS_MAX`.
+    - `pulls`: the number of pulls that count towards `PULLS_MAX`. At 0 the next pull goes to `source`, otherwise to the
+      owner.
     - `asked`: the member whose response is awaited. It is "" before the first pull, and after a `Busy`.
     - `others`: further members that revealed the gap.
     """
@@ -85,14 +87,20 @@ class Gaps:
             want.epoch, want.version = epoch, version
             if source not in (want.source, want.asked) and len(want.others) < OTHERS_MAX:
                 want.others[source] = None
+            # After a `Busy`, try the member that has just revealed the gap, instead of waiting for the retry.
             if want.pulls and not want.asked:
                 self._ask_another(want, now)
 
     def refused(self, by: str, now: float) -> None:
-        """Handle `Busy`. Pull from another member that has the version, or else from the owner at the next retry."""
+        """Handle a `Busy`, with which the member `by` declines a pull because it already serves too many others.
+
+        Each gap that was pulled from `by` goes to another member that revealed it, or else to the owner at the next
+        retry.
+        """
         for want in self._gaps.values():
             if want.asked == by:
-                # A count of 1 restarts the retries, and sends the next one to the owner unless another source is known.
+                # Restart the count at 1 rather than 0, so that the retry goes to the owner and not to the busy member
+                # again.
                 want.asked, want.pulls = "", 1
                 self._ask_another(want, now)
 
@@ -103,11 +111,14 @@ class Gaps:
     def due(
         self, held: ORSet, members: Container[str], now: float, *, receiving: bool = False
     ) -> dict[str, list[Standing]]:
-        """Return the pulls to send now, by member, and drop the gaps that are filled or were pulled too often.
+        """Return the pulls to send now, and drop the gaps that are filled or were pulled too often.
+
+        The result maps each member to the sets to pull from it. Each set is given as its owner, with the epoch and
+        version that this replica has. Version 0 asks for the whole set.
 
         `held` is this replica's OR-set, and `members` has the names of the known members. `receiving` is true while a
-        transfer in parts is arriving. Pulls of whole sets then wait, because only one transfer runs at a time, and the
-        running one may contain those sets.
+        *transfer*, a response in several messages, is arriving. Pulls of whole sets then wait, because only one
+        transfer runs at a time, and the running one may contain those sets.
         """
         asked: dict[str, list[Standing]] = {}
         for owner, want in list(self._gaps.items()):

@@ -150,12 +150,16 @@ class Member:
         return (self.epoch, self.refutation)
 
     def address_for(self, other: Member) -> str:
-        """Return the address at which `other` can reach this member, preferring an IP family that `other` has."""
+        """Return the address at which `other` can reach this member.
+
+        A dual-stack member has a second address. That address is used if `other` has addresses only in its IP family.
+        """
         second = self.attributes.get(OTHER_ADDRESS)
         if not second:
             return self.address
-        kinds = {":" in address for address in (other.address, other.attributes.get(OTHER_ADDRESS)) if address}
-        return second if kinds == {":" in second} else self.address
+        # An IP family is True for IPv6, and False for IPv4 or a host name.
+        families = {":" in address for address in (other.address, other.attributes.get(OTHER_ADDRESS)) if address}
+        return second if families == {":" in second} else self.address
 
     @property
     def endpoints(self) -> tuple[str, int, int]:
@@ -448,7 +452,7 @@ class Membership:
             for name, at in self._failed_at.items():
                 earlier = self.others[name]
                 earlier.hidden_at = at + MASS_GRACE_S
-                if earlier.visibility is Visibility.HIDDEN:  # the others are still ranked last
+                if earlier.visibility is Visibility.HIDDEN:  # it was hidden too early, so rank it last again
                     self._update_visibility(earlier, now)
         return now + MASS_GRACE_S
 

@@ -96,6 +96,7 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
     """The listener that serves this node's stored blobs and running transfers to other nodes."""
     settings, counters = agent.settings, agent.metrics.face("peer")
     holdings = sources.holdings
+    # Peers get stored objects and running transfers, subject to this node's policy, and also the pushed images.
     switched: Source = Switched(FirstOf([holdings, InFlight(sources.transfers)]), agent.policy, holdings)
     switched, past_slots = sources.push.for_peers(switched)
     served: Source = RateLimitedSource(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
@@ -119,6 +120,8 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
         }
     )
     app.routes.extend([sample_route(), Mount("/-", peer_api)])
+    # Each step wraps the app so far. A request passes them in reverse: the MAC check, the shortcut for pushed blobs
+    # (`past_slots`), the uploader of pieces, and the upload slots.
     slots = UploadSlots(app, counters, settings.upload_slots, dependencies)
     sources.pace.count_downloaders = slots.count_downloaders
     peer_app: ASGIApp = create_piece_uploader(agent, sources, served, slots) if settings.pieces else slots

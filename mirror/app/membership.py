@@ -30,11 +30,12 @@ def create_node(settings: Settings) -> tuple[Node, ClusterSecret | None, Bootstr
     failed joins, and the log of rejected nodes.
     """
     secret = read_secret(settings)
-    met = KnownMembers.beside(settings.epoch_file)
-    bootstrap, refusals = Bootstrap(settings.seeds, settings.own_seed, os.environ, met=met), RejectionLog()
+    known_members = KnownMembers.beside(settings.epoch_file)
+    bootstrap, refusals = Bootstrap(settings.seeds, settings.own_seed, os.environ, met=known_members), RejectionLog()
 
     def more_seeds() -> list[str]:
-        return [*bootstrap.seeds(), *([] if node.members() else met.seeds())]
+        # While this node is alone, it also tries the members that it remembers from earlier.
+        return [*bootstrap.seeds(), *([] if node.members() else known_members.seeds())]
 
     node = Node(
         gossip_config(settings, bootstrap.fixed, secret),

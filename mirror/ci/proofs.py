@@ -51,8 +51,8 @@ class Proofs:
         return None
 
     def _keep(self, name: bytes, key: bytes) -> None:
-        if (before := self._own.pop(name, key)) != key:
-            self._node.remove(before)
+        if (previous_key := self._own.pop(name, key)) != key:
+            self._node.remove(previous_key)
         self._own[name] = key
         self._node.add(key)
         if len(self._own) > PROOFS_MAX:

@@ -120,7 +120,7 @@ class AuthenticatedRegistries:
             raise RefusedError(401)
         try:
             return await self._get_token(registry, challenge, login)
-        except OutageError:
+        except OutageError:  # an outage says nothing about the password
             raise
         except UnavailableError as error:
             self._failed.put((registry, login), True)
@@ -128,4 +128,4 @@ class AuthenticatedRegistries:
                 "cannot log in to %s, so downloads are anonymous for %.0f s: %s. Check the login in job_auth_file",
                 *(registry, LOGIN_PAUSE_S, error),
             )
-            raise RefusedError(401) from error
+            raise RefusedError(401) from error  # makes `_ask` continue anonymously

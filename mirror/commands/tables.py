@@ -27,6 +27,7 @@ def table_lines(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
             for cell, width, heading in zip(row, widths, headings, strict=True)
         ]
         if coloured:
+            # These are ANSI codes. The headings, in row 0, are bold.
             colours = ["1" if not number else _COLOURS.get(cell, "") for cell in row]
             padded = [f"\x1b[{c}m{p}\x1b[0m" if c else p for p, c in zip(padded, colours, strict=True)]
         yield "  ".join(padded).rstrip()

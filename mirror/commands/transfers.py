@@ -28,6 +28,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
     """Format the result of `mirror.admin.api.views.Views.transfers` as tables."""
+    # `answers` are the responses that the agent is sending, and `fetching` the downloads that requests can share.
     answers, fetching = transfers["answers"], transfers["fetching"]
     if not answers and not fetching:
         yield "no transfers"
@@ -40,6 +41,7 @@ def transfer_lines(transfers: dict[str, Any]) -> Iterator[str]:
                 printable(source_text(each["source"], each["holder"])),
                 printable(each["reader"]) or ("this node" if each["face"] == "client" else "another node"),
                 progress_text(each["bytes"], each["size"]),
+                # The rate counts from the first byte, which was sent after `seconds`.
                 f"{size_text(each['bytes'] / max(each['duration_s'] - each['seconds'], 0.001))}/s",
             ]
             for each in answers

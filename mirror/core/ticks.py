@@ -12,8 +12,9 @@ from gossip.protocol.ticks import next_tick
 
 
 def to_tick(period_s: float) -> float:
-    """Return the seconds until a coming multiple of `period_s` on the wall clock: between half a period and one and a
-    half.
+    """Return how many seconds to sleep in order to wake at a multiple of `period_s` on the wall clock.
+
+    A multiple that is less than half a period away is skipped, so the result is between 0.5 and 1.5 periods.
     """
     now = time.time()
     return next_tick(now, period_s) - now

@@ -1,7 +1,8 @@
 """Watches which images this node's containers use, through containerd's CRI plugin.
 
 Both running and exited containers are included, because the kubelet keeps the images of both. A container refers to its
-image by ID. containerd's image record maps that ID to the root digest, which is the same on all architectures.
+image by an ID, which differs between architectures. containerd's image record maps that ID to the *root* digest: that
+of the index or manifest to which the image's name resolved. The root is the same on all architectures.
 
 The module also reports whether a new container had to wait for its image. The kubelet creates the pod first and then
 pulls what is missing, so the container waited if its image record is newer than its pod.
@@ -124,10 +125,10 @@ class ImagesInUse:
         later.
         """
         roots = {each.name: each.target.digest for each in await containerd.images(self._namespace)}
-        known, self._known = self._known, {}
+        previous, self._known = self._known, {}
         for each in await records.containers():
             with suppress(InvalidReferenceError, KeyError):
-                self._known[each.id] = known.get(each.id) or Use(
+                self._known[each.id] = previous.get(each.id) or Use(
                     image_name(each.image), Digest.parse(roots[each.image])
                 )
         self._pause_s = RETRY_S_MIN
@@ -157,8 +158,8 @@ def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[
         if name := _named(container):
             found.add(Use(name, digest))
         else:  # before Kubernetes 1.30, the CRI reports only the image ID
-            known = names.get(digest, [])
-            found.update(Use(each, digest) for each in [each for each in known if "@" not in each] or known)
+            all_names = names.get(digest, [])
+            found.update(Use(name, digest) for name in [each for each in all_names if "@" not in each] or all_names)
     return frozenset(found)
 
 

@@ -78,14 +78,14 @@ class Provenance:
     at_hand = released.Method("cached_objects.provenance_at_hand")
 
     async def referring(self, repository: Repository, subject: Digest) -> Mapping[Digest, bytes]:
-        """The manifests in the store that refer to another one, and belong to the repository."""
+        """Return the stored referrers of `subject` that came from `repository` and may be served under its name."""
         protection = self._policy().protection
-        provenance = {}
+        referrers = {}
         for digest, data in (await self._store.referring(subject)).items():
             origins = self._with_ports(protection, await self._store.origins(digest))
             if repository in origins and (not protection or self._allows(protection, repository, origins)):
-                provenance[digest] = data
-        return provenance
+                referrers[digest] = data
+        return referrers
 
     async def _check(self, request: Request, digest: Digest) -> None:
         """Raise `NotFoundError` if the origins forbid the request, and `UnavailableError` if they are unreadable."""
@@ -107,13 +107,14 @@ class Provenance:
 
     def _allows(self, protection: Protection, repository: Repository, origins: frozenset[Repository]) -> bool:
         origins = self._with_ports(protection, origins)
-        known = {origin.registry for origin in origins}
-        protected = {registry for registry in known if protection.may_cover(registry)}
+        registries = {origin.registry for origin in origins}
+        protected = {registry for registry in registries if protection.may_cover(registry)}
+        # `keeps` is true for an OCI layout store, whose origins can be trusted. An attacker can add origins in
+        # containerd's store, so they must not include a protected registry other than the requested one.
         if protection.covers(repository.registry):
             return repository in origins and (self._store.keeps or protected <= {repository.registry})
-        # `known > protected`: at least one origin is not protected. `keeps` is true for an OCI layout store, whose
-        # origins can be trusted.
-        return known > protected and (self._store.keeps or not protected)
+        # At least one origin must be unprotected. In containerd's store, all of them must be.
+        return registries > protected and (self._store.keeps or not protected)
 
     def _with_ports(self, protection: Protection, origins: frozenset[Repository]) -> frozenset[Repository]:
         """The origins with the ports that containerd omits."""

@@ -1,4 +1,8 @@
-"""The records of the pushed images that this node holds on disk. Each record pins the blobs of its image.
+"""The pushed images that this node holds on disk.
+
+A *record* maps a name to an image's digest. A record without a digest is a *tombstone*, which says that the name was
+removed. A *copy* is a record with all its objects. Each record in `records` *pins* the blobs of its image, so that they
+are not deleted. A *spare* blob has no pin, and stays for a limited time unless the node needs its space.
 
 An image that loses its tag is not deleted at once. It stays in `replaced` for `REPLACED_S`, or until the node needs the
 space. `mirror.push.collector` may end that period early or give the image a new record. The period is not measured with
@@ -143,7 +147,8 @@ class Directory:
                 await self.files.change(self.files.write_record, stored, self.files.record(record.name))
                 self._supersede(record)
                 try:
-                    # An object may have been found damaged during the write. The record then stays in `broken`.
+                    # An object may have been found damaged during the write. `_sizes_of` then raises, and the record
+                    # stays in `broken`. Otherwise `_hold` moves it to `records`.
                     self.broken[record.name] = record
                     self._sizes_of(sizes)
                     self._hold(stored)
@@ -185,7 +190,10 @@ class Directory:
         self.blobs.sweep()
 
     async def save_names(self, records: list[Record], marks: list[tuple[State, Record]]) -> None:
-        """Write the newest record of every name, and the marks, to disk for the next start. Raises `NoSpaceError`."""
+        """Write the newest record of every name to disk for the next start. Raises `NoSpaceError`.
+
+        The `marks` are written too: facts that every node remembers while an image exists (`mirror.push.catalog`).
+        """
         async with self._writing(None):
             await self.files.change(self.files.write_names, records, marks)
 
@@ -255,7 +263,8 @@ class Directory:
     def _sweep_blobs(self) -> None:
         """Delete unused blobs.
 
-        Those of replaced images are protected first, because a deleted image may have shared them.
+        The blobs of replaced images are marked as spare again first. An image that was just deleted may have shared
+        some of them, and deleting it ended their time.
         """
         for record, until in self.replaced.items():
             self.blobs.keep_spare(self.objects(record), until - self._clock())

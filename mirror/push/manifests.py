@@ -56,7 +56,10 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """An image manifest or an index. `document` is all of its JSON."""
+    """An image manifest or an index.
+
+    `parts` are the objects that it lists, and `document` is all of its JSON. `subject` is set if it is a referrer.
+    """
 
     media_type: str
     parts: tuple[Part, ...]
@@ -89,8 +92,9 @@ class Manifest:
         ]
 
     def as_referrer(self, digest: Digest, size: int) -> dict[str, Any]:
-        """Return this manifest's entry for its subject's list of referrers (distribution-spec 1.1, "Listing
-        Referrers").
+        """Return this manifest's entry for its subject's list of referrers. `digest` and `size` are the manifest's own.
+
+        Source: distribution-spec 1.1, "Listing Referrers".
         """
         artifact_type = self.document.get("artifactType") or (self.document.get("config") or {}).get("mediaType")
         optional = {"artifactType": artifact_type, "annotations": self.document.get("annotations")}
@@ -109,6 +113,7 @@ class _Object(dict[str, Any]):
 def _check_names(value: _Object) -> None:
     """Raise `ValueError` if one of `_FIELDS` is repeated, or differs in case from the specification's spelling."""
     known = [name for name in value.names if name.casefold() in _FIELDS]
+    # The specification spells all of `_FIELDS` in lower case, except for `mediaType`.
     if len(set(known)) < len(known) or any(name not in {*_FIELDS, "mediaType"} - {"mediatype"} for name in known):
         raise ValueError("a field is repeated, or its name has the wrong case")
 

@@ -19,12 +19,14 @@ class Timing:
     retry_s: float = 0.25
     """The first pause after a failed copy. It doubles with each failure."""
     decline_s: float = 30.0
-    """The longest pause after a failed copy, unless the node has so many copies to retry that it has to slow
-    down more.
+    """The longest pause after a failed copy. A node with very many copies to make pauses longer, to limit its
+    retries.
     """
     emptying_s: float = 10.0
-    """How long a node that stops keeping copies waits before it deletes any. It has to exceed the delay of gossip.
-    Otherwise nodes that are drained at the same moment would rely on each other's copies.
+    """How long a node that stops keeping copies waits before it deletes any.
+
+    It has to exceed the delay of gossip. Otherwise nodes that are drained at the same moment would rely on each other's
+    copies.
     """
     confirm_s: float = 60.0
     """How long a push waits for a second copy, in addition to the time that `confirm_bytes_per_s` allows."""
@@ -35,8 +37,9 @@ class Timing:
     joining_s: float = 5.0
     """How long a starting node waits for the records of other members before it trusts its own."""
     restart_s: float = 15.0
-    """How long pushes still wait for a node that keeps copies, after the last such node has gone. It may be
-    restarting.
+    """How long after the last node that keeps copies has gone a push waits for such a node, instead of failing.
+
+    That node may only be restarting.
     """
     orphaned_s: float = 20.0
     """How long a referrer has to be without its subject before a node votes to remove it. It has to exceed the delay of

@@ -1,9 +1,10 @@
 """A DNS cache for registry names, so that unresponsive name servers do not delay every pull.
 
-A request waits up to `ANSWER_S_MAX` for a lookup, which then continues in the background. The request gets the last
-known addresses, or fails if there are none. After a failure the runtime uses its own resolver, which may work.
+A request waits up to `ANSWER_S_MAX` for a lookup. If the lookup ends in that time, the request gets its addresses or
+its error. Otherwise the lookup continues in the background, and the request gets the last known addresses. If there are
+none, the request fails, and the runtime then uses its own resolver, which may work.
 
-Once a lookup has been too slow, further requests for that name do not wait for it at all.
+Once a lookup has been too slow, further requests for that name do not wait at all until that lookup has ended.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Downloads a large blob over several connections, because cloud registries limit the rate of each one.
 
-The reader sees one ordered body. A download starts as a *stream*: the single response that the client asked for. When
-`mirror.upstream.ramp` wants more connections, they fetch *ranges* ahead of the stream into memory.
+The reader sees one ordered body. A download starts as a *stream*: the single response that the client asked for. The
+*ramp* (`mirror.upstream.ramp`) decides from the measured rates how many connections to use. Further connections fetch
+*ranges*, later parts of the blob, into memory. The stream continues until it reaches the first range.
 
 | event | the download |
 |---|---|
@@ -10,10 +11,12 @@ The reader sees one ordered body. A download starts as a *stream*: the single re
 | a range lags far behind the others | requests the rest of that range again, on another connection |
 | all ranges together are slower than the stream was | drops them, and continues in one stream |
 | a range fails | drops the later ranges, and continues in one stream from there |
-| a 429, or an ignored, changed or late range | continues in one stream; that registry gets no ranges for `REFUSED_S` |
+| the server *refuses* a range | continues in one stream; that registry gets no ranges for `REFUSED_S` |
 | a stream fails | raises, and `mirror.core.content.resuming` finds another source |
 
-So if a server cannot serve ranges, only the range request is wasted, and the original stream continues.
+A server refuses a range if it responds with 429, ignores the range, sends other bytes, or holds the first range back
+for `LATE_S`. The stream stays open until the first range has begun with the right bytes. So if a server cannot serve
+ranges at all, only the range requests are wasted.
 
 Ranges are cheap for a blob store or a CDN. But a registry or cache that serves blobs itself may read the whole blob, or
 check a password, for each range. The agent cannot measure that load, so `Downloads.should_split` decides from the
@@ -166,7 +169,8 @@ class Downloads:
         """
         held = self._reserved.setdefault(body, 0)
         share = MEMORY_BYTES // len(self._reserved)
-        # Ranges end out of order, so the share has to hold more of them than there are connections.
+        # Divide the share among more ranges than there are connections. A range that ends early keeps its memory until
+        # the reader gets to it, while its connection already fetches the next one.
         size = min(wanted, max(RANGE_BYTES_MIN, share // (connections + 1 + connections // 8)))
         if size > min(share - held, self.free_bytes):
             return 0
@@ -252,12 +256,12 @@ class ParallelBody:
             async for chunk in chunks:
                 self._count(len(chunk))
                 if self._ranges and self._position + len(chunk) > self._ranges[0].positions.start:
-                    first = self._ranges[0].positions.start
-                    overlap += chunk[max(0, first - self._position) :]
+                    range_start = self._ranges[0].positions.start
+                    overlap += chunk[max(0, range_start - self._position) :]
                     if len(overlap) >= OVERLAP_BYTES:
                         if await self._continues(self._ranges[0], overlap[:OVERLAP_BYTES]):
                             self._close_stream()
-                            yield chunk[: max(0, first - self._position)]
+                            yield chunk[: max(0, range_start - self._position)]
                             return
                         overlap = b""
                 yield chunk
@@ -267,7 +271,11 @@ class ParallelBody:
         self._stream = self._measured(await self._url.open_stream(range(self._position, self._stop), delay_s))
 
     async def _continues(self, first: _Range, overlap: bytes) -> bool:
-        """Whether the first range can replace the stream. If not, all ranges are dropped."""
+        """Whether the first range can replace the stream. If not, all ranges are dropped.
+
+        `overlap` has the stream's bytes from the position at which that range begins. The range must begin with the
+        same bytes.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(LATE_S):
                 while first.received < OVERLAP_BYTES and not first.has_ended:
@@ -340,10 +348,12 @@ class ParallelBody:
             return
         size = int(self._ramp.rate / connections * max(RANGE_S, RANGE_LATENCIES * self._url.latency_s))
         for _ in range(connections - running):
-            lead = max(size, RANGE_BYTES_MIN) if self._stream else 0  # the stream goes on while the range connects
-            start = self._ranges[-1].positions.stop if self._ranges else self._position + lead
+            # The stream goes on while the first range connects, so that range starts some way ahead of it.
+            head_start = max(size, RANGE_BYTES_MIN) if self._stream else 0
+            start = self._ranges[-1].positions.stop if self._ranges else self._position + head_start
             left = self._stop - start
-            if left <= (0 if self._ranges else lead):
+            # Stop at the end of the blob. A first range is not worth starting for a short rest either.
+            if left <= (0 if self._ranges else head_start):
                 return
             wanted = max(RANGE_BYTES_MIN, min(size, left // connections))  # so that all connections end together
             if not (length := self._downloads.reserve(self, min(left, wanted), connections)):

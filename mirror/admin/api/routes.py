@@ -246,7 +246,10 @@ def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
 
 
 def answer_part(own_part: Callable[[str, Digest], Part]) -> Answer:
-    """The handler that reports this node's progress with an object to another node that is running `skvaller herd`."""
+    """The handler that reports this node's progress with an object to other nodes.
+
+    The peer listener serves it as `/-/herd` (`mirror.p2p.coordination.rollout_view`).
+    """
 
     async def answer(query: QueryParams) -> object:
         return own_part(*read_object(query))

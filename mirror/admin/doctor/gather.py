@@ -96,14 +96,19 @@ async def gather(places: DoctorPaths) -> NodeFacts:
     socket = places.socket or Path((agent or {}).get("containerd_socket") or DEFAULT_SOCKET)
     version = await ask_version(socket)
     config, config_error = _read_config(places.config, version)
-    read = config.config_path if config else ()
+    configured_dirs = config.config_path if config else ()
     # A pod cannot always see containerd's configuration, but the chart passes the directories to the agent.
-    assumed = None if config else os.environ.get("SKVALLER_REGISTRIES_DIR")
-    certs_dir = places.certs_dir or Path(":".join(map(str, read)) or assumed or DEFAULT_CONFIG_PATH)
-    advice = _advise(places.config, version, places.certs_dir or split(certs_dir)[0]) if config and not read else ""
+    chart_dirs = None if config else os.environ.get("SKVALLER_REGISTRIES_DIR")
+    certs_dir = places.certs_dir or Path(":".join(map(str, configured_dirs)) or chart_dirs or DEFAULT_CONFIG_PATH)
+    # containerd reads hosts.toml files only if its configuration names their directory. If it does not, say how to.
+    advice = (
+        _advise(places.config, version, places.certs_dir or split(certs_dir)[0])
+        if config and not configured_dirs
+        else ""
+    )
     hosts = _read_hosts(certs_dir)
     runtime, probe = await _ask_runtime(socket, None if agent is None else places.agent_url, hosts)
-    seen = await _ask_reach(places.agent_url) if agent is not None else {}
+    connectivity = await _ask_reach(places.agent_url) if agent is not None else {}
     questions = ("same-registries", "pushed", "disks", "private-images")
     answers = await asyncio.gather(*(_ask_more(places.agent_url, agent, each) for each in questions))
     same, pushed, disks, private = answers
@@ -117,7 +122,7 @@ async def gather(places: DoctorPaths) -> NodeFacts:
         config_error=config_error,
         config_path_advice=advice,
         certs_dir=certs_dir,
-        combined_dir=combined_path(read).is_dir(),
+        combined_dir=combined_path(configured_dirs).is_dir(),
         hosts=hosts,
         probe=probe,
         podman=_read_podman(drop_in(places.registries_conf)),
@@ -129,7 +134,7 @@ async def gather(places: DoctorPaths) -> NodeFacts:
         pushed=pushed,
         unprotected=private.get("unprotected", {}),
         full_directories=tuple(disks.get("full", ())),
-        **(seen or await _probe_members(agent or {})),
+        **(connectivity or await _probe_members(agent or {})),
     )
 
 
@@ -147,8 +152,9 @@ async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
 
 
 def _reload_in_s(agent: Agent) -> float:
-    """Return how long to wait until the agent has noticed the latest edit of its settings file; 0 or less for
-    no wait.
+    """Return how many seconds to wait until the agent has noticed the latest edit of its settings file.
+
+    The result is 0 or less if no wait is needed.
     """
     try:
         age_s = time.time() - Path(agent["settings"]["file"]).stat().st_mtime if agent["settings"]["file"] else RELOAD_S
@@ -214,8 +220,10 @@ async def _probe(
 
     The runtime asks its mirrors before the registry, so the result is usually known before the pull fails.
 
-    Without an agent or a `_default` directory, the pull cannot show whether the mirror is used. The function still
-    waits briefly for it, because the pull's error reveals a missing CRI plugin.
+    The pull names a registry that does not exist, so only the hosts.toml in `_default`, which applies to all registries
+    without their own, can send it to the agent. Without that directory or without an agent, the pull cannot show
+    whether the mirror is used. The function still waits briefly for it, because the pull's error reveals a missing CRI
+    plugin.
     """
     if agent_url is None or (hosts is not None and not any(file.directory == DEFAULT_DIRECTORY for file in hosts)):
         await asyncio.wait([pull], timeout=PROBE_S_STEP)

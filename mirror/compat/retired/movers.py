@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Mover:
-    """Sends a body to a client in a background task.
+    """Sends a body to a client in a background task. The argument `source_s` is accepted for compatibility and ignored.
 
     The future `done` resolves to "" if all bytes were sent, or to the reason why the source ended early. It raises
     `ClientGoneError` if the client disconnected.
@@ -75,7 +75,10 @@ class Mover:
 
 
 class FileMover(Mover):
-    """Sends the bytes of `file` at `positions`. `more` is accepted for compatibility and ignored."""
+    """Sends the bytes of `file` at `positions`.
+
+    `is_kept` returns whether those bytes are still in the file. `more` is accepted for compatibility and ignored.
+    """
 
     def __init__(
         self,

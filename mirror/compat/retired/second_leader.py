@@ -1,11 +1,13 @@
 """Lets a leader switch from the registry to another leader that downloads the same object.
 
 On saturated links a coordinator may respond so late that the node asks the next coordinator in rank, which does not
-know the leader yet. Two nodes then fetch the same object from the registry. Each learns of the other, its rival, when
+know the leader yet. Two nodes then fetch the same object from the registry. Each learns of the other, its *rival*, when
 it renews its lease.
 
 Each node keeps its registry connection until it has bytes from its rival, so a failed attempt to switch loses nothing.
-A node reads nothing from the registry during an attempt. So if both try at once, only the node that is behind succeeds.
+
+The two nodes cannot both switch and then wait for each other. A node reads nothing from the registry during an attempt.
+So if both try at once, the node that is ahead asks for bytes that its rival does not get, and its attempt fails.
 
 The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """

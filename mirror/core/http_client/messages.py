@@ -62,9 +62,9 @@ class ResponseParser:
         self._head = bytearray()
         self._chunks: list[bytes] = []
         self._body_bytes = 0
-        self._overhead = 0
+        self._overhead = 0  # the length of the current run of non-body bytes, which `head_bytes_max` limits
         self._is_chunked = False
-        self._is_ambiguous = False
+        self._is_ambiguous = False  # whether the head has both a Content-Length and chunked encoding
         self._failure: OSError | None = None
         self._llhttp = httptools.HttpResponseParser(self)
         # Real servers violate the grammar in these ways, and none of the violations makes the end of a body uncertain.

@@ -1,16 +1,20 @@
 """Shows a rollout: which node downloads a blob from which, and how far each is.
 
-A node knows only its own uploaders and its *readers*, the members that download from it. So a *survey* asks this node,
-the blob's coordinators and some holders, and then the members that their answers name. The request goes to the peer
+A member's *part* is its own report of what it is doing with the blob (`messages.Part`). It knows only its own uploaders
+and its *readers*, the members that download from it. So a *survey* collects the parts of this node, the blob's
+coordinators and some holders, and then those of the members that these parts name. The request goes to the peer
 listener, with a MAC as for content:
 
-    GET /-/herd?digest=sha256:...&registry=docker.io    the member's `messages.Part`, as JSON
-
-The same request has two other uses. It asks relays for the origins of suspect bytes (`mirror.p2p.peers.quarantine`),
-and it asks neighbours in a chain for their progress (`mirror.p2p.coordination.layer_order`).
+    GET /-/herd?digest=sha256:...&registry=docker.io    the member's part, as JSON
 
 A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `SURVEY_S_MAX`. A node
 starts at most one survey every `SURVEY_INTERVAL_S`, however many clients watch.
+
+`mirror.p2p.peers.quarantine` uses the same request to trace bytes that may be wrong. It needs their *origins*, the
+holders or the registry that first sent them. To learn those, this node asks the *relays*, which here are the members
+that passed the bytes on while they were still downloading them.
+
+`mirror.p2p.coordination.layer_order` uses the request to learn the progress of this node's neighbours in a chain.
 """
 
 from __future__ import annotations
@@ -111,6 +115,7 @@ class Parts:
                 if (gaps := transfer.gaps) and gaps.last_source and not gaps.in_order:
                     part.in_pieces = tuple(sorted({*gaps.sources.values(), gaps.last_source}))
                 return part
+        # No transfer is running, but the blob may be passing straight through to the runtime.
         for entry in responses:
             part.size = entry.size or 0
             if entry.face == "client" and entry.source in {"peer", "peer_in_flight", "upstream"} and not part.held:
@@ -137,9 +142,10 @@ class HerdWatch:
         `unasked` counts the listed nodes that the survey's limits left unasked. `nodes` is sorted by name. Each entry
         has the node's `name` and `zone`, `taking`, `held` and `done` as in `Part`, and these keys:
 
-        - `giver`: the node's uploader, or "" for the registry or none.
+        - `giver`: the node's uploader, or "" for the registry, or if none is known.
         - `in_pieces`: the members that are sending it pieces.
-        - `answers`: false if the node did not answer or was not asked. Only its uploader is then known.
+        - `answers`: false if the node did not answer or was not asked. It is then listed only because another node
+          named it as a reader or an uploader, and its progress is unknown.
         """
         async with self._surveying:
             loop = asyncio.get_running_loop()
@@ -152,7 +158,11 @@ class HerdWatch:
             return self._result
 
     async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
-        """Return a blob's origins according to its `relays` and the relays that they name, and whether all answered."""
+        """Ask the `relays` of a blob, and the relays that they name in turn, for the blob's origins.
+
+        Returns the origins, and whether that set is complete. It is incomplete if a relay did not answer, named no
+        origin, or was not asked within `ROUNDS_MAX` rounds.
+        """
         path = _path(registry, digest)
         origins, asked, all_answered = set[str](), {self._me.name}, True
         for _ in range(ROUNDS_MAX):
@@ -167,7 +177,10 @@ class HerdWatch:
         return origins, all_answered and relays <= asked
 
     async def part_of(self, name: str, registry: str, digest: Digest) -> Part | None:
-        """One member's part; None if it does not answer, which does not affect its health."""
+        """Request one member's part, even if the member counts as down. Returns None if it does not answer.
+
+        A failure does not count against the member's health.
+        """
         return await self._ask(name, _path(registry, digest), anyway=True)
 
     async def _survey(self, registry: str, digest: Digest) -> dict[str, Any]:

@@ -45,8 +45,9 @@ class Search:
 
     - `zone`: the zone to search in, or None for any zone.
     - `waited_s`: how long the request has already waited, which earns it extra upload slots.
-    - `ask_uploader`: lets the download's watcher ask the peer whether it is too slow.
-    - `progress`, `referred`: copied from the coordinator's answer (`mirror.p2p.coordination.messages.Follow`).
+    - `ask_uploader`: a function that asks the sending peer whether it is too slow.
+    - `progress`: the coordinator reported that the leader is receiving bytes that this node lacks, or has finished.
+    - `referred`: the coordinator sent this node to an earlier follower instead of the leader.
 
     The search records:
 
@@ -84,6 +85,8 @@ class RankingInputs:
 
 @dataclass(frozen=True, slots=True)
 class _Report:
+    """A holder's last report of its load: its uploads to `others` than this node, its upload slots, and the time."""
+
     others: int
     slots: int
     at: float

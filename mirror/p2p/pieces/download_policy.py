@@ -1,5 +1,9 @@
 """Decides which member a node asks for pieces, when it asks, and how long a piece may take.
 
+A node does not ask for a particular piece. It sends the set of pieces that it wants to one *participant*, a member that
+takes part in the same exchange. That member picks a piece and sends it, or *refuses* by responding without one. After a
+refusal the node pauses before its next request.
+
 The *allowance* is the time that an agent adds to its deadlines while its own event loop lags
 (`mirror.p2p.peers.health`).
 """
@@ -18,7 +22,7 @@ if TYPE_CHECKING:
 DOWNLOADS_MAX: Final = 6
 """How many pieces a node downloads at a time. More make a rollout a little faster, and cost more CPU."""
 CONTACTS_MAX: Final = 32
-"""The maximum number of participants that a node remembers, and also of offers."""
+"""The maximum number of participants that a node remembers. The same limit applies to their offers (`Contacts`)."""
 OFFER_S: Final = 0.5
 """How long an offer (see `Contacts`) is valid. After that, another node has probably taken the free upload slot."""
 PAUSE_S: Final = 0.032
@@ -136,8 +140,8 @@ class Pace:
     def overdue_at(self, arrival: Arrival, now: float) -> float:
         """Return the time at which an arriving piece becomes overdue, or at which to check it again.
 
-        A nearly complete piece gets more time. Abandoning it would also interrupt all nodes to which this node forwards
-        it.
+        A nearly complete piece gets its usual download time once more. Abandoning it would also interrupt all nodes to
+        which this node forwards it.
         """
         usual_s = self.seconds(arrival.size)
         if usual_s is None:
@@ -182,7 +186,11 @@ class Downloader:
         self._first += names
 
     def whom(self, now: float, wanted: Sequence[tuple[Hashable, Wanted]] = ()) -> str | float:
-        """Return the name of the member to ask now, or else the time at which to call this method again."""
+        """Return the name of the member to ask now, or else the time at which to call this method again.
+
+        The members from `ask_first` come first, then those that have just sent a piece. All others are asked only after
+        the pause: a member that offered one of the `wanted` pieces, or else a random one.
+        """
         if preferred := self._first or self._served:
             return preferred.pop()
         if now < self._next_at:

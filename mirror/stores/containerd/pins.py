@@ -164,7 +164,8 @@ class Pins:
         while True:
             self._woken.clear()
             await self._apply_events()
-            # Released pins free their space only after the garbage collection, so do not measure again before it.
+            # `freed` is true from the moment pins are dropped until containerd has collected their garbage. The disk
+            # shows the space only after that, so measuring earlier would drop further pins.
             freed = freed or await self._make_space()
             wanted = self._pinned.in_order()
             if not all([await lease.step(wanted) for lease in leases]):
@@ -187,22 +188,24 @@ class Pins:
         except OSError:
             return False
         self._pinned.bytes_max = disk.bytes_of(self._bytes_max)  # a disk can grow
-        # Bytes to free: `missing` for rule 3, `over_gc` for rule 2, `wanted` for rule 1. Negative means none.
-        missing = -self._guard.available(disk, FREE_SHARE_MIN).bytes
+        # The bytes to free: `below_free_min` for rule 3, `over_gc` for rule 2, and `into_headroom` for rule 1. A
+        # negative number means none.
+        below_free_min = -self._guard.available(disk, FREE_SHARE_MIN).bytes
         over_gc = self._bytes_over_image_gc(disk)
-        wanted = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)
+        into_headroom = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)
         # Rule 3 runs first, then rules 1 and 2. The bytes that one rule frees count towards the next.
-        oldest = self._pinned.pop_oldest(missing)
-        oldest += self._pinned.pop_oldest(wanted - _size(oldest), spare=disk.bytes_of(NEWEST))
-        oldest += self._pinned.pop_oldest(over_gc - _size(oldest), before=time.time() - FRESH_S)
+        dropped = self._pinned.pop_oldest(below_free_min)
+        dropped += self._pinned.pop_oldest(into_headroom - _size(dropped), spare=disk.bytes_of(NEWEST))
+        dropped += self._pinned.pop_oldest(over_gc - _size(dropped), before=time.time() - FRESH_S)
         reason = f"containerd's disk is nearly full ({self._guard.describe(disk, FREE_SHARE_MIN)})"
-        if over_gc > -self._guard.available(disk).bytes and missing <= 0:
+        # Name the image threshold instead if it is the tighter limit, unless the disk is below `disk_free_min`.
+        if over_gc > -self._guard.available(disk).bytes and below_free_min <= 0:
             reason = f"containerd's disk is close to kubelet_image_gc_percent ({self._image_gc_percent} %)"
-        self._disk_full_reason = reason if missing > _size(oldest) else ""
-        if oldest:
-            _log.info("released %d MB of pinned layers: %s", _size(oldest) // 1_000_000, reason)
-            self._note_dropped(oldest, reason)
-        return bool(oldest)
+        self._disk_full_reason = reason if below_free_min > _size(dropped) else ""
+        if dropped:
+            _log.info("released %d MB of pinned layers: %s", _size(dropped) // 1_000_000, reason)
+            self._note_dropped(dropped, reason)
+        return bool(dropped)
 
     def _bytes_over_image_gc(self, disk: Disk) -> int:
         """Return how many bytes must be freed so that the kubelet deletes no images. Negative means spare space."""
