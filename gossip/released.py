@@ -38,17 +38,21 @@ class FormerPaths(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         """Copy the successor's names into the former module, so that `dir()` and `import *` find them."""
-        former, now = module.__name__, import_module(self._modules[module.__name__])
-        # A package keeps its own name, because Python looks for its modules below that name.
-        name = former if hasattr(module, "__path__") else now.__name__
+        former, successor = module.__name__, import_module(self._modules[module.__name__])
+        # A plain module only stands in for its successor, so it reports the successor's `__name__`. A package must keep
+        # the former name, because Python looks for its submodules below that name.
+        name = former if hasattr(module, "__path__") else successor.__name__
         vars(module).update(__getattr__=self.names_of(former), __name__=name)
-        for name, value in list(vars(now).items()):
+        for name, value in list(vars(successor).items()):
             path = f"{former}.{name}"
             if path in self._modules:
-                # Importing a module binds its name in the package. Do that first, so that a function of that name wins.
+                # The name is also that of a former submodule. The first import of a submodule binds it in its package,
+                # and would overwrite a function of the same name that is copied below. So import it now.
                 import_module(path)
-                if isinstance(value, ModuleType) or not hasattr(now, "__path__"):
+                # The submodule keeps the name, unless the successor is a package that exports something else under it.
+                if isinstance(value, ModuleType) or not hasattr(successor, "__path__"):
                     continue
+            # A name in `_names` is not copied, so that `__getattr__` finds it at its new place.
             if (name == "__all__" or not name.startswith("__")) and path not in self._names:
                 vars(module)[name] = value
 
@@ -60,8 +64,8 @@ class FormerPaths(MetaPathFinder, Loader):
                 raise AttributeError(name)
             if f"{former}.{name}" not in self._names and former not in self._modules:
                 raise AttributeError(f"module {former!r} has no attribute {name!r}")
-            module, _, now = self._names.get(f"{former}.{name}", f"{self._modules.get(former)}.{name}").rpartition(".")
-            return getattr(import_module(module), now)
+            module, _, new = self._names.get(f"{former}.{name}", f"{self._modules.get(former)}.{name}").rpartition(".")
+            return getattr(import_module(module), new)
 
         return find
 

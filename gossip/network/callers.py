@@ -30,7 +30,7 @@ class Callers:
 
     - `port` is the socket's port.
     - `refused` is called with the IP address of each refused client, or with "" if the address is unknown.
-    - `is_member` returns whether a member has an address. A handshake that a member abandons is not reported.
+    - `is_member` returns whether an address belongs to a member. A handshake that a member abandons is not reported.
     """
 
     def __init__(

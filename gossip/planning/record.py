@@ -18,7 +18,10 @@ else:
     __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
 WHEN: Final = ("quiet", "roll-out", "partition", "later")
-"""The phases of a run by which the latencies of changes are grouped."""
+"""The phases by which the latencies of changes are grouped. A *change* is a tracked update of one node's keys.
+
+"quiet" lasts until the first event or the rollout. "later" is any time after that outside a rollout or a partition.
+"""
 ECHO_S: Final = 1.0
 """The time after a rollout in which changes still count as part of it, because nodes are still batching and forwarding.
 """
@@ -33,7 +36,11 @@ no running node is hidden. If a node is hidden again within this time, the parti
 class DeathOutcome:
     """The detection times for the nodes of one `Death`.
 
-    `victims` names the failed nodes. `seen` has the victims that some running node does not hide yet.
+    - `victims` names the failed nodes, and `seen` has those that some running node does not hide yet.
+    - `suspected_at` is when a node first suspected a victim, and `hidden_first_at` when a node first hid one.
+    - `hidden_everywhere_at` is when a victim last left `seen`. It is final only once `seen` is empty.
+
+    A time is `inf` until its event has happened.
     """
 
     death: Death
@@ -58,7 +65,11 @@ class DeathOutcome:
 
 @dataclass(slots=True)
 class PartitionOutcome:
-    """The measurements for one partition."""
+    """The measurements for one partition.
+
+    - `healed_at` is when, after the partition's end, no running node hid another any more. It is `inf` until then.
+    - `hidden_within_max` is the largest number of pairs of nodes on the same side in which one hid the other.
+    """
 
     partition: Partition
     healed_at: float = inf
@@ -67,7 +78,13 @@ class PartitionOutcome:
 
 @dataclass(slots=True)
 class SecondStats:
-    """The measurements for one second."""
+    """The measurements for one second.
+
+    - `bytes_in` and `messages_in` are what a node received on average, and `bytes_in_max` is the most for one node.
+    - `hidden_pairs` is the largest number of pairs of nodes that could reach each other, but in which one hid the
+      other.
+    - `accusations` counts the false suspicions of running nodes.
+    """
 
     bytes_in: float
     bytes_in_max: float
@@ -79,7 +96,8 @@ class SecondStats:
 class Record:
     """The measurements of one run. Times are seconds since the start of the scenario.
 
-    `fates` has the outcome of each `Death`, and `scars` the outcome of each `Partition`.
+    `fates` has the outcome of each `Death`, and `scars` the outcome of each `Partition`. `false_downs` counts how often
+    a running node was declared DOWN, other than across a partition.
     """
 
     def __init__(self, scenario: Scenario, model: str) -> None:
@@ -104,12 +122,13 @@ class Record:
         the current or last partition.
         """
         self._hidden_pairs = max(self._hidden_pairs, pairs)
+        # Only the latest partition, if there is one, is still being watched.
         for outcome in self.scars[-1:]:
-            over_s = self.elapsed_s - outcome.partition.at_s - outcome.partition.for_s
-            if over_s > WATCH_S and outcome.healed_at < inf:
+            since_end_s = self.elapsed_s - outcome.partition.at_s - outcome.partition.for_s
+            if since_end_s > WATCH_S and outcome.healed_at < inf:
                 return
             outcome.hidden_within_max = max(outcome.hidden_within_max, within)
-            if over_s >= 0:
+            if since_end_s >= 0:
                 outcome.healed_at = inf if pairs else min(outcome.healed_at, self.elapsed_s)
 
     def second(self, bytes_in: Sequence[int], messages_in: int) -> None:

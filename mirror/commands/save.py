@@ -102,7 +102,8 @@ def _is_descriptor(path: Path) -> bool:
 def _links(path: Path) -> list[Path]:
     """Return `path`, followed by each target in its chain of symbolic links.
 
-    Links in the directory part are not resolved, because /proc/PID/root would resolve to this process's own root.
+    Links in the directory part are not resolved. For example, /proc/PID/root leads into another container, but reads as
+    "/", so the resolved path would name a file of this process instead.
     """
     paths = [path]
     while paths[-1].is_symlink() and len(paths) <= LINKS_MAX:

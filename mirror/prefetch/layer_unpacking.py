@@ -1,5 +1,7 @@
 """Unpacks the layers of an image in order, each as soon as it has arrived, as containerd's own pull does.
 
+A *job* is the prefetch of one image. A *snapshot* is the directory tree into which containerd unpacks a layer.
+
 A pod that wants the same image should wait for the layer that is being unpacked, rather than unpack it again. Two
 mechanisms make its pull wait:
 
@@ -36,7 +38,11 @@ grow while it is flushed, which can take minutes for many gigabytes.
 
 
 class LayerUnpacking:
-    """Creates the snapshots of one image in each of the `snapshotters`, under a `lease`."""
+    """Creates the snapshots of one image in each of the `snapshotters`.
+
+    `lease` names the containerd lease that keeps them from garbage collection. `control` pauses the job, and signals
+    when a pod wants the image.
+    """
 
     def __init__(self, unpacker: Unpacker, snapshotters: Collection[str], lease: str, control: JobControl) -> None:
         self._unpacker = unpacker
@@ -76,6 +82,7 @@ class LayerUnpacking:
         locking = asyncio.ensure_future(lock_config())
         try:
             usage, stalled_s = await self._unpacker.usage(), 0.0
+            # Give up when the snapshot has not changed for longer than a slow disk would need to flush it.
             while stalled_s <= usage.size / FLUSH_BYTES_PER_S_MIN:
                 await asyncio.sleep(STALL_S)
                 before, usage = usage, await self._unpacker.usage()

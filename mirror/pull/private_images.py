@@ -85,6 +85,7 @@ class PrivateImages:
         The result has at most one repository for each registry that is still unprotected.
         """
         if pending := [task for task in self._checks.values() if not task.done()]:
+            # Wake the checks that wait for their delay. Later checks get a new event, so that they wait as usual.
             hurry, self._hurry = self._hurry, asyncio.Event()
             hurry.set()
             await asyncio.wait(pending, timeout=CHECK_S_MAX)
@@ -109,14 +110,15 @@ class PrivateImages:
             self._checks[repository] = asyncio.create_task(self._check(anonymous, delay_s, self._hurry))
 
     def _is_open(self, registry: str) -> bool:
-        """Whether a registry is unprotected only because the operator has not decided."""
+        """Whether a registry is *open*: it is not protected, and the operator has not set `authorize` for it."""
         policy = self._policy()
         return not policy.is_protected(registry) and not policy.of(registry).authorize_is_set
 
     def _needs_check(self, registry: str) -> bool:
-        """Whether a registry is open, has no known private repository yet, and has no other mirrors.
+        """Whether a registry is open, has no known private repository yet, and is contacted directly.
 
-        A registry behind a cache is not checked, because the agent must not bypass the cache and may be unable to.
+        If the operator has configured mirrors for it, such as a company cache, it is not checked. The check would have
+        to bypass them, which is unwanted and may be impossible.
         """
         return registry not in self._found and self._is_open(registry) and not self._upstream.has_mirrors(registry)
 

@@ -1,4 +1,8 @@
-"""Downloads the objects of a pushed image that this node lacks."""
+"""Downloads the objects of a pushed image that this node lacks.
+
+A *record* maps a name to a pushed image. An *offer* is a record with version 0, whose push is not committed yet. A
+*holder* here is a node that has an object in its push directory, which is separate from the store of its runtime.
+"""
 
 from __future__ import annotations
 
@@ -101,13 +105,16 @@ class Fetcher:
     async def gather_record(self, record: Record, pin: Callable[[Digest], None]) -> Collection[Digest]:
         """Fetch the objects of a record or an offer, and return their digests. Raises what `gather` raises.
 
-        They come from the holders. If that fails for a record, they come from nodes that have pulled the image.
+        The objects come from the holders. If that fails, a second attempt also uses the stores of nodes that have
+        pulled the image. An offer gets no second attempt, because a push must not get access to blobs that were never
+        pushed. A record without a digest marks a removed name, and has no objects.
         """
         if record.digest is None:
             return ()
         repository, root = record.name.repository, record.digest
         may_repair = bool(record.version) and self._is_in_a_runtime(root)
         for from_runtimes in (False, True) if may_repair else (False,):
+            # The error of the first attempt is ignored only if a second attempt follows.
             with suppress(*(NotFoundError, UnavailableError) if may_repair and not from_runtimes else ()):
                 sizes = await self.gather(repository, root, pin, partial=True, from_runtimes=from_runtimes)
                 # `partial` skips the platforms that no node has, so check that all pushed ones were found.
@@ -124,7 +131,10 @@ class Fetcher:
         return self._runtimes is not None and (self._node.holds(key) or bool(self._node.holders(key, 1)))
 
     async def _fetch(self, request: Request, from_runtimes: bool) -> None:
-        """Download a blob unless it is already here. Concurrent calls for the same blob wait for one download."""
+        """Download a blob unless it is already here. Concurrent calls for the same blob wait for one download.
+
+        Up to `SOURCES_MAX` attempts are made. Each excludes the nodes whose earlier responses failed.
+        """
         digest = request.digest
         while (other := self._fetching.get(digest)) is not None:
             await other.wait()

@@ -1,8 +1,10 @@
 """Serves the pushed blobs of this node, and finds the damaged ones.
 
 A blob is hashed again when it is read, if its file has changed or was last hashed more than `CHECKED_S` ago. `scrub`
-hashes all blobs. A damaged blob is deleted, and the copies that need it are marked as broken. The node then no longer
-counts as their holder, so ordinary replication repairs them.
+hashes all blobs.
+
+A damaged blob is deleted, and this node's copies of the images that need it are marked as broken. The node then no
+longer counts as a holder of those images, so ordinary replication repairs them.
 """
 
 from __future__ import annotations
@@ -97,10 +99,10 @@ class Reader:
             await self._check(digest, SCRUB_BYTES_PER_S)
 
     async def _check_before_serving(self, digest: Digest, size: int, status: os.stat_result) -> None:
-        """Check a blob's size, and hash it if that is due. Raises `NotFoundError` if damage is found in time.
+        """Check a blob's size, and hash it if that is due. Raises `NotFoundError` if damage is found before serving.
 
-        A small blob is hashed before it is served, and a large one while it is served. A client that receives wrong
-        bytes notices the wrong digest, and its retry is served from another node's copy.
+        A small blob is hashed before it is served, and a large one while it is served. So a client may receive the
+        wrong bytes of a large blob. It notices the wrong digest, and its retry is served from another node's copy.
         """
         if status.st_size != size:
             raise self._damaged(digest)
@@ -118,17 +120,20 @@ class Reader:
 
     async def _check(self, digest: Digest, bytes_per_s: int = 0) -> None:
         """Hash a blob, and delete it if it is damaged. `bytes_per_s` limits the rate, unless it is 0."""
-        hashed, stamp = hashlib.new(digest.algorithm), self._blobs.hashed.get(digest)
+        hasher, entry_at_start = hashlib.new(digest.algorithm), self._blobs.hashed.get(digest)
         try:
             for start in range(0, self._blobs.sizes.get(digest, 0), HASH_BYTES):
-                size = await self._files.run(_hash_part, self._files.blob(digest), start, hashed.update)
+                size = await self._files.run(_hash_part, self._files.blob(digest), start, hasher.update)
+                # A small read counts as a tenth of a full one, so that many small files are also read slowly.
                 await asyncio.sleep(max(size, HASH_BYTES // 10) / bytes_per_s if bytes_per_s else 0)
         except OSError as error:
-            if error.errno not in {errno.ENOENT, errno.EIO}:  # a lack of memory or descriptors says nothing of the file
+            # A missing or unreadable file fails the comparison below. Other errors, such as a lack of memory or
+            # descriptors, say nothing about the file.
+            if error.errno not in {errno.ENOENT, errno.EIO}:
                 return
-        # If the stamp has changed, either a new upload has replaced the file or a newer check has started. This result
-        # is then outdated.
-        if hashed.hexdigest() != digest.hex and self._blobs.hashed.get(digest) is stamp:
+        # The blob's entry in `hashed` is replaced when a new upload replaces the file, or when a newer check starts. In
+        # both cases this result is outdated, and must not delete the blob.
+        if hasher.hexdigest() != digest.hex and self._blobs.hashed.get(digest) is entry_at_start:
             self._damaged(digest)
 
     @contextmanager

@@ -1,11 +1,15 @@
 """Requests more of a blob from the URL that served its first bytes.
 
-Most registries redirect to a signed URL in a blob store. That URL is reused, so the registry itself sees one request
-for a layer, and one more each time that the URL expires.
+A large blob may be downloaded as many ranges (`mirror.upstream.ramp`). Most registries redirect to a signed URL in a
+blob store. That URL is reused for the ranges, so the registry itself sees only one request for a layer.
 
-If the client's token has expired as well, the agent tries an anonymous token. For a private image that fails, and only
-the runtime can log in again (`mirror.core.content.resuming`). So if a token states its expiry, the download stops using
-ranges shortly before then, and requests the whole rest in one response (a *stream*).
+When the URL expires, the agent asks the registry for a new one, with the client's token. If that token has expired as
+well, the agent tries an anonymous token. For a private image that fails, and only the runtime can log in again
+(`mirror.core.content.resuming`).
+
+To avoid that failure, the download stops using ranges shortly before both the URL and the token have expired. It
+requests the whole rest in one response (a *stream*), which continues after they expire. This is possible only if the
+token states its expiry.
 
 Source: RFC 9110 section 14 (range requests).
 """
@@ -75,12 +79,15 @@ class BlobUrl:
         self._ask_registry = ask_registry
         self._get_token = get_token
         self._renewing = asyncio.Lock()
-        self._unused_urls = 0  # how many URLs in a row were replaced before they could be reused
+        self._unused_urls = 0  # how many URLs in a row the server refused, without a successful request in between
 
     @property
     def is_reusable(self) -> bool:
-        """Whether further requests are likely to succeed without the registry's or the runtime's help."""
-        # Either is enough: a valid URL needs no token, and a valid token gets a new URL.
+        """Whether further ranges are likely to succeed.
+
+        They are not if both the URL and the token are about to expire, or if two URLs in a row could not be reused.
+        """
+        # One of the two is enough: a valid URL needs no token, and a valid token gets a new URL.
         expiry = max(self._url_expiry, self._token_expiry)
         return self._unused_urls < 2 and expiry - time.time() > EXPIRY_MARGIN_S
 
@@ -98,9 +105,9 @@ class BlobUrl:
     async def open_stream(self, positions: range, delay_s: float) -> Response:
         """Request the rest of the blob in one response, after `delay_s`. Raises `UnavailableError`.
 
-        The response replaces a stream that the agent closed in favour of ranges. The original stream would have
-        survived a rate limit or a short network outage, so this method retries. Its last attempt requests the whole
-        blob and skips the beginning.
+        The download began as a stream, which the agent closed in favour of ranges. That stream would have survived a
+        rate limit or a short network outage, so this method retries after both. In case the server cannot serve the
+        range, the last attempt requests the whole blob and skips the beginning.
         """
         part = ByteRange(positions.start, positions.stop - 1)
         attempts_left, until = ATTEMPTS_MAX, _now() + REGISTRY_SILENCE_S
@@ -112,7 +119,8 @@ class BlobUrl:
                 if _is_unreachable(error) and _now() < until:
                     delay_s = RETRY_S
                 elif attempts_left > 1 and (error.retry_s or isinstance(error, BadRangeError)):
-                    # An error with a backoff uses up one attempt. A bad range skips to the last attempt.
+                    # An error that names a delay (`retry_s`) uses up one attempt. After a bad range without a delay,
+                    # only the last attempt is left, which requests no range.
                     delay_s, attempts_left = error.retry_s, attempts_left - 1 if error.retry_s else 1
                 else:
                     raise
@@ -169,7 +177,8 @@ class BlobUrl:
 def _read_expiry(response: Response) -> float:
     """Return the Unix time at which a signed URL expires, or 0 if that is unknown.
 
-    The URLs of S3 and GCS state a lifetime, and those of CDNs an absolute time.
+    The URLs of S3 and GCS state a lifetime in seconds (`X-Amz-Expires`, `X-Goog-Expires`), which is counted from now.
+    Those of CDNs state an absolute time (`Expires`).
     """
     found = _EXPIRES.search(response.target) if response.other_origin else None
     return 0.0 if found is None else int(found[2]) + (time.time() if found[1] else 0.0)

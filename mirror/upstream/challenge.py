@@ -54,7 +54,10 @@ class Challenge:
 
 
 def _challenges(values: Iterable[str]) -> Iterator[tuple[str, dict[str, str]]]:
-    """The scheme and parameters of each challenge, with names in lower case. A header may have several."""
+    """Yield the scheme and parameters of each challenge, with names in lower case. A header may have several.
+
+    The first result for each header has an empty scheme, and should be ignored.
+    """
     for value in values:
         scheme, parameters = "", dict[str, str]()
         for match in _PART.finditer(value):

@@ -1,8 +1,11 @@
 """Collects and checks the doctor's facts about Docker: whether it pulls through the mirror, and shares its images.
 
-The proof is a *test pull* of an image with a random name. If Docker can use the mirror for every registry, that image
-is at a registry that does not exist. Docker cannot do so if it reads no hosts.toml files, or treats a whole network as
-insecure. The image is then in Docker Hub's `library/` namespace, where users cannot publish images.
+The proof is a *test pull* of an image with a random name. The image does not exist; the check is only whether Docker's
+request reaches the agent.
+
+Normally the name is at a registry that does not exist either. But Docker would not use the mirror for that registry if
+it reads no hosts.toml files, or if it treats a whole network as insecure. In those two cases the name is in Docker
+Hub's `library/` namespace, where users cannot publish images.
 """
 
 from __future__ import annotations
@@ -101,8 +104,9 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
 def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
     """Whether a change that `skvaller configure` would make means that the file is out of date.
 
-    The operator may have run that command with other flags, such as `--mode`. So a change to the mirror's lines counts
-    only if the file lacks the mirror, or is wrong about the capability `referrers`.
+    The operator may have run that command with other flags, such as `--mode`, so the mirror's lines may differ for a
+    good reason. A plain change (one without a `detail`) therefore counts only if the file lacks the mirror, or if its
+    capability `referrers` differs from the argument `referrers`.
     """
     if change.action is Action.CHANGED and not change.detail:
         text = read(change.path) or ""
@@ -166,13 +170,13 @@ def check_docker(node: NodeFacts) -> Iterator[Finding]:
     elif facts.asked:
         yield Finding("docker", Level.OK, "A test `docker pull` went through the mirror.")
     else:
-        unread = not engine.reads_hosts_toml and not {*machine.docker_config.mirrors} <= {*engine.mirrors}
+        needs_reload = not engine.reads_hosts_toml and not {*machine.docker_config.mirrors} <= {*engine.mirrors}
         yield Finding(
             "docker",
             Level.WARNING if machine.kubelet else Level.PROBLEM,
             "A test `docker pull` did not go through the mirror.",
             "Docker pulls from the registries as if there were no mirror.",
-            "Run `systemctl reload docker`: Docker has not read its daemon.json." if unread else INSTALL_AGAIN,
+            "Run `systemctl reload docker`: Docker has not read its daemon.json." if needs_reload else INSTALL_AGAIN,
         )
     yield from _check_registries(facts, machine, engine)
     if agent is not None:

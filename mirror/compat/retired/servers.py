@@ -1,4 +1,4 @@
-"""The released `create_servers`, on top of `mirror.app.services`."""
+"""Keeps `create_servers` of earlier releases working. The agent itself calls `mirror.app.services`."""
 
 from __future__ import annotations
 

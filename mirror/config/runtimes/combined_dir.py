@@ -2,10 +2,11 @@
 
 containerd's setting `config_path` can list several directories of hosts.toml files, the *roots*, separated by colons.
 Its transfer service, which pulls images, takes that list for a single path (`mirror.config.runtimes.certs_dirs`). The
-directory at that path is called the *combined directory*.
+directory at that path is called the *combined directory*. For `/a:/b`, it is `b` inside a directory named `a:`.
 
-This module fills it with symbolic links, one for each registry and one for `_default`. Each link points to the
-directory that containerd's CRI plugin reads for that name, so that both components use the same files.
+This module fills it with symbolic links, one for each registry and one for `_default`, which applies to all other
+registries. Each link points to the directory that containerd's CRI plugin reads for that name, so that both components
+use the same files.
 
 The hidden file `MARK` shows that `skvaller configure` created the combined directory. If the operator created it,
 `mirror.config.runtimes.containerd` does not call `link`, and configures it like another root.

@@ -100,6 +100,7 @@ def is_for_here(descriptor: Mapping[str, Any]) -> bool:
 
 @lru_cache(64)
 def _runs(machine: str) -> tuple[str, ...]:
+    """Return the platforms that a machine can run, best first. The last is "", for images without a platform."""
     system, _, architecture = machine.partition("/")
     runs = []
     while architecture:

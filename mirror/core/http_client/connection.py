@@ -30,12 +30,15 @@ cache.
 
 
 class Connection:
-    """Owns a connected socket. It serves one task at a time, but any task may `cut` or `close` it."""
+    """Owns a connected socket. It serves one task at a time, but any task may `cut` or `close` it.
+
+    `before_close` is a hook that is called with the socket just before it is closed.
+    """
 
     def __init__(self, connected: socket.socket) -> None:
         self.socket = connected
         self.before_close: Callable[[socket.socket], None] = lambda _socket: None
-        self._layers: list[_TlsLayer] = []  # outermost first
+        self._layers: list[_TlsLayer] = []  # the layer next to the socket comes first
         self._has_ended = False
         self._readable: asyncio.Event | None = None
         self._loop = asyncio.get_running_loop()
@@ -84,7 +87,10 @@ class Connection:
         return b""
 
     def poll(self, size: int = READ_BYTES) -> bytes:
-        """Return the bytes that have already arrived, without waiting. Raises `OSError`."""
+        """Return the bytes that have already arrived, without waiting. Raises `OSError`.
+
+        The result is b"" both if nothing has arrived and at the end of the stream.
+        """
         try:
             data = self.socket.recv(size)
         except BlockingIOError:

@@ -8,7 +8,8 @@ set `more_body`.
 
 - `file`: a file descriptor, or an object that has one;
 - `offset` and `count`: the range to send, by default from the file's position to its end;
-- `is_kept`: this project's addition (see `mirror.core.content.chunks.FileChunk`).
+- `is_kept`: this project's addition, a function that returns whether the bytes are still in the file
+  (`mirror.core.content.chunks.FileChunk`).
 
 `SPLICE` is this project's own extension. Its keys are:
 

@@ -70,6 +70,7 @@ class RangedPulls:
         if is_first:
             layer.wait_s = NEXT_RANGE_S
 
+        # Every range is open-ended (`bytes=N-`), so a response that is sent completely has reached the layer's end.
         async def observe(message: Message) -> None:
             await send(message)
             if message["type"] == "http.response.body" and not message.get("more_body"):
@@ -85,6 +86,12 @@ class RangedPulls:
 
 @dataclass(slots=True)
 class _Layer:
+    """A layer that is pulled in ranges.
+
+    `responses` counts its responses in progress, and `answered_at` is when the last one ended. Another range is
+    expected for `wait_s` after that.
+    """
+
     responses: int = 0
     answered_at: float = 0.0
     wait_s: float = NEXT_RANGE_S

@@ -26,8 +26,10 @@ _UNPRINTABLE: Final = re.compile(r"[^!-~]+")
 
 @contextmanager
 def with_reason(cycle: Any, reason: str) -> Iterator[None]:
-    """Append `reason` to the status line that uvicorn's `cycle` writes next. The text is sanitized, because it may
-    quote a registry.
+    """Append `reason` to the status line that is written inside the block.
+
+    `cycle` is uvicorn's object for one request and its response. The text is sanitized, because it may quote a
+    registry.
     """
     transport = cycle.transport
     cycle.transport = _Appending(transport, _UNPRINTABLE.sub(" ", reason)[:REASON_CHARACTERS_MAX].strip().encode())

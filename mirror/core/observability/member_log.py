@@ -48,7 +48,8 @@ def _log_failures(events: Collection[MemberEvent], down: dict[str, None]) -> Non
     """Log the net effect of the events, and update `down`, the members that were logged as down."""
     lost, back = [], []
     for name, event in {event.member.name: event for event in events}.items():
-        if event.member.status is Status.DOWN:  # in a mass failure, this is a minute before `Failed`
+        # Do not wait for the event `Failed`: if many members fail at once, it comes a minute after the status.
+        if event.member.status is Status.DOWN:
             if name not in down:
                 down[name] = None
                 lost.append(name)

@@ -46,7 +46,11 @@ class Repeats:
             self.bytes += repeated
 
     def note(self, answer: ResponseRecord, *, is_pull: bool) -> None:
-        """Record a complete response to a client. `is_pull` says that it was counted as the pull of an image."""
+        """Record a complete response to a client. `is_pull` says that it was counted as the pull of an image.
+
+        A prefetched object is forgotten once all its bytes have been served again, or when a response is no repeat. A
+        response to the prefetcher itself starts to track its object.
+        """
         if answer.request is None or answer.content is None:
             return
         digest = answer.content.descriptor.digest

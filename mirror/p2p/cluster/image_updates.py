@@ -1,9 +1,10 @@
 """Announces rollouts through gossip. An *update* says that containers are moving from one image to another image of the
 same repository.
 
-An update's key is `R<1 or 0><algorithm><digest of the old image><use key of the new image>`, where 1 means confirmed.
-`mirror.p2p.cluster.keys` explains the notation and defines use keys. All update keys are in one group. Agents of
-earlier releases forward these keys without reading them.
+An update's key is `R<1 or 0><algorithm><digest of the old image><use key of the new image>`, where 1 means that the
+update is `confirmed` (see `Update`). A *use key* has an image's digest and name; `mirror.p2p.cluster.keys` defines it
+and explains the notation. All update keys are in one *group*, so that gossip can list them. Agents of earlier releases
+forward these keys without reading them.
 """
 
 from __future__ import annotations

@@ -40,9 +40,10 @@ STEP_EVENTS: Final = 256
 """The number of store changes that are handled before other tasks may run. They take a few milliseconds."""
 
 ROSTER_S: Final = 0.0001
-"""How long the result of `Cluster.roster` is cached, for each member in it. Building it takes 2 µs per member. The time
-must stay short, because all nodes have to switch to a new coordinator soon: the new coordinator must learn of all
-leaders within `mirror.p2p.coordination.leases.GRACE_S`.
+"""The result of `Cluster.roster` is cached for this time multiplied by the number of members: 0.1 s for 1,000.
+
+Building it takes 2 µs per member. The cache must expire soon, because nodes keep addressing a failed coordinator until
+then. Its successor must learn of all leaders within `mirror.p2p.coordination.leases.GRACE_S`.
 """
 
 PEER_PORT: Final = "peer_port"
@@ -155,6 +156,10 @@ class Cluster:
             self._count_left_out()
 
     def _apply(self, event: StoreEvent, notes: TagNotes | None) -> None:
+        """Record a change of the store in `_advertised`.
+
+        Changes of tags are left to `notes`. Without `notes`, each tag is advertised here as a plain key.
+        """
         if isinstance(event, ContentAdded):
             self._advertised.add(content_key(event.digest))
         elif isinstance(event, ContentRemoved):
@@ -190,8 +195,9 @@ class Cluster:
     def hands_over(self, registry: str, protection: Protection) -> bool:
         """Whether members may pass each other small objects of a registry without authorizing the client.
 
-        The result is False if the registry is protected. It is also False if another registry is protected and some
-        member does not check where objects came from. That member could pass on an object of the protected registry.
+        `protection` says which registries are protected. The result is False if this registry is one of them. It is
+        also False if another registry is protected and some member lacks the attribute `PROTECTS`. Such a member does
+        not check where objects came from, so it could pass on an object of the protected registry.
         """
         if not protection:
             return True

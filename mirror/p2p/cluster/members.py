@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A member that has a digest according to the index, with its URL and the attributes used to rank it."""
+    """A member to download from, with its URL and the attributes used to rank it.
+
+    It usually has the wanted digest according to the index, but `Index.member` returns this type for any member.
+    """
 
     target: Target
     url: str

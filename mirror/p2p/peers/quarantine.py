@@ -1,24 +1,27 @@
 """Tracks the sources that served wrong bytes, or may have. Only a wrong hash excludes a peer.
 
-By default, a blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits the blob to
-its store. If the runtime downloads a whole blob, does not commit it and asks for it again, the bytes may have been
-wrong. But the disk may also have been full, or the user may have cancelled the pull. So the blob is only *in doubt*:
-
-- The agent hashes the blob on its next deliveries.
-- The blob's *origins*, the complete holders or the registry that its bytes came from, are *suspects*. Suspect holders
-  are used after all other sources, so that wrong bytes fail one pull and not two.
-- `mirror.p2p.peers.audit` hashes the copies of suspect holders, and then clears or blames each.
+A blob's *origins* are where its bytes came from: members that have the whole blob, or the registry. In this module, a
+*relay* is any node in between, which passed the bytes on while it was downloading them.
 
 A *delivery* is one download of a blob by the runtime, and starts with a request for the whole blob. Range requests can
 complete a delivery, as when a runtime resumes or downloads in parallel. A client that reads only ranges makes no
 delivery. Neither does a client that keeps its images outside this node's store, such as podman.
 
+By default, a blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits the blob to
+its store. If the runtime does not commit a delivery and asks for the blob again, the bytes may have been wrong. But the
+disk may also have been full, or the user may have cancelled the pull. So the blob is only *in doubt*:
+
+- The agent hashes the blob on its next deliveries.
+- The blob's origins are *suspects*. Suspect holders are used after all other sources, so that wrong bytes fail one pull
+  and not two.
+- `mirror.p2p.peers.audit` hashes the copies of suspect holders, and then clears or blames each.
+
 A source is *blamed* for a digest when its bytes have the wrong hash. A blamed peer is not asked for that digest for
 `BLAME_S`, nor for any digest while it is blamed for `DIGESTS_MAX` of them. A blamed registry is still asked, but its
 configured mirrors are skipped.
 
-Only origins are blamed, never a *relay*, which here is any node that passed the bytes on while downloading them. A
-relay may have switched sources after it named its origins, so it is asked for them again before the retry.
+Only origins are blamed, never a relay. A relay names its origins to the nodes that read from it, but may switch
+sources later. So before the runtime's retry is served, the relays are asked for their origins again.
 
 The clock is an argument of the constructor. The only I/O here is logging.
 """
@@ -53,7 +56,8 @@ BLAME_S: Final = 300.0
 LISTS_MAX: Final = 64
 """The maximum number of responses in one delivery whose `Lists` are kept separately.
 
-These lists are shared with the transfers, so later additions show up in them. Older lists are merged into a fixed copy.
+A response's lists are the transfer's own objects, so names that the transfer adds later show up here. Beyond this
+limit, the oldest lists are merged into a copy, which no longer grows.
 """
 DIGESTS_MAX: Final = 3
 """The number of digests with wrong bytes at which a member is excluded altogether.
@@ -102,16 +106,17 @@ class TrustedIndex:
 
 @dataclass(slots=True)
 class _Case:
-    """The last delivery of one digest, and the suspects of earlier ones.
+    """What is known about one digest: its last delivery, and the suspects of earlier ones.
 
     - `since`: the time from which `SUSPECT_S` is counted.
     - `lists`: the origins and relays of each response. They may grow after the response has ended, because other nodes
       may still read the transfer.
     - `whole`: whether the whole blob was requested.
-    - `delivered_at`: when the last response ended, once the whole blob was requested and its final byte sent. Each
-      later response updates it, because a runtime that downloads ranges in parallel may get the final byte first.
+    - `delivered_at`: when the delivery's latest response ended. It is None until the whole blob was requested and its
+      final byte sent. Later responses update it, because with parallel ranges the final byte may be sent first.
     - `verified`: whether the agent verified every response.
     - `committed`: whether the store reported the blob before the delivery ended.
+    - `in_doubt`: whether a delivery may have had wrong bytes, so that the agent hashes the next ones.
     - `suspects`, `relays`: the origins of failed deliveries, and the relays that passed on their bytes.
     - `cleared`: the holders whose copies passed an audit.
     - `relays_asked`: whether the relays have been asked for their origins.
@@ -146,6 +151,7 @@ class _Case:
         self.in_doubt = True
         self.suspects |= given.givers - self.cleared
         self.relays |= given.relays
+        # Relays of a newly failed delivery have to be asked again.
         self.relays_asked &= not given.relays
 
 
@@ -167,7 +173,8 @@ class Quarantine:
     def gives(self, digest: Digest, lists: Lists, *, partial: bool = False) -> None:
         """Record the start of a response to the runtime. `partial` says that it is a range. `lists` may grow later."""
         case = self._case(digest, keep=True)
-        if not case.in_doubt:  # a large blob may take most of `SUSPECT_S`
+        # Until the blob is in doubt, each response restarts `SUSPECT_S`, because a large blob may take most of it.
+        if not case.in_doubt:
             case.since = self._clock()
             self._cases.move_to_end(digest)
         case.whole |= not partial
@@ -193,11 +200,12 @@ class Quarantine:
     def doubted(self, digest: Digest, *, from_start: bool) -> bool:
         """Record that the runtime requests a blob that the store lacks, and return whether to hash the blob.
 
-        `from_start` says that the request starts at the first byte, and so begins a new delivery.
+        The request puts the blob in doubt if an unverified delivery ended at least `COMMIT_S` ago, and the runtime has
+        been up ever since. `from_start` says that the request starts at the first byte, and so begins a new delivery.
         """
         case = self._case(digest)
         if case.delivered_at is not None and case.delivered_at > self._clock() - COMMIT_S:
-            return case.in_doubt  # it may be committed yet
+            return case.in_doubt  # the runtime may still be committing the last delivery
         up_since = self._answering_since()  # a runtime that was down could not commit
         uncommitted = case.delivered_at is not None and up_since is not None and up_since <= case.delivered_at
         if uncommitted and not case.verified:
@@ -214,7 +222,7 @@ class Quarantine:
         return case.in_doubt
 
     def given(self, digest: Digest) -> Origins:
-        """Return the origins that this node reports when it is asked as a relay.
+        """Return the origins that this node reports when another node asks it as a relay.
 
         These are the blamed origins if there are any, or else the suspects, or else all origins of the last delivery.
         """

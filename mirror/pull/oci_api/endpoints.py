@@ -80,6 +80,7 @@ def create_registry(
 ) -> Starlette:
     """Create a read-only registry that serves objects from `source`, and tags and referrers from `lists`.
 
+    - `observer` is told of the responses, for metrics and logs.
     - `middleware` sees every request.
     - `itself` is the registry's name if the app serves only one. Otherwise each request names its registry.
     - `greet` receives the Authorization header of a request for `/v2/`. It raises `RefusedError` if the client must
@@ -87,7 +88,7 @@ def create_registry(
     - `admits` is ignored. Earlier releases pass it.
     - `blob_wait_s` is added to `ANSWER_S_MAX` for blobs. It is meant for clients that cannot fall back.
     - `lag_s` returns a delay that is subtracted from the time limit, because an overloaded agent reads the request late
-      and sends its response late.
+      and sends its response late. The default returns 0.
     """
     registry = Registry(source, observer, itself, greet, blob_wait_s, lag_s=lag_s)
     routes = [Route("/v2/", registry.version)]
@@ -122,7 +123,7 @@ class Registry:
         self._greet = greet
 
     async def version(self, http: HttpRequest) -> Response:
-        """Answer `/v2/`, the API's version check. An app that serves many registries requires no credentials here."""
+        """Answer `/v2/`, the API's version check. It requires credentials only if `greet` does."""
         if self._greet is not None:
             try:
                 await self._greet(http.headers.get("authorization"))
@@ -192,6 +193,7 @@ class Registry:
             request = request.by_digest(descriptor.digest)
         content = await self._source.open(request)
         positions, size = content.positions, content.descriptor.size
+        # An empty `positions` means that the range is outside the object, unless the object itself is empty.
         if positions is None or positions or not size:
             return ContentResponse(answer, content, request.range, self._observer)
         await content.body.aclose()
@@ -204,10 +206,11 @@ class Registry:
     ) -> Response:
         listing = await lists.list(read_listing(http, headers, self._itself))
         self._answered(answer, 200)
-        named = [(name, value) for name, value in http.query_params.multi_items() if name == "ns"]
-        return _relayed(200, listing.headers(http.url.path, named).items(), listing.body)
+        ns_query = [(name, value) for name, value in http.query_params.multi_items() if name == "ns"]
+        return _relayed(200, listing.headers(http.url.path, ns_query).items(), listing.body)
 
     def _description(self, answer: ResponseRecord, status: int, descriptor: Descriptor, length: int | None) -> Response:
+        """Build and report a response that has an object's headers but no body, for HEAD or a 304."""
         answer.described = descriptor.digest
         self._answered(answer, status)
         response = Response(status_code=status)
@@ -226,7 +229,7 @@ class Registry:
         return ErrorResponse(code, message, headers)
 
     def _answered(self, answer: ResponseRecord, status: int, message: str = "") -> None:
-        """Report a response without content."""
+        """Report a response to the observer. A `ContentResponse` reports itself instead."""
         answer.status, answer.message, answer.first_byte_s = status, message, time.monotonic() - answer.began_at
         self._observer.answered(answer)
 

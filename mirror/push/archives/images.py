@@ -67,7 +67,11 @@ class Blob:
 
 @dataclass(slots=True, eq=False)
 class Image:
-    """One image or artifact of an archive."""
+    """One image or artifact of an archive.
+
+    Its *root* is the manifest or index whose digest identifies it. `variants` describes its manifest for each platform.
+    `subject` is the manifest that it refers to, if it is a referrer.
+    """
 
     names: list[str] = field(default_factory=list)
     """The image's names, exactly as the archive has them."""
@@ -83,7 +87,9 @@ class Image:
     referrers: list[Image] = field(default_factory=list)
     """Signatures, SBOMs and the like. Each refers to the image, to one of its platforms or to another referrer."""
     has_own_digest: bool = True
-    """False if the archive has no usable manifest for the image, so the reader has built one."""
+    """False if the archive has no usable manifest for the image, so that this module has built one with a new
+    digest.
+    """
 
     @property
     def root(self) -> Digest:
@@ -200,7 +206,9 @@ class _Reader:
     def _from_layout(self, entries: list[Any]) -> list[Image]:
         """Return the wanted images among the `entries` of `index.json`.
 
-        An incomplete image is skipped if it is not wanted, or if it has no name and the archive has complete images.
+        An image is *incomplete* if the archive lacks objects that it needs, and is never returned. A wanted one raises
+        `_MissingError`, unless it has no name or tag and the archive has complete images. It is then taken for a
+        platform or an attestation that the tool listed but did not export.
         """
         listed = _listed(entries)
         incomplete: dict[Digest, _MissingError] = {}
@@ -213,7 +221,7 @@ class _Reader:
                 incomplete[digest] = error
         images = _with_referrers([image for digest, image in listed.items() if digest not in incomplete])
         for digest, missing_error in incomplete.items():
-            image = listed[digest]  # without a name, it is a platform or an attestation that the tool did not export
+            image = listed[digest]
             if (image.names or image.tags or not images) and self._select(image, digest):
                 raise missing_error
         return [image for image in images if self._select(image, image.root)]
@@ -241,7 +249,7 @@ class _Reader:
             platform = platform_of(entry.get("platform"))
             try:
                 self._add(image, Digest.parse(entry["digest"]), depth - 1, listed)
-                has_image |= not platform.startswith("unknown/")  # that is an attestation
+                has_image |= not platform.startswith("unknown/")  # an attestation has the platform unknown/unknown
             except _MissingError as error:
                 missing_error = error
                 image.missing.append(platform)
@@ -270,9 +278,11 @@ class _Reader:
             if image := by_path.get(config):
                 self._json.spend(len(root := image.manifests[image.root]))
                 listed = [blob_path(Digest.parse(each["digest"])) for each in json.loads(root).get("layers") or ()]
+                # The manifest has the right layers in the wrong order, so replace it.
                 if listed != layers and sorted(listed) == sorted(layers):
                     self._make_manifest(image, config, layers)
             elif not entry.get("RepoTags") and config not in self._blobs and str(config).startswith("blobs/"):
+                # The image has no name and its config was not read from the layout, so the layout omitted it.
                 images += self._from_docker([entry])
 
     def _from_docker(self, entries: list[Any]) -> list[Image]:
@@ -301,10 +311,10 @@ class _Reader:
                 raise ArchiveError(f"the layer {path} is damaged; copy or save the archive again")
             described.append((blob, media_type))
         image.blobs = {blob.digest: blob for blob, _ in described}
-        first, *layers = (
+        config_descriptor, *layers = (
             {"mediaType": kind, "digest": str(blob.digest), "size": blob.size} for blob, kind in described
         )
-        document = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": first, "layers": layers}
+        document = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config_descriptor, "layers": layers}
         data = json.dumps(document, separators=(",", ":")).encode()
         self._json.spend(len(data))
         image.manifests, image.has_own_digest = {Digest.of(data): data}, False
@@ -320,7 +330,7 @@ class _Reader:
             if not compression:
                 return blob, _LAYER, str(blob.digest)
             file.seek(0)
-            # Each compressed byte raises the limit on the unpacked bytes.
+            # A negative amount adds to the budget: each compressed byte allows `LAYER_RATIO_MAX` more unpacked bytes.
             self._unpacked.spend(-size * limits.LAYER_RATIO_MAX)
             try:
                 diff_id, unpacked = _hash(decompressed(file), self._unpacked)
@@ -388,24 +398,26 @@ def _listed(entries: list[Any]) -> dict[Digest, Image]:
 def _with_referrers(listed: list[Image]) -> list[Image]:
     """Return the images to load among a layout's entries, with their referrers attached.
 
-    oras also lists each platform of an index, and each referrer, as an entry of its own. Such an entry is returned only
-    if it has a name of its own, or if it is a referrer whose subject is not in the archive.
+    oras also lists each platform of an index, and each referrer, as an entry of its own. A platform is returned as a
+    separate image only if it has a name or a tag. A referrer is returned as one only if it has a name of its own, or if
+    its subject is not in the archive.
     """
-    inner = {digest for each in listed for digest in each.manifests if digest != each.root}
+    nested = {digest for each in listed for digest in each.manifests if digest != each.root}
     present = {digest for each in listed for digest in each.manifests}
-    listed = [each for each in listed if each.names or each.tags or each.subject or each.root not in inner]
+    # Drop the unnamed entries that only repeat a platform of an index.
+    listed = [each for each in listed if each.names or each.tags or each.subject or each.root not in nested]
     by_subject: dict[Digest | None, list[Image]] = {}
     for each in listed:
         by_subject.setdefault(each.subject, []).append(each)
     images = [each for each in listed if each.subject not in present]
-    links = Budget(limits.LISTED_MAX, "referrers")
+    referrer_budget = Budget(limits.LISTED_MAX, "referrers")
     for image in images:
         subjects, seen = list(image.manifests), {image}
         # The loop extends its own list, so that it also reaches the referrers of referrers.
         for subject in subjects:
             for referrer in by_subject.get(subject, ()):
                 if referrer not in seen:
-                    links.spend(1)
+                    referrer_budget.spend(1)
                     seen.add(referrer)
                     image.referrers.append(referrer)
                     subjects += referrer.manifests
@@ -413,7 +425,8 @@ def _with_referrers(listed: list[Image]) -> list[Image]:
     for referrer in (each for each in listed if each.subject in present):
         for name in list(referrer.names):
             repository, _, tag = name.rpartition(":")
-            # Keep only the tag of a name such as app:sha256-HEX.sig, so that it moves with its subject.
+            # A name such as app:sha256-HEX.sig only links the referrer to its subject. Keep just the tag, so that the
+            # referrer is pushed to whichever repository its subject is pushed to.
             if subject_of_tag(tag) and repository in repositories:
                 referrer.names.remove(name)
                 referrer.tags.append(tag)

@@ -2,8 +2,8 @@
 
 containerd commits an image's manifest before it creates the image record. So if a tag's manifest is not in the
 directory, the agent is reading the wrong directory: containerd's `root` has moved, or the setting
-`containerd_content_dir` is mistaken. If that setting is empty, the agent asks containerd for the new directory and
-switches to it. Otherwise the agent logs a warning.
+`containerd_content_dir` is mistaken. If that setting is empty, the agent asks containerd for its directory and switches
+to it. If the setting has a value, or containerd names the same directory, the agent logs a warning.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class RootWatch:
     """Checks that the agent reads the right content directory. Pass the store's events to `note`; run `run` as a task.
 
     `follow` is true if the directory's path came from containerd and not from a setting. containerd is then asked for
-    the path again whenever content is missing or deleted.
+    the path again whenever content is missing or deleted. `absence` paces the retries while containerd does not answer.
     """
 
     def __init__(self, socket: Path, content: ContentDirectory, absence: ReconnectBackoff, *, follow: bool) -> None:
@@ -63,7 +63,8 @@ class RootWatch:
                 if isinstance(event, TagSet) and not self._content.has(event.digest):
                     self._missing[name] = event.digest
                     self._woken.set()
-            elif isinstance(event, ContentRemoved) and self._follow:  # `mv` takes all content away at once
+            elif isinstance(event, ContentRemoved) and self._follow:
+                # A directory that was moved away looks like deleted content.
                 self._woken.set()
 
     async def run(self) -> NoReturn:
