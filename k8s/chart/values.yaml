@@ -157,7 +157,7 @@ maxUnavailable: 1
 
 # The agent's resources, which are enough for 2,000 nodes (docs/internals/benchmarks.md). Memory usage also shows
 # page cache for the layers it serves, which the kernel reclaims under pressure. On a node whose pods use all of its
-# CPU, the agent gets only its request. With less than 100m, pulls there are slower than without the mirror.
+# CPU, the agent gets only its request, and pulls can be slower than without the mirror. A higher request helps.
 resources:
   requests:
     cpu: 100m
