@@ -67,8 +67,9 @@ class Node:
     """One member of the cluster. Use it as an async context manager, and only from the event loop's thread.
 
     Add the initial keys before entering the `async with` block. A node that restarts with the same initial keys need
-    not send them again, and a node with an epoch file sends only what changed since it left. Keys that are added or
-    removed while `__aenter__` runs take effect when it finishes.
+    not send them again, and a node with an *epoch file* (`Config.epoch_file`, where it keeps state across restarts)
+    sends only what changed since it left. Keys that are added or removed while `__aenter__` runs take effect when it
+    finishes.
 
     A running node can fail, for example with `DuplicateNameError`. The error is raised by `run` and by the methods that
     wait. If no task is waiting in `run`, the error is also logged, and raised by `add`, `add_all`, `remove`, `members`,
@@ -531,9 +532,9 @@ class Node:
         return [Reply(self._replica.sender(), answer) for answer in self._questions.receive(requester, message)]
 
     def _connected(self, name: str) -> None:
-        # The replica now starts anti-entropy with this member, to fetch what was published before. Anti-entropy needs a
-        # connection of its own. While that is being opened, the subscription reaches the publisher, so no update falls
-        # between the two.
+        # The connection for subscribing to this member is up, so the replica starts anti-entropy with it to fetch what
+        # it published earlier. No update is lost between the two: anti-entropy first has to open a connection of its
+        # own, and during that time the subscription reaches the member.
         self._drive(partial(self._replica.connected, name))
 
     def _disconnected(self, name: str) -> None:

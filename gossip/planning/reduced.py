@@ -58,7 +58,9 @@ class ReducedRun:
         self._zones = [scenario.zone(number) for number in range(scenario.nodes)]
         self._neighbours: list[list[int]] = []
         self._known = [0] * scenario.nodes
+        """For each node, the updates that it knows."""
         self._pending = [0] * scenario.nodes
+        """For each node, the updates that wait for its next publication."""
         self._flush_at = [0.0] * scenario.nodes
         self._due = bytearray(scenario.nodes)
         """For each node, whether a publication is scheduled at `_flush_at`."""
@@ -66,6 +68,7 @@ class ReducedRun:
         self._messages_in = 0
         self._changes: list[Change] = []
         self._tracked: dict[int, Change] = {}
+        """The additions whose latency is measured, by their bit."""
         self._tracked_bits = self._claim_bits = 0
         self._bits = 0
         # An event is (time, tie-breaker, receiver, updates, bytes, callback). Without a callback it is a message.
@@ -186,6 +189,7 @@ class ReducedRun:
             change = self._tracked[bit]
             change.latencies.append(self.now - change.made_at)
         claims = news & self._claim_bits
+        # Added keys are always forwarded. A claim is forwarded only if the model of failure detection says so.
         if claims:
             news ^= claims
             while claims:

@@ -6,7 +6,8 @@ buckets. Updating the tree costs time only for the members that changed. Two rep
 fingerprint of 16 bytes, 2 KB of bucket hashes, and about 60 bytes for each member in a bucket that differs.
 
 Members that are DOWN or LEFT have no hash and their sets are not compared, because replicas forget them at different
-times. A replica that still lists such a member as live is sent the newer record.
+times. A replica that still lists such a member as live is sent the newer record, as long as that record is still
+gossiped (`Membership.told`).
 
 If many buckets differ, as after a partition, each round compares only some of them. No step takes more than a few
 milliseconds.
@@ -114,16 +115,16 @@ class StateHash:
 
     def _update(self) -> None:
         for name in self._touched:
-            before, after = self._hashes.pop(name, 0), self._hash(name)
-            if after:
-                self._hashes[name] = after
+            old_hash, new_hash = self._hashes.pop(name, 0), self._hash(name)
+            if new_hash:
+                self._hashes[name] = new_hash
             bucket = bucket_of(name)
             if name in self._membership.others or name == self._membership.me.name:
                 self._names[bucket].setdefault(name, next(self._numbers))
             else:
                 self._names[bucket].pop(name, None)
-            self._buckets[bucket] ^= before ^ after
-            self._sizes[bucket] += bool(after) - bool(before)
+            self._buckets[bucket] ^= old_hash ^ new_hash
+            self._sizes[bucket] += bool(new_hash) - bool(old_hash)
         self._touched.clear()
 
     def _hash(self, name: str) -> int:
@@ -174,30 +175,32 @@ def difference(
     2. The other replica's version of each set of which this replica has a newer version.
     3. Whether the other replica has a record or a set version that this replica lacks.
     """
-    claims: list[Claim] = []
-    have: list[Standing] = []
-    behind = False
-    told = {version.owner: version for version in theirs}
+    newer_records: list[Claim] = []
+    their_outdated: list[Standing] = []
+    is_behind = False
+    unmatched = {version.owner: version for version in theirs}
     for member in members:
         name = member.name
-        their = told.pop(name, None)
+        their = unmatched.pop(name, None)
         if their is None:
             if member.status < Status.DOWN:
-                claims.append(Claim(member, accuser(member)))
+                newer_records.append(Claim(member, accuser(member)))
+                # `(BOTTOM, 0)` is the version of a set that a replica knows nothing of.
                 if held.at(name) > (BOTTOM, 0):
-                    have.append((name, BOTTOM, 0))
+                    their_outdated.append((name, BOTTOM, 0))
             continue
         rank, their_rank = (member.life, member.status), (their.life, their.status)
         if rank > their_rank and (name not in membership.gone or membership.told(name, now)):
-            claims.append(Claim(member, accuser(member)))
-        behind |= rank < their_rank
+            newer_records.append(Claim(member, accuser(member)))
+        is_behind |= rank < their_rank
         if member.status < Status.DOWN:
-            mine = held.at(name)
-            if (their.epoch, their.version) < mine:
-                have.append((name, their.epoch, their.version))
-            behind |= (their.epoch, their.version) > mine and name != membership.me.name
-    behind |= any(their.status < Status.DOWN for their in told.values())
-    return claims, have, behind
+            our_version = held.at(name)
+            if (their.epoch, their.version) < our_version:
+                their_outdated.append((name, their.epoch, their.version))
+            is_behind |= (their.epoch, their.version) > our_version and name != membership.me.name
+    # The entries that remain are members that only the other replica knows.
+    is_behind |= any(their.status < Status.DOWN for their in unmatched.values())
+    return newer_records, their_outdated, is_behind
 
 
 def small_answer(held: ORSet, have: Iterable[Standing]) -> Deltas | None:

@@ -19,9 +19,9 @@ too, which reconnects the sides of a healed partition.
 (`Membership.refute`) or be declared DOWN. A *confirmation* is the same suspicion from a further member. Confirmations
 shorten the timeout from `suspicion_max_s` to `suspicion_min_s`.
 
-**Stalls.** A stalled member should get `silence_s`, plus one probe, plus `suspicion_min_s` from its last heartbeat. A
-random probe does not wait for `silence_s`, so it can fail at the very start of a stall. Two rules keep such a probe
-from cutting the member's time short:
+**Stalls.** A stalled member should have time to recover before it is declared DOWN: `silence_s`, plus one probe, plus
+`suspicion_min_s`, counted from its last heartbeat. A random probe does not wait for `silence_s`, so it can fail at the
+very start of a stall. Two rules keep such a probe from cutting the member's time short:
 
 - A shortened timeout is counted from the first confirmation, not from the start of the suspicion. It still ends no
   later than the unshortened one.
@@ -335,6 +335,8 @@ class FailureDetector:
         linked = self._membership.linked
         late_s = self._config.silence_s * (self.health + 1)
         soon = now + TICK_S_MIN  # this check may run that much early
+        # `late` uses the timeout multiplied by the local health, and decides which neighbours are probed. `silent`
+        # counts by the plain `silence_s`, and decides whether this node is isolated.
         late = [name for name, other in linked.items() if other.disconnected or soon - other.heard_at > late_s]
         silent = sum(self._membership.silent(other, soon) for other in linked.values())
         self._isolated = silent == len(linked) >= ISOLATION_NEIGHBOURS_MIN and not (
@@ -391,15 +393,16 @@ class FailureDetector:
         else:
             del self._probes[name]
             # A missing nack counts against this node only if the relay is otherwise responsive.
-            alive = sum(self._is_responsive(helper, now) for helper in probe.helpers)
-            missing = alive - probe.nacks if len(probe.helpers) == HELPERS else 0
-            if missing < 2:  # one may have failed together with the target
-                missing = 0
-            # A random probe may have started before the neighbour was unresponsive. See "Stalls" in the module's
-            # docstring. `_check_heartbeats` looks `TICK_S_MIN` ahead, and its probes must count.
-            early = other.linked_at is not None and not self._membership.silent(other, probe.started + TICK_S_MIN)
-            inconclusive = early or self._isolated or (missing == HELPERS and self.health < HEALTH_WORST)
-            self.health = min(HEALTH_WORST, self.health + missing)
+            responsive = sum(self._is_responsive(helper, now) for helper in probe.helpers)
+            missing_nacks = responsive - probe.nacks if len(probe.helpers) == HELPERS else 0
+            if missing_nacks < 2:  # one may have failed together with the target
+                missing_nacks = 0
+            # A random probe may have started before the neighbour was unresponsive. Such a probe raises no suspicion
+            # (see "Stalls" in the module's docstring). `_check_heartbeats` may start its probes `TICK_S_MIN` early, so
+            # the same margin is added here, or they would be ignored too.
+            too_early = other.linked_at is not None and not self._membership.silent(other, probe.started + TICK_S_MIN)
+            inconclusive = too_early or self._isolated or (missing_nacks == HELPERS and self.health < HEALTH_WORST)
+            self.health = min(HEALTH_WORST, self.health + missing_nacks)
             if not inconclusive:
                 self._raise_suspicion(name)
 
@@ -440,7 +443,8 @@ class FailureDetector:
         would otherwise extend the timeout.
         """
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
-        # Suspects and the first accuser cannot confirm. This node's own suspicion counts like any other.
+        # The number of members that could confirm: the live ones, including this node, less the suspects and the first
+        # accuser.
         possible = len(self._membership.others) + 1 - len(self._membership.gone) - len(self._suspicions) - 1
         wanted = min(CONFIRMATIONS, possible)
         confirmations = len(suspicion.accusers) - 1

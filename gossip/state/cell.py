@@ -86,7 +86,8 @@ class Cell:
     def displaced(self, after: int, live: int) -> int:
         """Return how many elements a `LiveSet` delta would have to remove or copy, whichever is fewer.
 
-        `live` is the number of elements that remain among those with sequence numbers up to `after`.
+        Such a delta lists the elements that remain among those with sequence numbers up to `after`, and `live` is their
+        number. Applying it either removes the others, or copies the remaining ones into a new cell (see `only`).
         """
         return min(live, bisect_right(self.sequences, after) - live)
 
@@ -123,6 +124,7 @@ class Cell:
         runs = []
         for start in range(0, len(unsorted), SORTED_KEYS):
             some = unsorted[start : start + SORTED_KEYS]
+            # Each run is sorted in reverse, because `_drained` takes its items from the end.
             runs.append(sorted(zip(self._index.keys(some), some, strict=True), reverse=True))
             if many:
                 yield

@@ -4,14 +4,15 @@ The topic is one byte, used for subscriptions. The header is JSON with `v` (prot
 (sender), `e` (its epoch as [counter, nonce]), `n` (sequence number), `k` (kind), and the fields of that kind
 (`gossip.wire.fields`). Unknown fields are ignored. Keys and hashes go in binary payload frames:
 
-- `Heartbeat`, and `Heads` for each entry of `h`: one frame with the audit hash (u64, big endian), followed by the base
-  hash if it is known.
+- `Heartbeat`: one frame with the audit hash (u64, big endian), followed by the hash of the epoch's base if it is known.
+- `Heads`: one such frame for each entry of the header field `h`.
 - `Compare`: one frame with the fingerprint.
 - `Buckets`: one frame with the hashes (u64, big endian).
 - `Deltas`: one frame (`gossip.wire.payload`) for each entry of `d`, which is [kind, owner, counter, nonce, after,
-  version].
-- `Part`: the frames of its deltas, one frame with its keys, and one frame for each entry of `p`, which is [owner,
-  counter, nonce, version, last].
+  version]. The kind is D for an `Interval`, L for a `LiveSet` or S for a `Snapshot` (`gossip.state.or_set`). The
+  delta leads from version `after` to `version`.
+- `Part`: the frames of its deltas, one frame with its keys, and one frame for each `Piece` of a snapshot. The pieces
+  are listed in `p`, each as [owner, counter, nonce, version, last].
 - `Question`, `Answer`: one frame with the application's payload.
 
 Decoding takes linear time and raises only `DecodeError`, whatever the input. A decoded message satisfies every
@@ -334,6 +335,8 @@ def _delta(entry: object, frame: bytes) -> Delta:
     kind, name, counter, nonce, first, last = fields.listed(entry, 6)
     owner, epoch = fields.name(name), fields.epoch([counter, nonce])
     after, version = fields.integer(first, 0, SEQUENCE_MAX), fields.integer(last, 0, SEQUENCE_MAX)
+    # `adds` are pairs of a sequence number and a key. `numbers` are the sequence numbers of the removed elements for an
+    # `Interval`, and of the remaining older elements for a `LiveSet`. Both lists ascend.
     adds, numbers = read_content(frame, numbered=kind != "S")
     delta: Delta
     if kind == "S" and after == 0:

@@ -63,6 +63,7 @@ def _mirroring(options: argparse.Namespace) -> int:
     except AgentError as error:
         complain(error)
         return 1
+    # There are two switches, and true means on: `everywhere` is the cluster's, and `here` is this node's own.
     if not answer["everywhere"]:
         print("mirroring is switched off on all nodes; `skvaller mirroring on --everywhere` undoes that")
     if not answer["here"]:

@@ -1,4 +1,10 @@
-"""`skvaller explain IMAGE`: show which nodes have each object of an image, and where this node would get it."""
+"""`skvaller explain IMAGE`: show which nodes have each object of an image, and where this node would get it.
+
+This module formats the agent's JSON response (`mirror.admin.api.explain.Explanation`). In it, a `part` is one object of
+the image, and `last` is the last request for an object or for the image's name (`mirror.core.observability.journal`).
+In a request, `seconds` is the time until the first byte, and `duration_s` the time until the last. The source `aside`
+means that the agent sends the runtime to the registry.
+"""
 
 from __future__ import annotations
 
@@ -116,6 +122,7 @@ def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     objects = [(f"{part['role']} {part['digest']}", part["last"]) for part in answer["parts"] if part["last"]]
     fetched = [(name, last) for name, last in objects if last["method"] == "GET"]
     pull: list[tuple[str, dict[str, Any]]] = []
+    # Go back in time from the newest download, as long as the pause before the collected ones is short enough.
     for name, last in sorted(fetched, key=lambda each: -_end(each[1])):
         if not pull or min(each["at"] for _, each in pull) - _end(last) <= PULL_GAP_S_MAX:
             pull.append((name, last))

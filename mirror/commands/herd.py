@@ -36,6 +36,7 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
     """Format the result of `mirror.p2p.coordination.rollout_view.HerdWatch.look` as a tree.
 
     In a node's entry, `giver` names the peer that it downloads from, and `taking` says whether it is still downloading.
+    `done` is its number of bytes so far, `held` says that it has the whole object, and `answers` that it responded.
     """
     nodes = {each["name"]: each for each in herd["nodes"]}
     if not nodes:

@@ -130,18 +130,18 @@ class LiveSettings:
 
     async def watch(self) -> None:
         """Reload the settings whenever the files change, until cancelled."""
-        seen = await in_thread_or_here(self._signature)
+        loaded_files = await in_thread_or_here(self._signature)
         await self._read_again(only_changes=True)  # the files may have changed while the agent started
         while True:
             with suppress(TimeoutError):
                 # In Python 3.11, `wait_for` loses a cancellation that arrives together with the event.
                 async with asyncio.timeout(to_tick(POLL_S)):
                     await self._reload_requested.wait()
-            now = await in_thread_or_here(self._signature)
-            if self._reload_requested.is_set() or now != seen:
+            current_files = await in_thread_or_here(self._signature)
+            if self._reload_requested.is_set() or current_files != loaded_files:
                 self._reload_requested.clear()
                 # The next poll catches changes during this reload, and files that the new settings add.
-                seen = now
+                loaded_files = current_files
                 await self._read_again()
             elif self._refusal:
                 # The error may be in a certificate that only the rejected settings name. Such a file is not polled, so
@@ -166,12 +166,13 @@ class LiveSettings:
         existing = await in_thread_or_here(_existing_hosts, settings)
         if only_changes and (settings, existing) == (self._settings, self._existing_hosts):
             return
+        # Only a change in the file moves the kill switch. Otherwise any reload would undo a command's `switch`.
         if settings.mirroring != self._settings.mirroring:
             self._mirroring = settings.mirroring
-        waiting = self._need_restart()
+        already_logged = self._need_restart()
         self._apply(settings, existing)
         for name in self._need_restart():
-            if name not in waiting:
+            if name not in already_logged:
                 log.warning("%s has changed: that needs a restart", name)
         self._observer.reloaded(good=True)
         log.info("the settings were read again")

@@ -106,6 +106,7 @@ class Rollout:
         self._nodes = [Follower(each.name, each.zone) for each in sorted(members, key=lambda each: each.name)]
         self._slots = asyncio.Semaphore(AT_ONCE_MAX)
         for node, member in zip(self._nodes, sorted(members, key=lambda each: each.name), strict=True):
+            # Every agent that can prefetch advertises its platform.
             if PLATFORM not in member.attributes:
                 node.progress, node.reason = Progress.FAILED, TOO_OLD
 
@@ -144,9 +145,12 @@ class Rollout:
             except ValueError:
                 node.progress, node.reason = Progress.FAILED, "its answer makes no sense"
                 return
-        # A node that restarted has forgotten its jobs. The next round sends them again.
+        # The response to a progress request replaces all earlier reports. If the node has restarted and forgotten its
+        # jobs, their reports therefore disappear, and the next round sends the jobs again.
         node.reports = (node.reports if missing else {}) | reports
         if len(node.reports) < len(self._images):
+            # A node that was just sent an image omits it from its response if it is not ready for the latest push of
+            # that tag (`mirror.prefetch.messages`).
             node.progress, node.reason = Progress.WORKING, LACKS_NEW_BUILD if missing else ""
             return
         failed = [each for each in node.reports.values() if each.state is State.FAILED]

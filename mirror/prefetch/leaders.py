@@ -1,6 +1,7 @@
 """Finds out whether another node is downloading a blob, without claiming the blob's lease (`mirror.p2p.coordination`).
 
-A node that follows a rollout has no credentials, so it must not become the leader. It asks the blob's coordinator which
+With `prefetch_rollouts`, a node prefetches an image that another node has begun to pull for a pod. The prefetching node
+lacks that pod's credentials for the registry, so it must not become the leader. It asks the blob's coordinator which
 node leads, and then asks that leader whether it is downloading. If the leader can share its download, the caller goes
 on to request the blob. The coordinator then makes it a follower, unless the leader has stopped in the meantime.
 """
@@ -64,10 +65,12 @@ class Leaders:
         A leader that does not answer is skipped. The result is `Download.NONE` if no leader reports a download, or if
         the coordinator does not answer.
         """
-        name = self._roster().in_cluster(object_name(registry, digest).encode())[0]
-        coordinator = await self._ask(name, registry, digest)
-        for leader in coordinator.leaders if coordinator else ():
+        coordinator = self._roster().in_cluster(object_name(registry, digest).encode())[0]
+        report = await self._ask(coordinator, registry, digest)
+        for leader in report.leaders if report else ():
             if (part := await self._ask(leader, registry, digest)) and part.taking:
+                # `backed` means that the leader can read earlier bytes from its runtime's download. It then does not
+                # depend on its spool, so the size does not matter.
                 return Download.SHARED if part.backed or 0 < part.size <= self._bytes_max else Download.TOO_LARGE
         return Download.NONE
 

@@ -8,7 +8,11 @@
     lock-<inode>                       locked by the agent that uses the directory
     draining                           exists after `skvaller drain`
 
-A blob is synced before it gets its name, and a record after its blobs, so a confirmed image survives a power cut.
+A *name* is a repository with a tag or a digest, and a *record* maps a name to a pushed image. A *mark* is a further
+fact about an image that every node remembers, for example that it is pinned (`mirror.push.catalog`).
+
+A blob is synced before it is moved into `blobs/`, and a record is written after its blobs. So once a node has written a
+record, its copy of the image survives a power cut.
 
 The directory may be on a slow network volume. File calls therefore run in `Files.threads`, which the rest of the agent
 does not need.
@@ -225,6 +229,7 @@ class Files:
                     found.held.append(stored)
                     found.known.append(stored.record)
                     if not has_checksum:
+                        # Only 0.2.0 wrote records without a checksum, and `SHARED` marks that release's images.
                         found.marks.append((State.SHARED, stored.record))
         return found
 
@@ -268,6 +273,7 @@ def _unverifiable(document: Any) -> object:
 
     The image's name is verified by the file's name instead, and the digests by the blobs.
     """
+    # The record's first four fields are the three parts of the name, and the digest (`Record.to_json`).
     return document["record"][4:], list(document["objects"].values())
 
 
@@ -275,8 +281,8 @@ def _read_record(document: Any) -> Stored:
     record = Record.from_json(document["record"])
     objects = {Digest.parse(digest): size for digest, size in document["objects"].items()}
     if record.expires_at and not objects:
-        # An agent of 0.2.0 expired the image by its own clock. The tombstone keeps the record's version, so that the
-        # record of a node that still has the image wins the tie.
+        # An agent of 0.2.0 expired the image by its own clock, and left a record without objects. Read it as a removal
+        # (a tombstone). The version stays the same, so that the record of a node that still has the image wins the tie.
         record = Record(record.name, None, pushed_at=record.expires_at, version=record.version)
     manifests = [Digest.parse(digest) for digest in document["manifests"]]
     if any(digest is not None and digest not in objects for digest in (record.digest, *manifests)):

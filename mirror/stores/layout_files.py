@@ -176,14 +176,14 @@ class LayoutFiles:
         """
         found = self.listing()
         booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
-        # `last` is the last write before this boot, and so approximates the time of a possible power failure.
-        last = max((blob.written for blob in found if blob.written < booted_at), default=0.0)
+        # The last write before this boot approximates the time of a possible power failure.
+        last_write = max((blob.written for blob in found if blob.written < booted_at), default=0.0)
         return [
             blob
             for blob in found
             if (
                 has_recorded_size(self._file_name(blob.digest), blob.size)
-                and not last - UNSAFE_AGE_S <= blob.written <= last
+                and not last_write - UNSAFE_AGE_S <= blob.written <= last_write
             )
             or self.verify(blob.digest)
         ]
@@ -289,7 +289,7 @@ class LayoutFiles:
         return after
 
     def begin(self, digest: Digest, bytes_max: int, origin: Repository) -> PartialBlob:
-        """Start a blob that comes from `origin`. This does not block: the first write creates the file."""
+        """Start a blob from the repository `origin`. This does not block: the first write creates the file."""
         return PartialBlob(digest, bytes_max, self._temporary(), self.file(digest), origin)
 
     def origins(self, digest: Digest) -> frozenset[Repository]:

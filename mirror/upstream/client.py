@@ -1,7 +1,8 @@
 """The HTTP client for registries: GET and HEAD, redirects, and connections that are kept for the next request.
 
-It holds no credentials and no cookies, and decodes nothing. Each URL, including that of a redirect, passes the guard
-(`mirror.upstream.address_guard`) and goes through the proxy that the environment sets for it.
+It stores no credentials or cookies, and does not decompress bodies. Each URL, including that of a redirect, is checked
+against forbidden addresses (`mirror.upstream.address_guard`) and goes through the proxy that the environment sets for
+it.
 
 Source: RFC 9110 section 15.4 (redirection); containerd's core/remotes/docker/resolver.go
 (`CheckRedirect`, `NewHTTPFallback`).
@@ -109,7 +110,8 @@ class Client:
 
         - `headers` follow redirects, except that `mirror.upstream.redirects` decides which servers get credentials.
         - `private` headers go only to the URL's own server. A header of the same name in `headers` takes precedence.
-        - `tls` is as in `Route`. It may be a tuple with one context for each client certificate.
+        - `tls` is an SSL context, True to verify the server with the system's CAs, or False to skip verification. It
+          may also be a tuple with one context for each client certificate.
         - `tls_first` makes the client try an http URL with TLS first.
         """
         current_url = Url.parse(url)
@@ -187,6 +189,8 @@ class Client:
             try:
                 response = await self._send(method, url, headers, tls)
             except OSError as error:
+                # A server that rejects a certificate fails the handshake or drops the connection. For any other error,
+                # the next certificate would not help.
                 if not isinstance(getattr(error, "os_error", error), ssl.SSLError | ConnectionError):
                     raise
                 continue

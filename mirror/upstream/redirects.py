@@ -2,9 +2,10 @@
 
 The registry itself gets them, also after a redirect from http to https. Another server never gets a password.
 
-Another server gets a token only if the token must be meant for it. That is so if this server has challenged an
-anonymous request and the registry never has, as with a custom domain that redirects to a public registry. A blob store
-behind a registry gets no credentials.
+Another server gets a token only if the token must be meant for it. That is so if this server has *challenged* an
+anonymous request, that is, answered it with a 401, and the registry itself never has. For example, a custom domain
+redirects to a public registry, which challenges the client, so the client's token is for that public registry. A blob
+store behind a registry gets no credentials.
 """
 
 from __future__ import annotations

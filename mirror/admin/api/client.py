@@ -70,7 +70,7 @@ def control_agent(
     """POST a command to the agent (`mirror.admin.api.control`), or GET the current state if `query` is empty.
 
     `what` is the name of the command's route, such as `mirroring`. `prove` returns the authentication headers for a
-    method and a path. Returns the response's JSON. Raises `AgentError`.
+    method and a path, and is called only for a POST. Returns the response's JSON. Raises `AgentError`.
     """
     method, path = "POST" if query else "GET", f"/-/{what}"
     return _send(method, url, path, query, prove(method, f"{path}?{urlencode(query)}") if prove and query else {})

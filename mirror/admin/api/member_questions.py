@@ -39,7 +39,8 @@ class MemberClient:
     async def ask(self, name: str, path: str) -> dict[str, Any]:
         """Return the JSON that the member `name` serves at `path`.
 
-        The result is empty if the member does not respond, or runs a release that lacks this path.
+        The result is empty if the member is unknown, does not respond, sends no JSON object, or runs a release that
+        lacks this path.
         """
         holder = self.cluster.member(name)
         if holder is None:

@@ -77,7 +77,10 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """The result of connecting to a node's port. `error` is empty if that worked."""
+    """The result of connecting to a port of the node `name`.
+
+    `use` says which of the node's ports it is, such as `router`. `error` is empty if the connection worked.
+    """
 
     name: str
     address: str
@@ -95,6 +98,7 @@ class NodeFacts:
     | `agent` | the agent's description of itself (`mirror.admin.api.routes.describe_node`) |
     | `foreign` | whether a program other than an agent answers at the agent's URL |
     | `settings_error` | why the settings file is invalid, if no agent is running |
+    | `probe` | the result of the test pull, in which the runtime is asked for an image that does not exist |
     | `config` | the settings in containerd's configuration that affect pulls |
     | `certs_dir` | containerd's `config_path`, which may list several directories separated by colons |
     | `combined_dir` | whether `config_path`, read as a single path, exists (`mirror.config.runtimes.combined_dir`) |

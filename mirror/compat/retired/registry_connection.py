@@ -61,7 +61,9 @@ class Connection(asyncio.Protocol):
         self.transport = secured
 
     def send(self, request: bytes, silence_s: float, *, has_body: bool = True) -> Response:
-        """Send a request and return its pending response, which times out after `silence_s` without bytes.
+        """Send a request and return its pending response.
+
+        `silence_s` limits the whole wait for the status line and headers, and by default each pause in the body.
 
         Pass `has_body=False` if the response has no body, as for HEAD.
         """
@@ -127,7 +129,7 @@ class Connection(asyncio.Protocol):
                 self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the pending response. That completes a body without a length, and is an error for any other."""
+        """End the pending response with an error, except that a clean close completes a body without a length."""
         self.is_open = False
         self._break_off(exc)
         self._lost(self)

@@ -10,6 +10,8 @@ The drop-in must not change any other setting, which takes two precautions:
   version among them.
 - For containerd 1, it repeats the operator's settings for the CRI plugin, because containerd 1 takes a plugin's whole
   table from the last file that has that table. Calling `enable` again updates the repeated settings.
+
+The parameter `version` is always containerd's release, such as (2, 0). The format version is `file_version`.
 """
 
 from __future__ import annotations
@@ -164,6 +166,7 @@ def _whole_plugin(documents: Sequence[tuple[Path, Table]], version: Version) -> 
     table = registry_table(documents, version)
     plugin: dict[str, Any] = {"registry": {}}
     if version < (2, 0):
+        # The last file that has the plugin's table wins.
         for _, document in documents:
             plugin = {"registry": {}} | ((document.get("plugins") or {}).get(table) or plugin)
     return plugin
@@ -177,11 +180,13 @@ def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version
         raise FileTextError(reason)
     table, plugin = registry_table(others, version), _whole_plugin(others, version)
     plugin["registry"] = plugin["registry"] | {"config_path": str(config_path)}
-    created = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
+    # The drop-in's first line records how many directories were created for it, so that `disable` can remove them. A
+    # rewrite keeps that number.
+    made_directories = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
     number = file_version(others, version)
     new = "".join(
         [
-            f"{_MADE}{created}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
+            f"{_MADE}{made_directories}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
             "# containerd 1 forgets what other files say of this plugin, so that is repeated.\n" * (version < (2, 0)),
             f"version = {number}\n" * bool(number),
             f"[plugins.{key_text(table)}]\n",
@@ -199,20 +204,20 @@ def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], ver
     if text is None:
         create(file, f"{_BEGIN}version = {file_version((), version)}\nimports = [{value_text(str(drop_in))}]\n{_END}")
         return Change(file, Action.CREATED)
-    before = _parse(text)
-    imports = [str(each) for each in before.get("imports") or ()]
+    original = _parse(text)
+    imports = [str(each) for each in original.get("imports") or ()]
     if is_imported(drop_in, file, imports, version):
         return Change(file, Action.UNCHANGED)
     line = _IMPORTS.search(text)
-    if "imports" in before and (line is None or "\n" not in line[0]):
+    if "imports" in original and (line is None or "\n" not in line[0]):
         raise FileTextError(f"add {value_text(str(drop_in))} to its `imports`")
-    ours = f"imports = {value_text([*imports, str(drop_in)])}\n"
+    new_line = f"imports = {value_text([*imports, str(drop_in)])}\n"
     if line is None:
         mark = BYTE_ORDER_MARK if text.startswith(BYTE_ORDER_MARK) else ""
-        new = f"{mark}{_BEGIN}{ours}{_END}{text.removeprefix(mark)}"
+        new = f"{mark}{_BEGIN}{new_line}{_END}{text.removeprefix(mark)}"
     else:
-        new = text[: line.start()] + f"{_BEGIN}{_WAS}{line[0]}{ours}{_END}" + text[line.end() :]
-    if _parse(new) != {**before, "imports": [*imports, str(drop_in)]}:
+        new = text[: line.start()] + f"{_BEGIN}{_WAS}{line[0]}{new_line}{_END}" + text[line.end() :]
+    if _parse(new) != {**original, "imports": [*imports, str(drop_in)]}:
         raise FileTextError(f"add {value_text(str(drop_in))} to its `imports`")
     replace(file, new)
     return Change(file, Action.CHANGED)
@@ -226,6 +231,7 @@ def _remove_import(file: Path) -> Change:
     if block is None:  # the operator added the import, or has edited the markers
         raise FileTextError(f"remove the import of {NAME}, and any comments that mark it, by hand")
     rest = text[: block.start()] + (block["before"] or "") + text[block.end() :]
+    # The block has a `version` line if `_import` created the main file. If nothing was added since, delete the file.
     if not rest and "version" in block[0]:
         remove(file, 0)
         return Change(file, Action.REMOVED)
@@ -237,8 +243,8 @@ def _remove(drop_in: Path) -> Change:
     text = read(drop_in)
     if text is None or not text.startswith(_MADE):
         return Change(drop_in, Action.UNCHANGED)
-    created = text.removeprefix(_MADE).partition(".")[0]
-    remove(drop_in, int(created) if created.isdecimal() and len(created) < 4 else 0)
+    made_directories = text.removeprefix(_MADE).partition(".")[0]
+    remove(drop_in, int(made_directories) if made_directories.isdecimal() and len(made_directories) < 4 else 0)
     return Change(drop_in, Action.REMOVED)
 
 

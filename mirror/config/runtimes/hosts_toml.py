@@ -1,9 +1,9 @@
 """Adds the mirror to the text of a hosts.toml, or removes it, and preserves the rest. This module does no I/O.
 
 The *block* is the lines that are added: a `[host]` table for the mirror, between two comment lines that mark it.
-containerd tries the hosts in the order of their tables, so the block goes before the first table or at the end. As a
-check, the result is parsed and compared with the original. It may differ only by the block's keys, and the mirror must
-be in the intended position.
+containerd tries the hosts in the order of their tables, so the block goes before the first table if the mirror is to be
+asked first, and at the end otherwise. As a check, the result is parsed and compared with the original. It may differ
+only by the block's keys, and the mirror must be in the intended position.
 
 The containerd of K3s and RKE2 falls back to the registry only if the file has a `server` key or lists no host. So if
 the mirror is the only host, the block includes `server = ""`. Other builds of containerd treat that like a missing key.
@@ -102,25 +102,26 @@ def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) 
         return BYTE_ORDER_MARK + with_block(text[1:], mirror, made, first=first)
     if mirror.is_registry:
         return _block(mirror, mirror.url, made, added_line_end=False) + _LINE.sub(_DISABLED, text)
-    before = _parse(text, "it is not valid TOML")
-    hosts = before.get("host", {})
+    original = _parse(text, "it is not valid TOML")
+    hosts = original.get("host", {})
     if not isinstance(hosts, dict):
         raise HostsTextError("its `host` is not a table")
+    # `server` is the value of the block's `server` key, or None if the block gets no such key.
     server = mirror.server if made.file else None
-    if "server" in before:
+    if "server" in original:
         server = None
     elif not hosts:
         server = server or ""
     position = _first_table(text) if first or not hosts else len(text)  # `server` has to come before all tables
     gap = "" if position == 0 or text[position - 1] == "\n" else "\n"
     result = text[:position] + gap + _block(mirror, server, made, added_line_end=bool(gap)) + text[position:]
-    after = _parse(result, "it would not be valid TOML with the mirror's block")
-    ours = {mirror.url: {"capabilities": mirror.capabilities}}
-    expected = {**before, "host": {**ours, **hosts}}
+    edited = _parse(result, "it would not be valid TOML with the mirror's block")
+    mirror_table = {mirror.url: {"capabilities": mirror.capabilities}}
+    expected = {**original, "host": {**mirror_table, **hosts}}
     if server is not None:
         expected["server"] = server
     order = [mirror.url, *hosts] if first else [*hosts, mirror.url]
-    if after != expected or list(after["host"]) != order:
+    if edited != expected or list(edited["host"]) != order:
         raise HostsTextError(
             f"there is no place in it where the mirror would be asked {'first' if first else 'last'} and all else stay"
         )
@@ -142,6 +143,8 @@ def without_block(text: str) -> tuple[str, Created | None]:
         raise HostsTextError("the lines that mark the mirror's block are damaged; remove the block by hand")
     (begin,), (end,) = begins, ends
     above, below = text[: begin.start()], _DISABLED_LINE.sub("", text[end.end() :])
+    # If the original text had no final newline, `with_block` added one before the block. Remove it again, unless the
+    # operator has since added lines below the block.
     if begin["line_end"] and not below:
         above = above.removesuffix("\n")
     return above + below, Created(begin["file"] is not None, int(begin["directories"] or 0))

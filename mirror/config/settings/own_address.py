@@ -76,6 +76,8 @@ def successor(address: str, seeds: Sequence[str]) -> str:
 
     A network link or a name server that is down does not count as a change of address.
     """
+    # Without a route to a seed, the default route may have another source address although nothing has moved. So it is
+    # consulted only if the machine no longer has `address`.
     found = _sources(_hosts(seeds)) or ([] if is_assigned(address) else _sources(ANYWHERE))
     return found[0] if found and address not in found else ""
 
@@ -98,7 +100,7 @@ def source_addresses(host: str) -> list[str]:
             with suppress(OSError), socket.socket(family, kind, protocol) as probe:
                 if family == socket.AF_INET6:
                     probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC)
-                probe.connect(target)
+                probe.connect(target)  # with UDP, this only chooses a route and sends nothing
                 found.append(str(probe.getsockname()[0]))
     return found
 

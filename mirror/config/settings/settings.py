@@ -621,6 +621,7 @@ def load(
         overrides[f"flag --{name.replace('_', '-')}"] = flags.get(name)
         for where, text in overrides.items():
             if text is not None and name == "registries":
+                # Parse only to raise an error that names the variable or flag. The merged tables are parsed below.
                 _parse(setting, text, where)
                 tables = combine(tables, split_words(text))
             elif text is not None:

@@ -1,7 +1,7 @@
 """Verifies small objects from a peer or a registry before their first byte goes to the runtime.
 
-If the bytes are wrong, the agent can then still use another source. Manifests and blobs up to `VERIFY_FIRST_BYTES_MAX`
-are therefore read into memory and hashed. There are three exceptions:
+If the bytes are wrong, the agent can then still use another source. Manifests, and *small* blobs of up to
+`VERIFY_FIRST_BYTES_MAX`, are therefore read into memory and hashed. These blobs are streamed instead:
 
 - A larger blob is streamed unverified, and the runtime verifies it at the end. A blob of unknown size is read up to the
   limit first, in case it turns out to be small.
@@ -65,6 +65,8 @@ async def open_verified(open_: Callable[[Request], Awaitable[Content]], request:
     if too_large:
         await content.body.aclose()
         raise UnavailableError(f"a manifest of {size} bytes is above the limit of {limit}")
+    # The source sent only a range, but the hash needs every byte. Request the whole object, and cut out the range after
+    # verifying it.
     if content.positions is not None and len(content.positions) != size:
         await content.body.aclose()
         content = await open_(request.in_part(None))
@@ -92,6 +94,7 @@ async def _read_for_a_while(content: Content, request: Request, limit: int) -> C
             # After the deadline, still wait for the first requested byte, so that the body has a byte to start with.
             if len(begun) > limit or (clock() >= until and len(begun) > (positions or range(1)).start):
                 rest = _PartlyReadBody(begun, chunks, content.body)
+                # `positions` is None if the size is unknown. Such a blob may be large, so the runtime verifies it.
                 body = rest if positions is None else _HashedBody(rest, request.digest, positions)
                 return replace(content, positions=positions, body=body)
     except BaseException:

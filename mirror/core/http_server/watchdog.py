@@ -106,16 +106,17 @@ class Watchdog:
         self._on_beat(max(0.0, late_s))
 
     def _watch(self) -> None:
-        seen, silent_s, closed, sleep_s = 0, 0.0, False, POLL_S
-        before = time.monotonic()
+        beats_seen, silent_s, closed, sleep_s = 0, 0.0, False, POLL_S
+        polled_at = time.monotonic()
         while not self._stopped.wait(sleep_s):
             now = time.monotonic()
-            if self._beats == seen:
+            if self._beats == beats_seen:
                 # Count only the time since the next beat was due, and at most two sleeps of this thread.
-                silent_s += max(0.0, min(now - max(before, self._due), 2 * sleep_s))
+                silent_s += max(0.0, min(now - max(polled_at, self._due), 2 * sleep_s))
             else:
-                seen, silent_s = self._beats, max(0.0, min(now - self._due, sleep_s))
-            before, sleep_s = now, STALLED_POLL_S if silent_s > 2 * BEAT_S else POLL_S
+                # There was a beat, so start counting again. The next beat may already be overdue.
+                beats_seen, silent_s = self._beats, max(0.0, min(now - self._due, sleep_s))
+            polled_at, sleep_s = now, STALLED_POLL_S if silent_s > 2 * BEAT_S else POLL_S
             if silent_s >= self._close_after_s and not closed:
                 closed = True
                 self._close()

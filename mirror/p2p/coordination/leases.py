@@ -1,8 +1,14 @@
 """The coordinator's decisions: which node leads, and which node the others follow. No I/O: time is an argument.
 
-No state has to survive: the next coordinator learns the leaders from the renewals that it receives. A follower has
-*lost* the leader if its download broke off or the leader did not respond. The followers then hold a *contest*, in which
-the one with the most bytes gets the lease. An *escape* is a download from the registry without a lease.
+A member that wants an object sends a *claim*, and is usually told to lead, to follow or to wait. A leader sends
+*renewals* with its progress, and a *release* at the end (`mirror.p2p.coordination.messages`). An object has a separate
+lease in each *scope*: the cluster's leader downloads from the registry, and a zone's leader from outside its zone.
+
+No state has to survive a coordinator's failure: the next one learns the leaders from the renewals that it receives.
+
+A follower has *lost* the leader if its download broke off or the leader did not respond. The followers then hold a
+*contest*, in which the one with the most bytes gets the lease. An *escape* is a download from the registry without a
+lease, which a node is allowed after a long wait.
 
 A lease ends at the earliest time that this table gives, unless its leader releases it first:
 
@@ -90,9 +96,10 @@ before it tries other zones (`mirror.p2p.coordination.plan.Timing.starved_s`).
 NEARLY_S: Final = 1.0
 """When a leader without bytes has only this much of its lease left, one follower is told to wait for that lease.
 
-Following once more would delay that follower's next claim. Waiting saves a zone half a second when its leader is stuck,
-and 0.4 times the download time when 5 % of 150 nodes die. It can cost a second copy if the registry's first byte takes
-9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
+That follower then claims again just as the lease ends. If it were sent to the leader once more, its next claim would
+come later. Waiting saves a zone half a second when its leader is stuck, and 0.4 times the download time when 5 % of 150
+nodes die. It can cost a second copy if the registry's first byte takes 9 s
+(`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
 """
 AHEAD_BYTES: Final = 8_000_000
 """How far a leader has to be ahead of a follower that lost it, for the leader not to count as stuck.
@@ -122,7 +129,8 @@ LIMITED_GRACE_S: Final = 0.25
 TRIAL_S: Final = 30.0
 """The minimum interval between permissions for different members to use the registry without the lease.
 
-It applies separately to samples (`_Object.allow_trial`) and to a runtime's own download (`_Object.allow_direct`).
+It applies separately to *samples*, which are short test downloads that measure the registry's speed
+(`_Object.allow_trial`), and to a runtime's own download (`_Object.allow_direct`).
 """
 HANDOVER_S: Final = 2.0
 """How long an overtaken leader has to try following its successor, before it may leave the object to its runtime."""
@@ -197,7 +205,7 @@ class _Lease:
       progress refutes the report.
     - `barren`: whether a follower reported that the leader has no bytes to send.
     - `passed_at`: when a follower first reported that the leader has dropped bytes that it needs.
-    - `barren_s`: how long the lease lasts in these two cases; see `barren_until`.
+    - `barren_s`: how long the lease lasts if `barren` or `passed_at` is set; see `barren_until`.
     - `heir`: the follower that waits to take over (`NEARLY_S`).
     - `followers`: the latest members that were sent to the leader, each with the time.
     """
@@ -268,7 +276,10 @@ class _Lease:
         return next((Follow(name) for name in reversed(attached) if name not in claim.lost + claim.absent), None)
 
     def replaces(self, member: str, renewal: Renewal, now: float) -> bool:
-        """Whether `member`, which also downloads from the registry, should follow this lease's leader instead."""
+        """Whether `member`, which also downloads from the registry, should follow this lease's leader instead.
+
+        It should if this leader makes progress, no follower has lost it, and `member` is less than `AHEAD_BYTES` ahead.
+        """
         is_healthy = self.doubted_at is None and now - self.progressed_at <= 2 * RENEW_S
         is_second = renewal.scope is Scope.CLUSTER and member != self.leader
         return is_second and is_healthy and renewal.offset < self.offset + AHEAD_BYTES
@@ -368,7 +379,10 @@ class _Object:
         return Lead()
 
     def allow_trial(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Follow | Closed:
-        """Let one member at a time sample the registry. `lease` is the current lease, if its download is running."""
+        """Let one member at a time sample the registry. `lease` is the current lease, if its download is running.
+
+        If the leader is neither the member nor the node that it finds slow, the member follows that leader instead.
+        """
         if lease is not None and lease.leader not in {claim.slow, member}:
             return Follow(lease.leader)
         if member != self.tried_by and now - self.tried_at < TRIAL_S:
@@ -377,7 +391,12 @@ class _Object:
         return Lead()
 
     def allow_direct(self, member: str, lease: _Lease | None, now: float) -> Lead | Closed:
-        """Decide whether a member may leave the object to its runtime (`mirror.p2p.coordination.direct_download`)."""
+        """Decide whether a member may leave the object to its runtime (`mirror.p2p.coordination.direct_download`).
+
+        The runtime would download it from the registry, so no other node could read it from this member. That is
+        refused if the member leads and has followers, if the member that last sampled the registry has only just taken
+        over the lease, if another member with little CPU has claimed the object, or if it was allowed within `TRIAL_S`.
+        """
         is_followed = lease is not None and lease.leader == member and bool(lease.followers)
         is_handed_over = lease is not None and lease.leader == self.tried_by and now - lease.begun_at < HANDOVER_S
         if is_followed or is_handed_over or self.limited - {member} or now - self.direct_at < TRIAL_S:
@@ -502,6 +521,7 @@ class Leases:
         if given := state.given(claim, now):
             return given
         lease = state.lease
+        # `got` means that the member leads its zone, and that a peer has begun to send it the object.
         if claim.got and (lease is None or lease.leader == member or lease.has_nothing or not self._held(lease, now)):
             state.confirm(member, claim.offset, now)
             return Lead()
@@ -518,8 +538,10 @@ class Leases:
                 return verdict
         if now < state.closed_until:
             return Closed(state.closed_until - now, state.registry_closed)
+        # The registry has just refused a leader, and this client has no credentials yet. Tell the member to check with
+        # a HEAD, and without any wait: each client needs its own 401 before it sends credentials.
         if now < state.refused_until and not claim.known:
-            return Probe()  # at once: each client needs a challenge of its own before it comes with credentials
+            return Probe()
         if (rest_s := self._grace_s(claim, state, now)) > 0:
             return Wait(min(AGAIN_S, rest_s))
         # Hold a contest even if the member lost a complete holder: other nodes with more bytes probably lost it too.
@@ -671,7 +693,8 @@ def _contend(member: str, claim: Claim, state: _Object, now: float, *, held: boo
         state.contest_since = now
     state.contenders[member] = claim.offset
     undecided = held or now - state.contest_since < CONTEST_S
-    # By then the old lease has ended, and the best contender has had two chances to claim again.
+    # After this time the old lease has ended, and the best contender has had two chances to claim again. It is then no
+    # longer waited for.
     late = now - state.contest_since > 2 * CONTEST_S + DOUBTED_S + 2 * AGAIN_S
     best = max(state.contenders.values())
     return Wait(AGAIN_S) if undecided or (claim.offset < best and not late) else None

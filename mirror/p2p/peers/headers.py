@@ -1,11 +1,13 @@
 """The HTTP headers that agents send to each other. Member names in them are percent-encoded.
 
-The headers that steer downloads are listed here, and the others are described at their constants.
+The headers that steer downloads are listed here, and the others are described at their constants. The
+*downloader* is the agent that sends the request, and the *uploader* is the agent that responds.
 
 In requests:
 
 - `Skvaller-Waited: 6`: how many seconds the downloader has waited for an upload slot, at any peer. This earns extra
-  slots (`mirror.p2p.peers.upload_slots`), so a request that deserves one states a larger number.
+  slots (`mirror.p2p.peers.upload_slots`). A downloader may state more than it has waited in order to get such a slot,
+  for example when it bypasses a slow peer.
 - `Skvaller-Protection: registry.corp,*.corp`: the registries whose images the downloader serves only to authorized
   clients (`mirror.p2p.cluster.protection`).
 - `Skvaller-Takes-Pieces: 1`: the downloader can download this blob in pieces (`mirror.p2p.pieces`).
@@ -61,6 +63,7 @@ SOURCE_HEADER: Final = "Skvaller-Source"
 HOLDER_HEADER: Final = "Skvaller-Holder"
 """Names the member that sent the response's bytes, if they come from a peer."""
 MAC_HEADER: Final = "Skvaller-Mac"
+"""Carries the request's signature, which proves that the sender has the cluster secret."""
 
 
 def read_member(header: str | None) -> str:

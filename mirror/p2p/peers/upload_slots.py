@@ -165,7 +165,9 @@ class UploadSlots:
             if not blob.readers:
                 send = _marking_only_reader(blob, reader, send)
             elif blob.only_reader == reader and "range" not in headers:
-                blob.only_reader = None  # it starts again, and keeps a copy for others (`mirror.p2p.transfers.relay`)
+                # The only reader requests the whole blob a second time. It does so in order to keep a copy for others
+                # after all (`mirror.p2p.transfers.relay`).
+                blob.only_reader = None
             self._blobs[digest] = blob
             blob.readers.append(reader)
             self._observer.uploading(self.load.uploads)
@@ -189,27 +191,33 @@ class UploadSlots:
         near, readers = self._dependencies.near, set(blob.readers)
         if reader in readers:
             return False
-        # Readers in this zone and readers in other zones are counted separately.
-        alike = {each for each in readers if near(each) == near(reader)}
-        if not near(reader) and len(alike) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
+        # Readers in this zone and readers in other zones are counted separately. `same_side` has the current readers of
+        # the same sort as `reader`.
+        same_side = {each for each in readers if near(each) == near(reader)}
+        # A reader that reports `OVERTAKING_WAIT_S` may exceed the limit for other zones by one.
+        if not near(reader) and len(same_side) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
             return True
         if self._dependencies.chains():
-            # The only reader keeps no copy. If a redirected member comes back, it was too far behind to follow that
-            # reader, so it may start a new chain.
-            return len(alike - {blob.only_reader if reader in blob.redirected else None}) > extra
+            # A chain allows one reader, plus the extra slots. `only_reader` is not counted against a member that was
+            # redirected and has come back. That reader keeps no copy, so the member was too far behind to follow it,
+            # and may start a new chain here.
+            return len(same_side - {blob.only_reader if reader in blob.redirected else None}) > extra
         return len(readers) >= CHILDREN_MAX + extra
 
     def _others(self, digest: Digest, blob: _Blob, reader: str) -> list[str]:
-        """The nodes to ask instead, best first. Readers come in random order, so that their subtrees grow evenly."""
+        """Return the nodes to ask instead: the end of the chain if there is one, this blob's readers, other holders.
+
+        The readers come in random order, so that their subtrees grow evenly. One that keeps no copy comes last of them.
+        """
         dependencies = self._dependencies
         readers = list(dict.fromkeys(blob.readers))
         self._rng.shuffle(readers)
         readers.sort(key=lambda name: name == blob.only_reader)
         # The node that was redirected just before this reader is at the end of the chain, or on its way there. A reader
         # that retries gets the same name again and never a later node's, so that two nodes cannot wait for each other.
-        before = takewhile(lambda name: name != reader, blob.redirected if dependencies.chains() else ())
-        end = [name for name in before if dependencies.near(name) == dependencies.near(reader)][-1:]
-        names = dict.fromkeys((*end, *readers, *dependencies.alternatives(digest)))
+        earlier = takewhile(lambda name: name != reader, blob.redirected if dependencies.chains() else ())
+        chain_end = [name for name in earlier if dependencies.near(name) == dependencies.near(reader)][-1:]
+        names = dict.fromkeys((*chain_end, *readers, *dependencies.alternatives(digest)))
         return [name for name in names if name not in ("", reader)]
 
 

@@ -72,7 +72,8 @@ class TemporaryCopy:
         for _ in range(TRAILER_BYTES_MAX // COPY_BYTES):
             if not self._stream.read(COPY_BYTES):
                 break
-        self._stream = self._file  # which is at its end
+        # The copy's file is positioned at its end, so later reads find no further bytes and leave the stream alone.
+        self._stream = self._file
 
     def release(self, start: int, end: int) -> None:
         """Free the disk space of a range, which then reads as zeros.
@@ -93,7 +94,9 @@ class TemporaryCopy:
             )
         while self._length < end and (chunk := self._stream.read(min(COPY_BYTES, end - self._length))):
             try:
-                if self._length + len(chunk) > self._allowed:  # Check once per megabyte: other programs write too.
+                # Check the free space again after each `COPY_BYTES`, because other programs use the disk too.
+                # `_allowed` is the length up to which the last check is trusted.
+                if self._length + len(chunk) > self._allowed:
                     self._guard.check(self._directory, end - self._length, files=0)
                     self._allowed = self._length + COPY_BYTES
                 rest = memoryview(chunk)
