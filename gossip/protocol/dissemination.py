@@ -1,12 +1,17 @@
 """Collects the updates for this replica's next publication: member records first, then heads, then deltas.
 
+A *publication* is what a member sends to its subscribers at one time. A *delta* has the changes between two versions of
+one owner's set of keys. A *head* has only the set's version, and tells subscribers that there is something to pull.
+
 For each owner, a replica publishes one delta from the version it had to the version it has, however those changes
 arrived. A duplicate changes nothing and is not forwarded, so updates never circulate.
 
 In two cases the set's head is published instead of a delta:
 
-- The delta is above `PUBLISHED_BYTES_MAX`. Each replica that lacks the delta pulls it once.
-- The set has moved to a new epoch. A replica that has the same keys from the previous epoch needs only the head.
+- The delta is above `PUBLISHED_BYTES_MAX`, or has so many keys that it probably would be. Each replica that lacks the
+  delta pulls it once.
+- The set has moved to a new epoch, because its owner restarted. A replica that has the same keys from the previous
+  epoch needs only the head.
 
 In a full mesh every member subscribes to the owner, so deltas that came from the owner are usually not forwarded.
 Otherwise eight members would send everything eight times. A member that is disconnected from the owner catches up
@@ -43,8 +48,8 @@ BATCH_BYTES_MAX: Final = 64 * 1024
 ELEMENTS_MAX: Final = 512
 """The number of keys above which a whole set is announced by a head, without first building its snapshot."""
 AT_ONCE_MAX: Final = 128
-"""The maximum number of records, and also of changed sets, in one publication. They take 1 to 2 ms. The rest waits for
-the next publication.
+"""The maximum number of records, and also of changed sets, in one publication. Preparing that many takes 1 to 2 ms. The
+rest waits for the next publication.
 """
 REST_SHARE: Final = 0.2
 """The share of `Config.coalesce_s` to wait after a publication that could not hold all pending updates."""
@@ -57,10 +62,10 @@ _T = TypeVar("_T")
 class _Change:
     """An unpublished change of one set.
 
-    - `epoch`, `after`: the set's epoch and version before the change.
+    - `epoch`, `after`: the set's epoch and version before the change. The epoch is `BOTTOM` if the set was unknown.
     - `removals`: the sequence numbers of the elements removed since, or None if they are unknown.
-    - `entered`: whether this replica moved the set to a new epoch by a head. That head is then published before the
-      delta, so that other replicas can do the same.
+    - `entered`: whether the set moved to `epoch` just before this change, and that move is unpublished too. The head is
+      then published before the delta, so that other replicas can move to the epoch and apply the delta.
     """
 
     epoch: Epoch
@@ -70,7 +75,7 @@ class _Change:
 
 
 class Dissemination:
-    """The updates of one replica since its last publication."""
+    """The updates of one replica since its last publication. `held` is the replica's copy of all owners' sets."""
 
     def __init__(self, held: ORSet) -> None:
         self._sets = held
@@ -148,9 +153,11 @@ class Dissemination:
         if change.epoch == cell.epoch and change.removals is not None:
             delta: Delta | None = self._sets.interval(owner, change.after, set(change.removals))
         elif change.epoch not in (cell.epoch, BOTTOM):
-            return None
+            return None  # the set has moved to a new epoch
         elif len(cell.sequences) > (ELEMENTS_MAX if change.after == 0 else PUBLISHED_BYTES_MAX):
-            return None  # with this many keys the delta is probably too large, so skip building it
+            # The delta is probably too large, so it is not even built. From version 0, it would carry every key.
+            # Otherwise it would list the sequence number of every remaining key, in at least one byte each.
+            return None
         else:
             delta = self._sets.diff(owner, change.epoch, change.after)
         assert delta is not None

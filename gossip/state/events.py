@@ -31,7 +31,10 @@ class Joined(MemberEvent):
 
 @dataclass(frozen=True, slots=True)
 class Updated(MemberEvent):
-    """The member's record changed, but not its visibility. For example, it restarted, or went from SUSPECT to DOWN."""
+    """The member's record changed, but not its visibility.
+
+    For example, it restarted. Or it went from SUSPECT to DOWN but is not hidden yet, as when many members fail at once.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,11 +1,15 @@
-"""Encodes and decodes the binary payload frames of deltas and snapshots. Numbers are LEB128 varints.
+"""Encodes and decodes the binary frames that carry the keys of deltas and snapshots. Numbers are LEB128 varints.
 
-Sequence numbers are stored as differences from the previous one. A difference is at least 1, so they always ascend.
+An owner gives each key that it adds a *sequence number*. Lists of these are stored as differences from the previous
+number. A difference is at least 1, so the numbers always ascend. There are three kinds of frame:
 
-- A delta: the number of additions, then for each its sequence number, the key's length and the key. Unless the delta is
-  a snapshot, the count and the sequence numbers of the removed or live dots follow.
-- The keys of a part: their count, then for each its length and the key.
-- A piece of a snapshot: the number of pairs, then for each its sequence number and the key's number.
+- A *delta* (`gossip.state.or_set`) starts with the number of added keys. For each follow its sequence number, the key's
+  length and the key. A `Snapshot` ends there. The other deltas continue with a count and that many sequence numbers:
+  those of the removed keys in an `Interval`, and those of the remaining older keys in a `LiveSet`.
+- The keys of a *part*, which is one message of a state transfer (`gossip.wire.messages.Part`). The frame has their
+  count, then for each its length and the key. A transfer sends each key once, and afterwards refers to it by number.
+- A *piece*, which is the share of one owner's snapshot that a part carries. The frame has the count of its keys, then
+  for each the pair of its sequence number and its number in the transfer.
 """
 
 from __future__ import annotations
@@ -45,9 +49,9 @@ def write_content(delta: Delta) -> bytes:
 
 
 def read_content(frame: bytes, *, numbered: bool) -> tuple[tuple[Addition, ...], tuple[int, ...]]:
-    """Decode the frame of a delta, and return its additions and its removed or live dots. Raises `DecodeError`.
+    """Decode the frame of a delta. Return its additions, and the sequence numbers of its removed or remaining keys.
 
-    `numbered` is true if the frame lists such dots, and false for a snapshot.
+    `numbered` is true if the frame has that second list, and false for a snapshot. Raises `DecodeError`.
     """
     reader = _Reader(frame)
     adds = reader.additions()
@@ -75,7 +79,7 @@ def read_keys(frame: bytes) -> tuple[bytes, ...]:
 
 
 def write_pairs(sequences: Sequence[int], references: Sequence[int]) -> bytes:
-    """Encode the frame of a piece."""
+    """Encode the frame of a piece. `references` has the number of each key in the transfer."""
     out = bytearray()
     _write_varint(out, len(sequences))
     for step, reference in zip(_differences(sequences), references, strict=True):

@@ -1,16 +1,17 @@
-"""Refuses an image index if the registry's rate limit would keep a job from getting its platform's manifest next.
+"""Refuses an image index if the registry's rate limit would keep a CI job from getting its platform's manifest next.
 
-Buildah, podman and skopeo request the rest of an image from the host that served the index. They do not say which
-platform they want. The agent cannot fetch every platform's manifest in advance, because the registry counts each as one
-pull. So before it serves an index, the agent fetches:
+An *index* here is an OCI image index, which lists one manifest for each platform. Buildah, podman and skopeo request
+the rest of an image from the host that served the index, so after the index they can no longer fall back to the
+registry. They do not say which platform they want. The agent cannot fetch every platform's manifest in advance, because
+the registry counts each as one pull. So before it serves an index, the agent fetches:
 
 - the manifests for the platforms of the cluster's nodes, on which the jobs run;
-- up to `MISSED_MAX` manifests that the rate limit recently kept it from delivering, so that the retry of a
-  cross-platform build works.
+- up to `MISSED_MAX` manifests that a job recently failed to get because of the rate limit. For example, a build for
+  arm64 on amd64 nodes fails once, and its retry is refused the index and falls back.
 
 If the rate limit blocks one of these manifests, the job gets an error for the index, and falls back to the registry
-with its own login. After any other failure, falling back would not help the job. In that case the index is refused only
-if all these manifests are unavailable.
+with its own login. If a manifest is unavailable for another reason, such as an outage, falling back would not help the
+job. In that case the index is refused only if all these manifests are unavailable.
 """
 
 from __future__ import annotations
@@ -81,6 +82,7 @@ class WholeIndexes:
         return content
 
     async def _check(self, index: Request, entries: list[Described]) -> None:
+        """Fetch those of an index's `entries` that jobs may need. Raises `SourceError` to refuse the index."""
         needed = [each for each in entries if self._missed.get((index.repository, each.digest))][:MISSED_MAX]
         needed += [each for platform in self._platforms() for each in best_first(entries, platform)[:1]]
         results = await asyncio.gather(*(self._failure(replace(index, reference=each.digest)) for each in needed))

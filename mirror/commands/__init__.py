@@ -1,7 +1,7 @@
 """The commands of `skvaller`.
 
-A command's module declares it in `add(commands)`, and `every.py` lists those modules. The remaining modules, such as
-`flags` and `tables`, have what several commands share.
+A command's module declares it in `add(commands)`, and `every.py` says how the command line finds those modules. The
+remaining modules, such as `flags` and `tables`, have what several commands share.
 
 A command imports its heavier dependencies only when it runs, so that `--help` is fast. It returns its exit code. Unless
 its help says otherwise, that is 0 for success, 1 for a failure and 2 for wrong usage.

@@ -1,4 +1,11 @@
-"""`skvaller install` and `skvaller uninstall`: set up or remove an agent as a service, without Kubernetes."""
+"""`skvaller install` and `skvaller uninstall`: set up or remove an agent as a service, without Kubernetes.
+
+An installation writes the cluster secret and the settings file, points the runtimes at the agent, starts the systemd
+service and runs the doctor (`_install_all`). It notes what it creates in a *record* (`RECORD`), from which `skvaller
+uninstall` knows what to remove.
+
+A dry run takes the same steps inside `rehearsal`, a context in which files are not written.
+"""
 
 from __future__ import annotations
 
@@ -111,12 +118,12 @@ class Steps:
         """Print what happened to some files. Returns whether any of them changed."""
         from mirror.config.runtimes.atomic_files import Action
 
-        same = {Action.UNCHANGED, Action.SKIPPED, Action.LEFT, Action.FAILED}
+        no_change = {Action.UNCHANGED, Action.SKIPPED, Action.LEFT, Action.FAILED}
         listed = [change for change in changes if change is not None]
         for change in listed:
-            print(("would be " if self.dry_run and change.action not in same else "") + str(change))
+            print(("would be " if self.dry_run and change.action not in no_change else "") + str(change))
         self.failed |= any(change.failed for change in listed)
-        changed = any(change.action not in same for change in listed)
+        changed = any(change.action not in no_change for change in listed)
         self.changed |= changed
         return changed
 
@@ -167,6 +174,7 @@ def _install_all(options: argparse.Namespace, steps: Steps) -> int:
     if steps.dry_run:
         print(_plan(settings))
     _write_secret(options, settings, steps, record)
+    # A seed may contain credentials, and then the settings file is as private as the secret.
     mode = MODE if all(seed == without_credentials(seed) for seed in settings.seeds) else SECRET_MODE
     changed = steps.show(record.write(SETTINGS_FILE, text, mode, over_changes=True))
     record.remember(detection.NOTE, detected)
@@ -246,7 +254,11 @@ def _registries_file(settings: Settings) -> Path | None:
 
 
 def _own_registries(settings: Settings) -> dict[str, str]:
-    """Map every registry of pushed images to the agent's URL. The runtime must not fall back for these registries."""
+    """Map every registry of pushed images to the agent's URL.
+
+    These are the registries that the settings name, and those that the agent has listed because they match a pattern.
+    They exist only in the cluster, so the runtime must not fall back for them.
+    """
     from mirror.push.registries_file import read_registries
 
     listed = read_registries(file) if (file := _registries_file(settings)) else []
@@ -288,7 +300,8 @@ def _check_root(options: argparse.Namespace) -> None:
 def _settings_text(options: argparse.Namespace, machine: Machine, record: Record) -> tuple[str, dict[str, Any]]:
     """Return the new text of the settings file, and the settings in it that were detected from this machine.
 
-    Raises `SettingsError`, `FileTextError` or `InstallError`.
+    The text is the existing file, with the command's flags and the detected settings applied. Raises `SettingsError`,
+    `FileTextError` or `InstallError`.
     """
     from mirror.config.installation.detection import with_detected
     from mirror.config.installation.settings_text import HEAD, settings_in, toml_value, with_settings
@@ -299,8 +312,8 @@ def _settings_text(options: argparse.Namespace, machine: Machine, record: Record
     load({"secret_file": str(SECRET_FILE)} | flags, {}, None)  # called only to reject invalid values
     text = read(SETTINGS_FILE) or HEAD
     written = settings_in(text)
-    # Add the default paths on a first install. The file may already exist then, because an operator may have written
-    # registry rules into it.
+    # A first install adds defaults for the address and the paths, without replacing values that the file has. The file
+    # may exist before the first install, because an operator may have written registry rules into it.
     if "secret_file" not in written and (not written or not RECORD.exists() or options.secret_file):
         files = {"secret_file": SECRET_FILE, "epoch_file": STATE_DIRECTORY / "epoch", "spool_dir": STATE_DIRECTORY}
         text = with_settings(text, {"address": AUTO} | {name: str(path) for name, path in files.items()} | written)
@@ -330,11 +343,11 @@ def _write_secret(options: argparse.Namespace, settings: Settings, steps: Steps,
         return
     try:
         existing = file.read_bytes() if file.exists() else None
-        known = ClusterSecret.from_content(existing, str(file)).curve_keys() if existing is not None else []
+        existing_keys = ClusterSecret.from_content(existing, str(file)).curve_keys() if existing is not None else []
         if given is not None:
             secret = _read_secret(given)
-            current = ClusterSecret.from_content(secret, given).curve_keys()[0]
-            if known and current not in known:
+            given_key = ClusterSecret.from_content(secret, given).curve_keys()[0]
+            if existing_keys and given_key not in existing_keys:
                 raise InstallError(
                     f"{file} already holds another secret. To join the other cluster, remove that file and try again. "
                     "To rotate the secret of a running cluster, see docs/guides/rotate-the-secret.md."
@@ -380,6 +393,10 @@ def _configure_containerd(settings: Settings, steps: Steps, *, restart: bool, sy
 
 
 def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record: Record, *, reload: bool) -> None:
+    """Point Docker at the agent.
+
+    A Docker that does not read hosts.toml files can use a mirror only for Docker Hub, and needs its URL in daemon.json.
+    """
     from mirror.commands.configure import configure_docker
     from mirror.config.installation.daemon_json import add_mirror, added_mirror
     from mirror.config.runtimes.atomic_files import Action, Change
@@ -389,8 +406,9 @@ def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record
     engine, config = machine.docker, machine.docker_config
     assert engine is not None
     ports = {each.registry: each.port for each in settings.registry_ports}
+    # `hub` is the URL that daemon.json needs, or "" if it needs none.
     hub = "" if engine.reads_hosts_toml else url_of(settings.client_address, ports[DOCKER_HUB])
-    if added_mirror(record) != hub:
+    if added_mirror(record) != hub:  # an earlier install may have added a URL that is no longer right
         _restore_daemon_json(steps, record, reload=reload)
     if hub and config.mirror_flag and hub not in config.mirrors:
         advice = f"dockerd has the flag --registry-mirror: put --registry-mirror {hub} before it, and restart Docker"
@@ -411,6 +429,7 @@ def _restore_daemon_json(steps: Steps, record: Record, *, reload: bool) -> None:
     mirror = added_mirror(record)
     if mirror and dockerd_arguments() is not None:
         if reload:
+            # On a reload, Docker keeps the old value of a missing key. So the key stays until after the reload.
             remove_mirror(record, keep_key=True)
             _reload_docker(steps, lambda mirrors: mirror not in mirrors, reload=True)
         else:
@@ -452,12 +471,12 @@ def _start(
     for directory in _other_directories(settings):
         if not steps.dry_run:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    new = steps.show(*(record.write(UNITS / name, text) for name, text in units.items()))
-    if new:
+    units_changed = steps.show(*(record.write(UNITS / name, text) for name, text in units.items()))
+    if units_changed:
         steps.systemctl("daemon-reload")
     steps.systemctl("enable", SERVICE, HOSTS)
-    old = program.exists() and program.stat().st_mtime > started_at(SERVICE)
-    steps.systemctl("restart" if new or changed or old else "start", SERVICE)
+    program_is_newer = program.exists() and program.stat().st_mtime > started_at(SERVICE)
+    steps.systemctl("restart" if units_changed or changed or program_is_newer else "start", SERVICE)
     if not steps.dry_run and _ask(client_url(), ANSWER_S_MAX) is None:
         raise InstallError(f"the agent does not answer. Its log says why: journalctl -u {SERVICE} -n 50")
 
@@ -485,7 +504,7 @@ def _run_doctor(settings: Settings, steps: Steps) -> None:
     # Let the agent connect to its store and its seeds first. Otherwise the doctor would report both as problems.
     _ask(client_url(), READY_S_MAX, lambda agent: agent["store_answers"] and (agent["members"] or not settings.seeds))
     print("\nskvaller doctor:")
-    steps.failed |= examine(client_url()) > 1
+    steps.failed |= examine(client_url()) > 1  # 1 means that there are only warnings
 
 
 def _uninstall(options: argparse.Namespace) -> int:
@@ -552,7 +571,11 @@ def _installed_settings() -> Settings:
 
 
 def _show_leftovers(removed: Sequence[Path], others: Sequence[Path], program: Path, steps: Steps) -> None:
-    """List what the uninstall leaves behind."""
+    """List what the uninstall leaves behind.
+
+    `removed` has the files that it was to remove, which still exist in a dry run. `others` has the agent's directories
+    outside the state directory.
+    """
     gone = {*removed, *AGENTS_OWN} if steps.dry_run else set()
     for directory in (SETTINGS_FILE.parent, STATE_DIRECTORY):
         for path in sorted(directory.iterdir()) if directory.is_dir() else ():

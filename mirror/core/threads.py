@@ -47,6 +47,7 @@ async def in_thread_or_here(work: Callable[P, T], *args: P.args, **kwargs: P.kwa
 
 def begin_in_thread(executor: Executor | None, work: Callable[[], T]) -> asyncio.Future[T]:
     """Submit work to an executor, or to the event loop's default one if None. Raises `NoThreadError`."""
+    # `result` decides whether the work runs: either a thread marks it as running first, or it is cancelled below.
     result: Future[T] = Future()
     try:
         return asyncio.get_running_loop().run_in_executor(

@@ -31,7 +31,11 @@ _REFUSED: Final = re.compile(
 
 
 class DockerPuller:
-    """A `Puller` that uses the engine at `socket`. `runtime_pulls` is called before Docker is told to pull."""
+    """A `Puller` that uses the engine at `socket`.
+
+    `runtime_pulls` is called before Docker is told to pull, so that the agent does not take Docker's requests for those
+    of a pod (`mirror.prefetch.pods`).
+    """
 
     disk_factor = 3.0
     """The disk space needed per compressed byte. Besides the unpacked layer, the compressed one is kept too, either in
@@ -98,7 +102,11 @@ async def watch_containers(socket: Path, used: Callable[[frozenset[Use]], None])
 
 
 def use_of(name: str, repo_digests: Iterable[str]) -> Use | None:
-    """Return the image that a container was started with, or None if it has no digest in the repository of `name`."""
+    """Return the image that a container was started with, or None if it has no digest in the repository of `name`.
+
+    `name` is the image's name in the container's configuration. `repo_digests` has Docker's `REPOSITORY@DIGEST` names
+    for that image.
+    """
     with suppress(InvalidReferenceError):
         repository, _ = parse_image_name(name)
         for each in repo_digests:

@@ -1,18 +1,23 @@
 """Detects that the runtime is pulling an image for a pod, so that prefetching can pause.
 
+The *worker* is the task that runs prefetch jobs, one at a time. An image's *name* is its repository with a tag or a
+digest.
+
 The module observes the requests on the client listener. A GET indicates a pull, and so does a HEAD for an image that
-this node lacks. A HEAD for an image that is here only checks whether its tag has moved. Prefetching pauses as soon as a
-missing image's name is looked up (`Lookups`), because on a saturated link the registry's response would be slow.
+this node lacks. A HEAD for an image that is here only checks whether its tag has moved. Prefetching pauses as soon as
+the runtime asks for a missing image's name (`Lookups`). Waiting for the response would be too late, because the
+registry answers slowly while prefetching saturates the link.
 
 Prefetching's own requests must not count as a pod's. They come in two forms:
 
 - The agent's own client is recognized by its User-Agent.
-- When the worker makes the runtime pull, the requests are recognized by the repository, which the worker has announced.
-  Such a pull requests the image's name once by HEAD, and once by GET if the name is a digest. A further request for
-  that name means that a pod wants the same image.
+- When the worker makes the runtime pull, it says so first (`PodPulls.runtime_pulls`), and requests for that repository
+  count as its own. Such a pull requests the image's name once by HEAD, and once by GET if the name is a digest. A
+  further request for that name means that a pod wants the same image.
 
-If a pod requests the image that is being unpacked, the response waits for the current layer, for up to `HOLD_S_MAX`
-(`mirror.prefetch.job_control`). Otherwise the pod's pull would have to start that layer again.
+If a pod asks for the image of the current job, the response waits until the job has stopped, for up to `HOLD_S_MAX`.
+The job first finishes the layer that it is unpacking (`mirror.prefetch.job_control`). Otherwise the pod's pull would
+have to start that layer again.
 
 Pulls that bypass the mirror are not detected.
 """
@@ -67,13 +72,13 @@ class PodPulls:
         self._clock = clock
         self._is_here = is_here
         self._quiet_s = quiet_s
-        self._last_at = float("-inf")
+        self._last_at = float("-inf")  # the last sign of a pod's pull
         self._running: set[ResponseRecord] = set()
         self._lookups = 0
-        self._fetched: tuple[Repository, Reference] | None = None
-        self._own: tuple[Repository, Reference] | None = None
-        self._own_named: set[str] = set()
-        self._named_at: dict[tuple[Repository, Reference], float] = {}
+        self._fetched: tuple[Repository, Reference] | None = None  # the current job's image
+        self._own: tuple[Repository, Reference] | None = None  # that image, if the runtime pulls it for the worker
+        self._own_named: set[str] = set()  # the HTTP methods with which that pull has already requested the name
+        self._named_at: dict[tuple[Repository, Reference], float] = {}  # when a pod last asked for each name
         self._control = JobControl()
         self._ended = asyncio.Event()
         self.came = asyncio.Event()
@@ -100,6 +105,7 @@ class PodPulls:
 
     def end(self) -> None:
         """End the job: attribute all requests to pods again, and release the requests that waited for it."""
+        # A pod that waited for this job starts its pull only now, so `taken_over_s` counts from now.
         if self._fetched and self._control.awaited.is_set():
             self._named_at[self._fetched] = self._clock()
         self._fetched = self._own = None
@@ -122,7 +128,10 @@ class PodPulls:
 
     @contextmanager
     def looking_up(self, request: Request) -> Iterator[None]:
-        """Pause prefetching while a name is looked up. It resumes at once if no pull follows, as after a 404."""
+        """Pause prefetching while the block looks up a manifest, unless the image is here or the worker requests it.
+
+        Prefetching resumes at once if no pull follows, as after a 404.
+        """
         repository, reference = request.repository, request.reference
         own = request.user_agent == OWN_CLIENT or self._is_own(repository)
         if request.kind is not Kind.MANIFEST or own or self._has(repository, reference):
@@ -185,12 +194,12 @@ class PodPulls:
         if request is None or request.user_agent == OWN_CLIENT:
             return False
         if self._own is None or not self._is_own(request.repository):
-            is_named = answer.method == "HEAD" and request.kind is Kind.MANIFEST and answer.status < 300
-            return answer.method == "GET" or (is_named and self._has(request.repository, request.reference) is False)
+            is_resolved = answer.method == "HEAD" and request.kind is Kind.MANIFEST and answer.status < 300
+            return answer.method == "GET" or (is_resolved and self._has(request.repository, request.reference) is False)
         if request.kind is Kind.BLOB or (answer.method == "GET" and request.reference != self._own[1]):
             return False  # the image's other objects, whose digests are not known here
         if request.reference != self._own[1] or answer.method in self._own_named:
-            return True
+            return True  # another image of the repository, or a second request for the job's image
         if answer.status < 300:
             self._own_named.add(answer.method)
         return False

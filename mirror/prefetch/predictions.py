@@ -1,11 +1,17 @@
 """Predicts which of the announced updates this node will need, and tracks whether each prediction was right.
 
-A prediction is a *hit* if this node pulls or uses the new image. It is a *miss* if it expires or is replaced first. A
-node follows an update if it uses the old image, within these limits for each repository:
+An *update* is another node's announcement that containers are moving from an old image to a new one. It is *confirmed*
+once a node has replaced the old image. Before that, a node has only begun to pull the new one.
 
-- At most `HOURLY_MAX` images per hour, and one successor per old image: a newer prediction replaces the earlier one.
-- An image that was a miss is fetched at most once more, and only for a confirmed update, such as a promoted canary.
-- After `MISSES_MAX` misses in a row, only confirmed updates are followed until there is a hit.
+If this node uses the old image, it makes a *prediction* that it will need the new one, and the caller prefetches that
+image. A prediction is a *hit* if this node then pulls or uses the new image. It is a *miss* if it expires or is
+replaced first. These limits apply to each repository, so that wrong predictions waste little:
+
+- There are at most `HOURLY_MAX` predictions per hour.
+- Each old image has at most one open prediction. A newer one replaces it.
+- An image that was predicted before is predicted at most once more, and only for a confirmed update. For example, a
+  canary's image expires as a miss, and is later rolled out to all pods.
+- After `MISSES_MAX` misses in a row, only confirmed updates lead to predictions, until there is a hit.
 
 This module does no I/O: time is an argument.
 """
@@ -82,21 +88,25 @@ class Predictions:
     def heard(self, update: Update, now: float) -> list[Prediction]:
         """Handle an update that another node announces."""
         repository, digest = parse_image_name(update.new.image)[0], update.new.digest
-        earlier = [each for each in self._all if each.repository == repository]
-        same = [each for each in earlier if each.digest == digest]
-        if same and same[-1].outcome is Outcome.OPEN:
-            same[-1].heard_at = now
+        in_repository = [each for each in self._all if each.repository == repository]
+        same_image = [each for each in in_repository if each.digest == digest]
+        if same_image and same_image[-1].outcome is Outcome.OPEN:
+            same_image[-1].heard_at = now
             return []
-        if same and same[-1].heard_at > now - 2 * ANNOUNCED_S:  # it was just replaced, and is still announced
+        # The image's prediction has just ended, for example because it was replaced. This is probably still the same
+        # announcement, and must not start a second prediction.
+        if same_image and same_image[-1].heard_at > now - 2 * ANNOUNCED_S:
             return []
         if (repository, update.old) not in self._in_use or (repository, digest) in self._in_use:
             return []
-        ended = [each.outcome for each in earlier if each.outcome is not Outcome.OPEN]
-        doubtful = bool(same) or ended[-MISSES_MAX:] == [Outcome.MISS] * MISSES_MAX
-        too_many = len(same) >= TRIES_MAX or sum(each.made_at > now - 3600 for each in earlier) >= HOURLY_MAX
-        if too_many or (doubtful and not update.confirmed) or digest in self._pulled_at:
+        ended = [each.outcome for each in in_repository if each.outcome is not Outcome.OPEN]
+        needs_confirmation = bool(same_image) or ended[-MISSES_MAX:] == [Outcome.MISS] * MISSES_MAX
+        too_many = (
+            len(same_image) >= TRIES_MAX or sum(each.made_at > now - 3600 for each in in_repository) >= HOURLY_MAX
+        )
+        if too_many or (needs_confirmation and not update.confirmed) or digest in self._pulled_at:
             return []
-        replaced = self._end([each for each in earlier if each.old == update.old], Outcome.MISS)
+        replaced = self._end([each for each in in_repository if each.old == update.old], Outcome.MISS)
         self._all.append(Prediction(repository, digest, update.old, now, now))
         return [*replaced, self._all[-1]]
 
@@ -122,9 +132,10 @@ class Predictions:
         return next((each for each in reversed(self._all) if each.image == image), None)
 
     def may_be_arriving(self, repository: Repository, now: float) -> bool:
-        """Whether another node may still be downloading an image of this repository that this node is staging.
+        """Whether this repository has a prediction from the last `PULLING_S` that is not a miss.
 
-        Predictions that are already hits count too, because their job continues while the pod waits for a layer.
+        If so, the node that announced the update may still be downloading the image, and it is worth waiting for that
+        node. Hits count too, because their prefetch job continues while the pod waits for a layer.
         """
         predictions = [each for each in self._all if each.repository == repository and each.outcome is not Outcome.MISS]
         return any(each.made_at > now - PULLING_S for each in predictions)

@@ -51,8 +51,9 @@ class DockerReferrersMiddleware:
         if self._upstream.condition.is_down(registry):
             await no_referrers(scope, receive, send)
         elif lookup["list"] and self._upstream.has_mirrors(registry):
-            # The agent asks only the registry itself for lists, and a firewall may block that request. After a 404,
-            # Docker asks its next mirror.
+            # This registry is reached through other mirrors, such as a company cache, so a firewall may block the
+            # registry itself. The agent would ask only the registry itself for a list. It answers 404 instead, which
+            # makes Docker ask its next mirror.
             await ErrorResponse(Code.NAME_UNKNOWN, "ask the next mirror")(scope, receive, send)
         elif not await self._try(scope, receive, send):
             await no_referrers(scope, receive, send)
@@ -60,8 +61,9 @@ class DockerReferrersMiddleware:
     async def _try(self, scope: Scope, receive: Receive, send: Send) -> bool:
         """Let the app answer, and return whether its response was sent.
 
-        A 503 is held back, because Docker would fail at the registry too. If the agent alone is cut off from the
-        registry, the 503 is sent, so that Docker falls back.
+        A 503 is held back, because it would send Docker to a registry that is down, and the pull would fail. The
+        exception is a registry that only the agent cannot reach (`cut_off`). Then the 503 is sent, so that Docker asks
+        the registry.
         """
         is_sent = True
 

@@ -1,13 +1,19 @@
 """Tracks which pushed images are in use, and decides when nodes agree that an image has expired.
 
-- One node's clock is not trusted. A node *votes* for an expiry when its own clock is past the date and it has seen no
-  use for `UNUSED_S`, or for the image's lifetime if that is shorter. Two votes create an ordinary tombstone.
-- A node is *alone* if no other node keeps copies. Its single vote is enough if it has always been alone, or has been
-  alone for `ALONE_S`. In both cases its clock must not have jumped within `STEADY_S`.
-- A replaced image that containers use gets a record under its digest, which expires `UNUSED_S` after the original push.
-  So the same vote removes it once it is no longer used.
-- The dates in a record come from the node that received the push. A node that confirms the push compares them with its
-  own clock (`clock_problem`).
+A pushed image's *record* has the dates of its push and of its expiry. The time between them is the image's *lifetime*.
+An image is removed by a *tombstone*, a newer record without a digest. A pushed image may exist nowhere else, so one
+wrong clock must not remove it:
+
+- A node *votes* for an expiry when its own clock is past the date and it has seen no use for `UNUSED_S`, or for the
+  image's lifetime if that is shorter. With two votes, the voters write the tombstone.
+- A node is *alone* if no other node stores pushed images. Its single vote is enough if it has always been alone, or has
+  been alone for `ALONE_S`. In both cases its clock must not have jumped within `STEADY_S`.
+- The dates come from the clock of the node that received the push. It announces them in an *offer*, a record that is
+  not committed yet. Another node declines the offer if its own clock disagrees (`clock_problem`).
+
+The same vote removes replaced images. For example, a tag moves from v1 to v2 while containers use v1. Then v1 gets a
+record under its digest (`kept_record`), which expires `UNUSED_S` after the push of v1. That date has usually passed, so
+v1 stays only as long as it is used.
 
 `mirror.p2p.cluster.images_in_use` reports which images are in use. They are matched by digest, because a pod can name
 an image in many ways.
@@ -41,8 +47,8 @@ STEADY_S: Final = 3600.0
 SKEW_S_MIN: Final = 60.0
 """The clock difference between two nodes that is always tolerated. A larger change of this node's clock is a jump."""
 SKEW_S_MAX: Final = 86400.0
-"""The largest clock difference that is tolerated for a removal or an image that expires. Between the two limits, two
-clocks may differ by a tenth of the image's lifetime.
+"""The largest clock difference that is tolerated for a removal or an image that expires. For such an image, the
+tolerance is a tenth of its lifetime, but at least `SKEW_S_MIN` and at most this value.
 """
 
 
@@ -54,7 +60,7 @@ class Expiry:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._changes = -1
+        self._changes = -1  # the value of `Node.group_changes` when the uses were last read
         self._uses: dict[bytes, Use | None] = {}
         self._in_use: set[Digest] = set()
         self._used_at: dict[Digest, float] = {}
@@ -72,10 +78,11 @@ class Expiry:
 
     def observe(self, now: float, monotonic: float, *, is_alone: bool) -> None:
         """Update the clocks and the images in use. Call this every few seconds."""
-        offset, self._offset, self._monotonic = self._offset, now - monotonic, monotonic
+        # The offset between the two clocks stays the same, unless the wall clock jumps.
+        last_offset, self._offset, self._monotonic = self._offset, now - monotonic, monotonic
         if not is_alone:
             self._decides_alone_at = monotonic + ALONE_S
-        elif abs(offset - self._offset) > SKEW_S_MIN:
+        elif abs(last_offset - self._offset) > SKEW_S_MIN:
             self._decides_alone_at = max(self._decides_alone_at, monotonic + STEADY_S)
         self._read_uses()
         self._used_at = {digest: at for digest, at in self._used_at.items() if at + UNUSED_S > monotonic}
@@ -96,11 +103,14 @@ class Expiry:
         return self._monotonic - self._started_at < unused_s or self.was_used(digests, unused_s)
 
     def is_agreed(self, voters: list[str], me: str) -> bool:
-        """Whether the votes suffice, and this node is one of the two that write the tombstone."""
+        """Whether the votes suffice, and this node, `me`, is one of the first two `voters`, which write the
+        tombstone.
+        """
         is_enough = len(voters) >= CONFIRMED_COPIES or self._monotonic >= self._decides_alone_at
         return is_enough and me in voters[:CONFIRMED_COPIES]
 
     def _read_uses(self) -> None:
+        """Update the images in use from gossip, and record the time for those that are no longer used."""
         if self._changes == self._node.group_changes:
             return
         self._changes, keys = self._node.group_changes, self._node.keys_in_group(USE_GROUP)

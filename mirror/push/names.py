@@ -1,4 +1,9 @@
-"""Pushes and removes image names. This is the logic behind `mirror.push.api`, without HTTP."""
+"""Pushes and removes image names. This is the logic behind `mirror.push.api`, without HTTP.
+
+A *name* is a repository with a tag or a digest. A *record* maps a name to an image's digest, and the record with the
+highest version wins. A *tombstone* is a record without a digest, which says that the name was removed. The *catalog*
+has the records of all nodes. The docstring of `mirror.push` describes how nodes agree on a record.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ class InUseError(Exception):
 
 
 class Names:
-    """Pushes and removes names through this node's `replica`.
+    """Pushes and removes names through `replica`, which is this node's part in storing and replicating pushed images.
 
     Pushes expire after `expiry_s`, or never if that is 0. `protects` returns whether any registry is protected.
     """
@@ -73,7 +78,8 @@ class Names:
 
         - `is_abandoned` returns whether the client has disconnected. If it has, the push is not committed.
         - `partial` allows an index to list manifests that were not pushed, unless a registry is protected.
-        - `pinned` keeps a name that is a digest, even when a later index lists that digest.
+        - `pinned` is for a name that is a digest. Such a name is normally removed when an index that lists the digest
+          is pushed (`_remove_intermediate_names`). A pinned name stays.
         - `renews` is the record whose expiry this push restarts. Such a push never replaces any other record.
         - `replaces` is the digest that the name must currently have, or "" if the name must not exist.
 
@@ -115,9 +121,10 @@ class Names:
     async def skip_push(self, name: Name) -> bool:
         """Prepare for a pushing client that sent a HEAD for this manifest, and will skip the push if the HEAD succeeds.
 
-        The image's expiry restarts as if it had been pushed again (but see `RENEWAL_SHARE`). Returns False if the HEAD
-        must get 404, so that the client pushes. Returns True if the HEAD can be answered like a pull, which fails for
-        an unknown tag.
+        The image's expiry restarts as if it had been pushed again, once `RENEWAL_SHARE` of its lifetime has passed.
+
+        Returns False if the HEAD must get 404, so that the client pushes. True means only that the caller may answer
+        the HEAD like that of a pull. For an unknown tag the result is True, and that answer is a 404 too.
         """
         await self._reports.joined.wait()
         repository, reference = name.repository, name.reference
@@ -152,15 +159,21 @@ class Names:
         if digest and not records and await self._repositories.has(repository, digest):
             raise InUseError(f"{name} is part of another image; remove that image")
         collector, catalog = self._replica.collector, self._reports.catalog
+        # An image whose tag has moved is kept for a while. Removing its digest ends that too.
         replaced = [each for each in catalog.replaced_in(repository) if each.digest == digest]
         is_known = bool(records or replaced) or name in catalog.winners
+        # The requested name's tombstone needs a version above this one, in order to win.
         newest = max((each.version for each in (*records, *replaced)), default=0)
-        if digest and (records or replaced):  # this tombstone goes first: it tells the holders to keep nothing
+        if digest and (records or replaced):
+            # Remove the digest before its tags. Otherwise the holders would see an image that has only lost its tag,
+            # and keep it for the containers that use it.
             records = [Record(name, digest), *(each for each in records if each.name != name)]
-        while records:
+        while records:  # each further round removes the referrers that have just lost their subject
             removed = await collector.before_removal(repository, records, is_forced=digest is not None)
             for record in records:
-                is_named = record.name.reference == name.reference  # the other names may point to a new image by now
+                # The requested name is always removed. Any other name is removed only if it still has this digest,
+                # because it may point to a new image by now.
+                is_named = record.name.reference == name.reference
                 await self._commits.remove(record.name, None if is_named else record.digest, newest)
             records = await collector.orphans(repository, removed)
         await collector.review_untagged()
@@ -172,8 +185,8 @@ class Names:
     async def keep_blob(self, repository: Repository, digest: Digest) -> bool:
         """Keep a blob that was pushed before, so that a manifest may list it.
 
-        Returns False if no push directory that can be reached has the blob, even if a node has pulled it from a
-        registry.
+        Returns False if no reachable node has the blob among its pushed objects. A copy that a node has pulled from a
+        registry does not count.
         """
         with suppress(SourceError):
             await self._repositories.keep_blob(repository, digest)
@@ -221,16 +234,20 @@ class Names:
     async def _remove_intermediate_names(self, pushed: Record, manifest: Manifest) -> None:
         """Remove the names that were only a step of this push. Their objects now belong to the new name.
 
-        Clients first push the manifests of an index by digest, and Helm does that with the chart itself.
+        A client pushes each manifest of an index by digest before it pushes the index. Helm pushes a chart by digest
+        before it pushes the tag. Without this step, those digests would stay as images of their own. Referrers and
+        pinned names are kept.
         """
         assert pushed.digest is not None
         catalog, repository = self._reports.catalog, pushed.name.repository
-        steps = [catalog.find(Name(repository, each.digest)) for each in manifest.parts if each.kind is Kind.MANIFEST]
+        intermediate = [
+            catalog.find(Name(repository, each.digest)) for each in manifest.parts if each.kind is Kind.MANIFEST
+        ]
         is_chart = (manifest.document.get("config") or {}).get("mediaType") == _HELM_CONFIG
-        own = catalog.find(Name(repository, pushed.digest))
+        own = catalog.find(Name(repository, pushed.digest))  # the record of the same manifest under its digest
         if is_chart and own and own.name != pushed.name and pushed.pushed_at - own.pushed_at <= CHART_S_MAX:
-            steps.append(own)
-        for record in steps:
+            intermediate.append(own)
+        for record in intermediate:
             if record is not None and record.subject is None and not catalog.has_mark(State.PINNED, record):
                 await self._commits.end(record)
 

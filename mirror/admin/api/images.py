@@ -57,7 +57,11 @@ SILENT_S: Final = 300.0
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A tag that some node has. `nodes` and `zones` count where it is, and `here` is True if this node has it."""
+    """A tag that some node has.
+
+    `nodes` counts the nodes that can serve the image, `zones` counts their zones, and `here` is True if this node is
+    one of them. A node that has the manifest but cannot serve all layers is not counted.
+    """
 
     name: str
     digest: Digest
@@ -67,7 +71,11 @@ class Image:
 
 
 class Images:
-    """Lists images. `ask` is `mirror.admin.api.member_questions.MemberClient.ask`."""
+    """Lists images.
+
+    `ask` requests a path from a member and returns its JSON response
+    (`mirror.admin.api.member_questions.MemberClient.ask`).
+    """
 
     def __init__(
         self, node: Node, cluster: Cluster, store: Source, ask: Callable[[str, str], Awaitable[dict[str, Any]]]
@@ -120,6 +128,7 @@ class Images:
             self._expires_at = time.monotonic() + KEPT_S
 
     async def _list(self) -> None:
+        # The index has one group of keys for each tag. `tag_of` returns None for other groups.
         names = sorted(self._node.groups())
         images = []
         yielded_at = time.monotonic()
@@ -150,6 +159,7 @@ class Images:
         return None
 
     async def _learn_sizes(self, until: float) -> None:
+        """Look up missing sizes until the monotonic time `until`: first in this node's store, then at other members."""
         unsized = {image.digest: image for image in self._images if image.digest not in self._sizes}
         for digest in [digest for digest, image in unsized.items() if image.here]:
             if (size := await image_size(self._store, digest)) is not None:

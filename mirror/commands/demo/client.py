@@ -72,7 +72,10 @@ class Progress(Protocol):
 
 
 async def pull(agent_url: str, repository: Repository, tag: Tag, progress: Progress) -> list[Fetched]:
-    """Pull an image through the agent at `agent_url`: its manifest, configuration and layers. Raises `PullError`."""
+    """Pull an image through the agent at `agent_url`, and return its manifest, configuration and layers.
+
+    Raises `PullError` if a request fails. A wrong digest or size raises no `PullError`, so check each `Fetched.right`.
+    """
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=SILENCE_MAX_S, sock_read=SILENCE_MAX_S)
     async with aiohttp.ClientSession(agent_url, timeout=timeout, auto_decompress=False) as session:
         try:

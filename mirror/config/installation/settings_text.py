@@ -46,6 +46,7 @@ def with_settings(text: str, changes: Mapping[str, object]) -> str:
     for name, value in changes.items():
         if before.get(name) != value:
             text = _with_line(text, name, "" if value is None else f"{name} = {value_text(value)}\n")
+    # Editing lines does not work for all of TOML, so check that the result has exactly the intended settings.
     if settings_in(text) != {name: value for name, value in (before | dict(changes)).items() if value is not None}:
         edited = [name for name, value in changes.items() if before.get(name) != value]
         raise FileTextError(f"{', '.join(edited)} cannot be changed: write each on one line, without quoting its name")
@@ -53,15 +54,17 @@ def with_settings(text: str, changes: Mapping[str, object]) -> str:
 
 
 def _with_line(text: str, name: str, line: str) -> str:
-    """Replace the line of the setting `name` with `line`, or add `line` above the first table if there is none."""
+    """Replace the line of the setting `name` with `line`. If the setting has no line, add it above the first table."""
     tables = _TABLE.search(text)
-    head = text[: tables.start()] if tables else text
-    rest = text[len(head) :]
-    changed, count = re.subn(rf"^[ \t]*{name}[ \t]*=.*(?:\n|\Z)", lambda _: line, head, count=1, flags=re.MULTILINE)
+    top_level = text[: tables.start()] if tables else text
+    from_first_table = text[len(top_level) :]
+    changed, count = re.subn(
+        rf"^[ \t]*{name}[ \t]*=.*(?:\n|\Z)", lambda _: line, top_level, count=1, flags=re.MULTILINE
+    )
     if not count:
-        lines = head.rstrip("\n")
-        changed = lines + "\n" * bool(lines) + line + head[len(lines) + 1 :]
-    return changed + rest
+        lines = top_level.rstrip("\n")
+        changed = lines + "\n" * bool(lines) + line + top_level[len(lines) + 1 :]
+    return changed + from_first_table
 
 
 def settings_in(text: str) -> dict[str, Any]:

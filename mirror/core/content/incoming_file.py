@@ -34,7 +34,8 @@ class IncomingFile:
 
     - `make` creates the file.
     - `digest` selects the hash algorithm. If it is None, the bytes are not hashed.
-    - `prepare(file, start, stop)` is called before each write, and may raise `WriteError`.
+    - `prepare(file, start, stop)` is called before each write, with the file's descriptor and the positions that may be
+      written. It can refuse the write by raising `WriteError`.
 
     Most methods block, so call them in a thread.
     """
@@ -49,7 +50,7 @@ class IncomingFile:
         self._make = make
         self._hash = digest.hasher() if digest else None
         self._digest = digest
-        self._overwritten = False
+        self._overwritten = False  # whether a `put` changed hashed bytes, so that `finish` must hash them again
         self._prepare = prepare
         self._lock = threading.Lock()
         self._file: FileIO | None = None
@@ -62,7 +63,10 @@ class IncomingFile:
                 self._add(file, chunk)
 
     def write_from(self, connection: socket.socket, wanted: int) -> int:
-        """Append the bytes that have arrived on a connection. See `mirror.stores.Ingest`."""
+        """Append up to `wanted` bytes that have arrived on a connection, and return their number.
+
+        `mirror.stores.Ingest.write_from` lists the errors.
+        """
         with self._adding() as file:
             if self._hash is not None:
                 return receive(connection, wanted, lambda part: self._add(file, part))
@@ -105,7 +109,11 @@ class IncomingFile:
             yield None if self._ended or self._file is None else self._file.fileno()
 
     def finish(self) -> str:
-        """Close the file. Returns the digest of the written bytes in hex, or "" if it is unknown."""
+        """Close the file, and return the digest of the written bytes in hex.
+
+        Returns "" if the file is not hashed, cannot be read back, or was already closed, as it is after a failed
+        append.
+        """
         with self._lock:
             try:
                 if self._ended or self._hash is None or self._digest is None:

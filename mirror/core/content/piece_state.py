@@ -55,8 +55,9 @@ class Wanted:
 
     @property
     def had(self) -> int:
-        """The pieces that the node does not request, up to the end of its `WINDOW_PIECES`. It is taken to have them, or
-        to be downloading them.
+        """The pieces that the node already has or is downloading, as far as this request shows.
+
+        These are all pieces before `first`, and those of the next `WINDOW_PIECES` that it does not request.
         """
         return ((1 << self.first + WINDOW_PIECES) - 1) & ~(self.bits << self.first)
 
@@ -84,8 +85,8 @@ class Arrival:
 class Pieces:
     """The state of the pieces of a blob of `size` bytes. The last piece may be shorter than the others.
 
-    `each` overrides the size of a piece. `here` is the set of complete pieces, and `coming` has the arriving ones by
-    number.
+    `each`, unless it is 0, overrides the size of a piece. The attribute `here` is the set of complete pieces, which
+    includes those that `skip` left out. `coming` has the arriving pieces by number.
     """
 
     def __init__(self, size: int, each: int = 0) -> None:
@@ -98,9 +99,9 @@ class Pieces:
         """The first piece that is not here."""
         self.coming: dict[int, Arrival] = {}
         self._all = (1 << self.count) - 1
-        self._begun: dict[int, int] = {}
-        self._skipped = 0
-        self._stalled = -1, 0.0
+        self._begun: dict[int, int] = {}  # for each partly received piece, the offset at which it continues
+        self._skipped = 0  # the set of pieces that `skip` left out, wholly or in part
+        self._stalled = -1, 0.0  # the value of `first` that `stalled_s` last saw, and since when
         self._sent = [self._all]  # entry `n` has the pieces that were sent `n` times
 
     @classmethod
@@ -170,8 +171,10 @@ class Pieces:
         self.first += (missing & -missing).bit_length() - 1
 
     def skip(self, position: int) -> None:
-        """Skip the bytes before `position`. They were relayed without a copy, so this node neither wants nor serves
-        them.
+        """Skip the bytes before `position`, which were relayed to the runtime without a copy.
+
+        Whole pieces among them count as `here`, so this node does not request them. They are never uploaded, and
+        neither is a piece that was skipped in part.
         """
         piece, have = (self.count, 0) if position >= self.size else divmod(position, self.piece_bytes)
         self._skipped |= (1 << piece + bool(have)) - 1
@@ -186,11 +189,11 @@ class Pieces:
         Return (upload count, piece number), or None if this node has no wanted piece. `can_pass_on` is the set of
         pieces that are still arriving but may be sent too.
         """
-        can = (self.here | can_pass_on) & ~self._skipped & (wanted.bits << wanted.first) & self._all
-        if wanted.urgent and can >> wanted.first & 1:
-            can = 1 << wanted.first
-        for times, sent in enumerate(self._sent if can else ()):
-            if least := can & sent:
+        candidates = (self.here | can_pass_on) & ~self._skipped & (wanted.bits << wanted.first) & self._all
+        if wanted.urgent and candidates >> wanted.first & 1:
+            candidates = 1 << wanted.first
+        for times, sent in enumerate(self._sent if candidates else ()):
+            if least := candidates & sent:
                 return times, (least & -least).bit_length() - 1
         return None
 

@@ -1,5 +1,8 @@
 """Combines questions that go to the same member at the same moment into one message.
 
+A *question* is a request over the gossip connections (`gossip.Node.ask`), such as a claim for a blob's lease. A pull
+asks several at once, because it downloads several layers.
+
 On a full link, each further round trip waits behind image bytes. Without batches, a pull of 12 small layers at 200 kB/s
 takes 0.2 s longer (`python -m tests.benchmark.dead_ends slow-link`).
 
@@ -58,6 +61,7 @@ class Batches:
                     return answer
                 if answer is None:
                     raise UnansweredError(f"{name} did not answer within {timeout_s:g} s")
+        # The question was not batched, or its batch had no answer for it.
         return await self._members.ask(name, payload, timeout_s)
 
     async def aclose(self) -> None:
@@ -85,11 +89,15 @@ class Batches:
         except UnansweredError:
             pass
         finally:
-            _resolve(batch, [None] * len(batch))
+            _resolve(batch, [None] * len(batch))  # affects only the callers that got no answer above
 
 
 def answer_batches(answer: Callable[[str, bytes], bytes]) -> Callable[[str, bytes], bytes]:
-    """Wrap `answer` so that it also handles batches. Invalid input still raises ValueError."""
+    """Wrap `answer`, which takes a member's name and one question, so that it also handles batches.
+
+    An invalid single question, or a batch of too many, raises `ValueError`. In a batch, a question gets an empty line
+    if it is invalid, or if its answer does not fit into the message.
+    """
 
     def answer_all(member: str, question: bytes) -> bytes:
         if not question.startswith(BATCH_PREFIX):

@@ -1,12 +1,15 @@
 """Watches a download from a peer, and aborts (*cuts*) it if `mirror.p2p.peers.health` finds the peer down or too slow.
 
-| observation | it is checked if | the download is cut if |
-|---|---|---|
-| few bytes at the start, or a stall | the peer has the whole blob | the peer fails a probe |
-| the rate, while the reader keeps up | another source could take over | the rate is too low several times in a row |
+The watcher checks two things:
 
-The *reader* is whatever consumes the body on this node. The watcher also reports steady rates to
-`mirror.p2p.coordination.overtaking`, which compares them with other sources.
+- Progress. If only a few bytes arrive at the start, or the download stalls, the peer is probed. If it fails the probe,
+  the download is cut. Callers ask for this check only if the peer has the whole blob, because a peer that is still
+  downloading may be waiting for bytes itself.
+- The rate. If it is too low several times in a row, the download is cut. Callers ask for this check
+  (`DownloadWatch.judge_rate`) only if another source could take over. A low rate does not count against the peer while
+  the *reader*, which consumes the body on this node, is behind.
+
+The watcher also reports steady rates to `mirror.p2p.coordination.overtaking`, which compares them with other sources.
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ if TYPE_CHECKING:
     AskUploader = Callable[[str, int, float, float], Awaitable[bool | None]]
     """Asks an uploader whether it is too slow, and returns its answer, or None if there is none.
 
-    The arguments are the uploader's name, the position in the blob, the download's rate, and `Health.pace`.
+    The arguments are the uploader's name, the position in the blob, the download's rate, and the average rate of this
+    node's recent downloads (`Health.pace`).
     """
     Doubt = Callable[[Probe, Callable[[str], None]], None]
     """Probes the peer. If the peer is down, calls the second argument with the reason."""
@@ -96,14 +100,16 @@ class DownloadWatch:
             return
         self._timer = self._loop.call_later(self._health.timing.check_s, self._check)
         health, download, now = self._health, self._download, self._loop.time()
-        before, came = download.came, self._answer.came
+        came_before, came = download.came, self._answer.came  # the bytes received at the last check, and now
         if (probe := health.progressed(download, came, now)) and self._doubt:
             self._doubt(probe, self._cut)
         if self._current_chunk is None or came >= len(self.positions):
             return
         piece = self._current_chunk()
         # The reader is behind if bytes from before the last check are unread, or if it still holds a chunk in memory.
-        reader_is_behind = came - unread_on(piece.socket) < before if isinstance(piece, SocketChunk) else bool(piece)
+        reader_is_behind = (
+            came - unread_on(piece.socket) < came_before if isinstance(piece, SocketChunk) else bool(piece)
+        )
         if self.compare is not None:
             self._report(self.compare, came, waits_for_peer=not (reader_is_behind or self._is_full(piece)))
         if self._judging and not self._judging.done():
@@ -136,6 +142,7 @@ class DownloadWatch:
             self._comparing = asyncio.create_task(compare(position, (low + high) / 2, has_waited))
 
     async def _judge(self, rate: float, position: int) -> None:
+        """Ask the uploader about the rate, if it can be asked, and cut the download if `Health` says to leave."""
         says_slow, pace = None, self._health.pace
         if self.ask_uploader is not None:
             self._health.measured(rate)

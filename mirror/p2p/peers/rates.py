@@ -52,10 +52,15 @@ class Rates:
 
     def has_slow_peers(self, now: float) -> bool:
         """Whether any peer `is_slow`."""
+        # The last entry is the newest, so it is the only one to check.
         return bool(self._slow_peers) and self.is_slow(next(reversed(self._slow_peers)), now)
 
     def prefers_registry(self, registry: str, peer: str, size: int, now: float) -> bool:
-        """Whether to download `size` bytes from the registry although this peer has them."""
+        """Whether to download `size` bytes from the registry although this peer has them.
+
+        That is so if the peer was recently slow, the registry was recently at least `FACTOR` times as fast, and the
+        peer would need more than `AVOIDED_S_MIN`.
+        """
         slow, fast = _recent(self._slow_peers, peer, now), self.recent_registry_rate(registry, now)
         return slow is not None and fast is not None and fast >= FACTOR * slow and size > AVOIDED_S_MIN * slow
 

@@ -13,8 +13,8 @@ each of up to `OBJECTS_MAX` blobs, the most needed first. After the repository a
   (`12-524288`);
 - an optional `!` at the end, which marks the first missing piece as urgent.
 
-A final `offers=1` says that the downloader has a free upload slot. Everything is in the URL, because the signature of a
-peer's request covers the URL (`mirror.p2p.peers.mac`).
+A final `offers=1` says that the downloader has a free upload slot, so the uploader may ask it for pieces in return.
+Everything is in the URL, because the signature of a peer's request covers the URL (`mirror.p2p.peers.mac`).
 
 The response is a 206 with a range of one blob. `Skvaller-Piece` has that blob's position in the request, from 0. Other
 responses carry no piece:
@@ -103,13 +103,13 @@ def _read(text: str) -> WantedObject:
     if match is None:
         raise ValueError("the request is malformed")
     size, first, bits = int(match[3]), int(match[4]), int(match[5], 16)
-    each = piece_bytes(size)
-    if not 0 < size <= OBJECT_BYTES_MAX or bits >> WINDOW_PIECES or first + bits.bit_length() > -(-size // each):
+    piece_size = piece_bytes(size)
+    if not 0 < size <= OBJECT_BYTES_MAX or bits >> WINDOW_PIECES or first + bits.bit_length() > -(-size // piece_size):
         raise ValueError("a wanted piece is beyond the blob or the window")
     begun = {}
     for pair in filter(None, match[6].split(",")):
         piece, _, have = pair.partition("-")
-        if not int(have) < min(each, size - int(piece) * each):
+        if not int(have) < min(piece_size, size - int(piece) * piece_size):
             raise ValueError("an offset is beyond its piece")
         begun[int(piece)] = int(have)
     registry, _, name = match[1].partition("/")

@@ -42,7 +42,8 @@ RESTART_S_MAX: Final = 5.0
 class Relay:
     """A response body that passes on the body of `content`, which `source` opened for `request`.
 
-    - `file` is the spool file that was reserved in case the blob arrives in pieces (`request.gaps`), or None.
+    - `file` is the spool file that was reserved in case the rest of the blob is exchanged in pieces, or None. The
+      request then has a map of those pieces in `request.gaps`, and `gaps.wanted` says whether other nodes want pieces.
     - `share` starts a transfer that writes the rest of the blob into that file. It returns None if the blob already has
       a transfer.
     - `over` is called when the relay ends.
@@ -89,9 +90,15 @@ class Relay:
         self._relayed.stream.leave()
 
     async def successor(self, position: int) -> Content | None:
-        """Return the content from `position` on, from the transfer or the faster source that replaces this relay.
+        """Return the content from `position` on, after the holder's response has ended early.
 
-        Return None if nothing replaces it. Raises `LeftBehindError` if the transfer cannot serve the rest.
+        The rest comes from one of these:
+
+        - the transfer that `move_to` named;
+        - a new transfer, if a better source takes over and other nodes want pieces;
+        - that better source itself, if the rest is not to be shared.
+
+        Return None if nothing replaces the relay. Raises `LeftBehindError` if the transfer cannot serve the rest.
         """
         gaps = self.request.gaps
         if self._file is not None and gaps is not None:

@@ -70,7 +70,7 @@ class Discards:
         self._content = content
         self._why = why
         self._reason = ""
-        self._recovered_at = math.inf
+        self._recovered_at = math.inf  # when `reason` becomes empty again
         self._arrived: OrderedDict[Digest, float] = OrderedDict()  # the oldest first
         self._vanished: set[Digest] = set()
         self._woken = asyncio.Event()
@@ -116,7 +116,10 @@ class Discards:
                 self._reason, self._recovered_at = reason, math.inf
 
     async def _discarded(self, vanished: set[str]) -> set[str]:
-        """Return the digests in `vanished` that containerd discarded on purpose, from the newest manifest with any."""
+        """Return digests in `vanished` that containerd discarded on purpose, or an empty set.
+
+        The search stops at the newest manifest that shows a discard, so the result has only layers of that manifest.
+        """
         for digest in list(reversed(self._arrived)):
             with suppress(SourceError):
                 data = await self._content.read(digest, MANIFEST_BYTES_MAX)
@@ -126,7 +129,10 @@ class Discards:
         return set()
 
     async def _omits(self, manifest: Digest, layers: set[str]) -> bool:
-        """Whether a manifest's labels refer to its config and to none of these layers. Raises `UnavailableError`."""
+        """Whether a manifest's labels refer to its config and to none of these layers. Raises `UnavailableError`.
+
+        The label for the config is required because a manifest without any labels says nothing about its layers.
+        """
         async with connect(self._socket) as containerd:
             found = [await containerd.content_labels(namespace, manifest) for namespace in self._namespaces]
         return any(_CONFIG_LABEL in labels and layers.isdisjoint(labels.values()) for labels in found)

@@ -1,4 +1,4 @@
-"""Asks the container runtime for its version, and has it pull an image as a kubelet would."""
+"""Asks the container runtime for its version, and has it pull an image through the CRI, the API that a kubelet uses."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 VERSION_S_MAX: Final = 5.0
 """The timeout of `Runtime.version` and `Runtime.check_pods`."""
 PULL_S_MAX: Final = 30.0
-"""The timeout of a test pull.
+"""The timeout of `Runtime.try_pull`.
 
-The test image names a registry that does not exist. Looking up that name is slow if the DNS server does not answer.
+The doctor uses that method to see where the runtime sends its requests, and the image may name a registry that does not
+exist. Looking up that name is slow if the DNS server does not answer.
 """
 
 
@@ -59,6 +60,7 @@ class Runtime:
 
     async def check_pods(self) -> None:
         """Check that a kubelet can use the runtime. Raises `NoCriError`, or `UnavailableError` if it is down."""
+        # Any CRI call would do. This one needs no arguments, and its result is ignored.
         await _call(self._disk_use, Empty(), VERSION_S_MAX)
 
     async def try_pull(self, image: str) -> bool:

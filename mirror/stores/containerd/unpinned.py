@@ -1,6 +1,6 @@
-"""Runs while pins (`mirror.stores.containerd.pins`) are turned off.
+"""Runs while pins are turned off. A *pin* keeps containerd from deleting a layer (`mirror.stores.containerd.pins`).
 
-It releases the layers that an earlier run pinned, and reports when containerd discards layers.
+This module releases the layers that an earlier run pinned, and reports when containerd discards layers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ else:  # names of the first release
 
 
 class Unpinned:
-    """Takes the place of `mirror.stores.containerd.pins.Pins` while pins are off, and has the same methods."""
+    """Takes the place of `mirror.stores.containerd.pins.Pins` while pins are off.
+
+    `absence` is the backoff between attempts to reach containerd.
+    """
 
     def __init__(
         self, socket: Path, namespaces: Sequence[str], content: ContentDirectory, absence: ReconnectBackoff
