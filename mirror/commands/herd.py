@@ -64,7 +64,7 @@ def herd_lines(herd: dict[str, Any]) -> Iterator[str]:
     for root in roots:
         yield from tree(root, 0)
     if herd["unasked"]:
-        yield f"{herd['unasked']} of these did not respond in time"
+        yield f"{herd['unasked']} of these were not asked, because the survey reached its limit"
 
 
 def _state(node: dict[str, Any], size: int) -> str:

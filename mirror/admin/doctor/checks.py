@@ -401,11 +401,12 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
             f"Run `skvaller configure --mirror {mirror}`, or give the agent that port.",
         )
     else:
+        is_default = file.directory == "_default"
         yield Finding(
             "hosts",
-            Level.PROBLEM if file.directory == "_default" else Level.WARNING,
+            Level.PROBLEM if is_default else Level.WARNING,
             f"{file.path} does not name the mirror.",
-            f"{whose} is not mirrored: its own directory takes precedence over _default.",
+            f"{whose} is not mirrored{'' if is_default else ': its own directory takes precedence over _default'}.",
             again,
         )
 
