@@ -24,7 +24,11 @@ else:
 
 
 class PendingQuestions:
-    """Tracks a node's pending requests, and passes incoming requests to the application's handler `answer`."""
+    """Tracks a node's pending requests, and passes incoming requests to the application's handler `answer`.
+
+    The handler takes the sender's name and the payload, and returns the response. If it raises ValueError, the request
+    is dropped without a response.
+    """
 
     def __init__(self, counters: Counters, rng: random.Random) -> None:
         self._counters = counters

@@ -1,4 +1,8 @@
-"""The results of a scenario. Times are simulated seconds, and traffic is what a node receives."""
+"""The results of a simulated scenario (`gossip.planning.scenario`).
+
+Times are simulated seconds, and traffic is what a node receives. A *change* is an update of one node's keys. A node
+*hides* a member when it leaves that member out of its query results, because it takes it for dead.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,7 @@ class Detection:
     """The times from a failure to its detection. A time is None if that stage was not reached before the end.
 
     - `what`: "crash" or "power loss".
+    - `at_s`, `nodes`: when the failure happened, and how many nodes failed.
     - `suspected_s`: until any node suspected one of the failed nodes.
     - `hidden_first_s`: until any node hid one of the failed nodes.
     - `hidden_everywhere_s`: until all running nodes hid all of the failed nodes.
@@ -65,6 +70,7 @@ class Detection:
 class Healing:
     """The recovery from a partition.
 
+    - `at_s`, `for_s`: when the partition began, and how long it lasted.
     - `healed_s`: the time from the end of the partition until all nodes saw each other. It is None if that did not
       happen before the next partition or the end of the run.
     - `hidden_within_max`: the peak number of pairs of nodes on the same side in which one node hid the other.
@@ -97,8 +103,10 @@ class Second:
 class Report:
     """The results of a run. `complete` is false if it was stopped early, after `simulated_s`.
 
-    `accusations` and `false_downs` count suspicions and DOWN records of nodes that were running and connected to the
-    member that raised them. That includes nodes in a long pause.
+    - `model`: "full" for a run with real replicas, or "reduced" for the simplified model of large clusters.
+    - `accusations`, `false_downs`: the numbers of false suspicions and of false DOWN records. They are false if the
+      node was running and connected to the member that raised them, even if the node was in a long pause.
+    - `hidden_pairs_max`: the highest `Second.hidden_pairs` of the run.
     """
 
     scenario: Scenario

@@ -1,4 +1,4 @@
-"""Lets jobs share a request and its response, so that the registry's load does not grow with the number of jobs."""
+"""Lets CI jobs share a request and its response, so that the registry's load does not grow with the number of jobs."""
 
 from __future__ import annotations
 

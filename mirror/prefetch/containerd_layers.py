@@ -8,9 +8,9 @@ either side can resume a download that the other has cancelled. An open write al
 same object waits until the write is closed.
 
 Layers can be unpacked as they arrive (`mirror.prefetch.layer_unpacking`). If a pod wants the image meanwhile, its pull
-should wait for the current layer rather than unpack it again. The job makes it wait by *locking the configuration*: it
-opens a write for the image's configuration and sends no bytes. Only an object that containerd lacks can be locked, so
-a job that unpacks writes the configuration last.
+should wait for the current layer rather than unpack it again. The prefetch job makes it wait by *locking the
+configuration*: the job opens a write for the image's configuration and sends no bytes. Only an object that containerd
+lacks can be locked, so a job that unpacks writes the configuration last.
 """
 
 from __future__ import annotations
@@ -100,9 +100,10 @@ async def put_layers(
 ) -> StoredImage | None:
     """Fetch the parts of an image that containerd lacks, and keep them under the containerd lease `lease`.
 
+    - `agent` is a connection to this agent's own mirror, from which the image `name` is read.
     - `snapshotters` are those that will unpack the image, by default all installed ones. If there is none, or one of
       them loads layers lazily, nothing is fetched and the result is None.
-    - `control` lets the worker pause the downloads.
+    - `control` lets the prefetch worker pause the downloads.
     - `unpacking` unpacks each layer as it arrives. Without it, objects that another pull is writing are skipped.
 
     Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for an
@@ -112,7 +113,7 @@ async def put_layers(
     # Skip layers that are already unpacked: containerd may have deleted their blobs, and would not fetch them again.
     # Each snapshotter has its own count of unpacked layers. Snapshotters that the caller names all need the image, so
     # the lowest count applies. Without names, it is unknown which one will be used, and the highest count applies.
-    skipped = max if snapshotters is None else min
+    choose_count = max if snapshotters is None else min
     snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
     if not snapshotters or not EAGER_SNAPSHOTTERS.issuperset(snapshotters):
         return None
@@ -127,18 +128,19 @@ async def put_layers(
     image = StoredImage(manifests, listed, b"".join([chunk async for chunk in agent.read(config.digest)]))
     put_config = partial(writer.put, config.role, config.digest, config.size)
     layers, chain = image.layers() if unpacking else [], chain_ids(image.config)
-    unpacked = skipped([await containerd.unpacked(namespace, each, chain) for each in snapshotters])
+    unpacked_count = choose_count([await containerd.unpacked(namespace, each, chain) for each in snapshotters])
     for each in listed:
         if each.role == "layer" and not _is_layer(each):
             await writer.download("unknown", each)  # containerd's refs start with this role for other media types
     if unpacking is None:
         await put_config(partial(_from, image.config))
-    missing = {each.digest: each for each in list(filter(_is_layer, listed))[unpacked:]}
+    missing = {each.digest: each for each in list(filter(_is_layer, listed))[unpacked_count:]}
     downloads = {digest: asyncio.create_task(writer.download("layer", each)) for digest, each in missing.items()}
     try:
         if unpacking is None:
             await asyncio.gather(*downloads.values())
         else:  # the configuration comes last: only an object that containerd lacks can be locked
+            # A write that reads from `_never` is the lock on the configuration.
             await unpacking.run(layers, downloads, partial(put_config, _never))
             await writer.put_all(config.role, config.digest, config.size, partial(_from, image.config))
     finally:
@@ -192,6 +194,8 @@ class _Writer:
 
     async def put(self, role: str, digest: Digest, size: int | None, read: Read) -> None:
         """Write an object, unless containerd has it or another pull is writing it.
+
+        `role` starts the write's ref, as in `layer-sha256:...`. `read` yields the object's bytes from a given offset.
 
         An object without a size, or whose digest does not use `HASH`, is left to containerd's own pull.
         """

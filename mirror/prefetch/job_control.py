@@ -1,8 +1,13 @@
 """Lets a prefetch job yield to pods without losing work.
 
-A download resumes at its offset, so it can stop at any time. The unpacking of a layer cannot resume. When a pod pulls,
-the worker therefore cancels a job only while the job is `idle`, which means that it is not unpacking. Until then the
-job starts to unpack no further layer. Its downloads are paused too, unless the pod wants the job's own image.
+A *job* fetches one image before a pod needs it. The *worker* runs the jobs, and a *puller* does a job's downloading and
+unpacking. When a pod starts a pull, the worker cancels the running job, so that the pod does not have to wait.
+
+A download resumes at its offset, so it can stop at any time. The unpacking of a layer cannot resume. The worker
+therefore first pauses the job, and cancels it only once it is `idle`, which means that it is not unpacking.
+
+A paused job finishes the layer that it is unpacking, but starts no other. Its downloads stop too, unless the pod wants
+the job's own image.
 """
 
 from __future__ import annotations

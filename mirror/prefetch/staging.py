@@ -64,7 +64,7 @@ class RuntimeStager(RuntimePuller):
     async def expire(self, *, disk_full: bool) -> bool:
         """Release the staged images that were pulled or are no longer needed, or all if the disk is full.
 
-        The leases of the images that are still needed are renewed. Returns whether any image stays.
+        An image that is still needed gets a new lease once its lease is half over. Returns whether any image stays.
         """
         async with connect(self._socket) as containerd, self._unpacker() as unpacker:
             staged = await self._staged(containerd)

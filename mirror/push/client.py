@@ -1,4 +1,9 @@
-"""A blocking client for one agent's registry API. Commands such as `skvaller load`, `save` and `remove` use it."""
+"""A blocking client for one agent's registry API. Commands such as `skvaller load`, `save` and `remove` use it.
+
+A push or a removal is *confirmed* once enough nodes have stored it (`mirror.push.commits`).
+
+An archive that is piped or compressed is first written to a *temporary copy* on disk (`mirror.push.archives`).
+"""
 
 from __future__ import annotations
 
@@ -109,14 +114,15 @@ class RegistryClient:
 
         `sent` is called with the size of each chunk that was sent. Raises `ArchiveError` as well as `RegistryError`.
         """
-        # With `size`, the agent refuses a blob that does not fit before it is sent. The size is omitted for a blob in a
-        # temporary copy, because sending that blob frees disk space.
+        # The parameter `size` lets the agent refuse a blob that does not fit before it is sent. It is omitted for a
+        # blob in a temporary copy (`blob.release`), which may fit after all, because sending it frees disk space.
         step, query = (CHUNK_BYTES, "") if blob.release else (blob.size, f"&size={blob.size}")
         with self._send("POST", f"/v2/{repository}/blobs/uploads/?mount={blob.digest}{query}", b"") as response:
-            if response.status == 201:
+            if response.status == 201:  # the mount succeeded: the cluster already has the blob
                 return
             location = response.headers["Location"]
         with blob.open() as file:
+            # An empty blob needs one request too.
             for start in range(0, max(1, blob.size), max(1, step)):
                 end = min(start + step, blob.size)
                 method, query = ("PUT", f"?digest={blob.digest}") if end == blob.size else ("PATCH", "")
@@ -139,7 +145,8 @@ class RegistryClient:
         - `is_partial` allows an index to list manifests that were not pushed.
         - `replaces` is the digest that the name must currently have, or "" if the name must not exist. Otherwise the
           agent responds with 412.
-        - `is_pinned` keeps a name that is a digest, even when a later index lists that digest.
+        - `is_pinned` matters if the name is a digest. The agent normally removes such a name when an index that lists
+          the digest is pushed, because the name was only a step of that push. A pinned name stays.
         """
         query = ["partial=true"] * is_partial + ["pinned=true"] * is_pinned
         query += [f"replaces={replaces}"] * (replaces is not None)

@@ -1,6 +1,15 @@
-"""Commits a push or a removal, once enough nodes are ready to store it. `mirror.push` describes the steps.
+"""Commits a push or a removal, once enough nodes are ready to store it.
 
-Two nodes are needed, unless only one node keeps copies (`Placement.is_confirmed`).
+A *record* maps a name to an image's digest, and the record with the highest version wins. A removal writes a
+*tombstone*, which is a record without a digest. Both are committed in two steps:
+
+1. This node gossips an *offer*, a record without a version, which changes no name. The nodes that are chosen to store
+   the image copy its objects, and report that they are *ready*.
+2. Once the offer is confirmed, this node gives the record a version and saves it. The ready nodes save it too, and the
+   client gets its response once the record is confirmed.
+
+An offer or a record is *confirmed* when two nodes that *keep copies*, that is, are willing to store pushed images, have
+it. One is enough if only one node keeps copies (`Placement.is_confirmed`). `mirror.push` describes the whole push.
 """
 
 from __future__ import annotations
@@ -27,8 +36,8 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 OFFERS_PER_STEP: Final = 32
-"""The number of names with a push or removal under way that adds one step to the interval of their polls. Many
-concurrent pushes therefore poll for their confirmation less often.
+"""Slows down polling under load. A request that waits for its confirmation polls at an interval, which grows by its
+base value for every `OFFERS_PER_STEP` names that are being pushed or removed.
 """
 _UNCHANGED: Final = "nothing was changed"
 _CHANGED: Final = "the name has changed, but only this node is known to have it"
@@ -91,7 +100,10 @@ class Commits:
         renews: Record | None = None,
         replaces: str | None = None,
     ) -> list[str]:
-        """Commit the push of an image, whose `objects` are here and pinned. Return the nodes that have the record.
+        """Commit the push of an image, whose `objects` are on this node and protected from deletion.
+
+        Return the nodes that have the record and keep copies. If a newer record of the name wins in the meantime, the
+        call returns without waiting for the confirmation, and the list may be short.
 
         - `is_abandoned` returns whether the client has disconnected. If it has, the push is not committed.
         - `renews` is the record whose expiry this push restarts. If the name has another record by then, the name stays
@@ -101,8 +113,8 @@ class Commits:
         Raises `MovedError`, `UnconfirmedError`, and what `Directory.save` raises.
         """
         async with self._offering(offer):
-            # The version is chosen only now. An abandoned push would therefore beat a push that the client made after
-            # it gave up.
+            # Do not commit if the client has given up. It may have pushed another image to the name since then. This
+            # push gets its version only now, so it would beat that later push.
             if is_abandoned is not None and await is_abandoned():
                 raise UnconfirmedError(f"the client did not wait for a second copy; {_UNCHANGED}")
             if replaces is not None:
@@ -141,7 +153,8 @@ class Commits:
     async def record(self, offer: Record, objects: Collection[Digest] = (), after: int = 0) -> Record:
         """Save a new record for a name without waiting for other nodes. Raises what `Directory.save` raises.
 
-        The new version is higher than `after`, and than an earlier removal of the image's digest or its subject.
+        The new version is higher than `after` and than the name's last known push or removal. It is also higher than
+        the records that name the image, or its subject, by digest, so that an earlier removal of those does not apply.
         """
         answer = self._last_push_fact(offer.name)
         digests = (Name(offer.name.repository, each) for each in (offer.digest, subject_of(offer)) if each)
@@ -165,8 +178,8 @@ class Commits:
     async def _offering(self, offer: Record) -> AsyncIterator[None]:
         """Gossip an offer until the context ends. The context is entered once the offer is confirmed.
 
-        A node that is ready has also reported all records that it holds. So by then this node knows the name's last
-        confirmed push.
+        A node that reports that it is ready has also reported all records that it holds. So inside the context, this
+        node knows the name's last confirmed push, and can choose a higher version.
         """
         await self._reports.joined.wait()
         if self._handover.is_leaving:
@@ -186,6 +199,7 @@ class Commits:
         await asyncio.sleep((round(monotonic() / step_s) + 1) * step_s - monotonic())
 
     def _publish(self, name: Name) -> None:
+        """Gossip this node's current offers for a name, and forget the name if there are none."""
         offers = self._offers[name] or self._offers.pop(name)
         self._reports.publish(name, "offers", [Report(State.OFFERS, self._reports.me, each) for each in offers])
 
@@ -200,6 +214,7 @@ class Commits:
         while True:
             placement = self._reports.placement()
             winner = placement.catalog.winners.get(record.name, record)
+            # An offer has no version yet, so no record supersedes it.
             if placement.is_confirmed(record) or (record.version and winner.order > record.order):
                 return placement.keepers(record)
             if reason := self._handover.why_no_node_stores(placement):
@@ -214,9 +229,7 @@ class Commits:
             await self._pause()
 
     def _last_push_fact(self, name: Name) -> Fact | None:
-        """Return the fact that decides a tag in the cluster's tag index, if that fact comes from a push or a
-        removal.
-        """
+        """Return what the cluster's tag index says about a tag, if that comes from a push or a removal."""
         if not isinstance(name.reference, Tag):
             return None
         answer = self._tags.known(name.repository, name.reference, self._now()).answer

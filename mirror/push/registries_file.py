@@ -29,7 +29,7 @@ log = logging.getLogger("mirror.push")
 
 
 def registries_file(epoch_file: Path) -> Path:
-    """Where the agent with this epoch file lists the registries."""
+    """Return the path of the list. It lies beside `epoch_file`, in which gossip keeps the agent's epoch."""
     return epoch_file.with_name(f"{epoch_file.name}.registries")
 
 
@@ -49,7 +49,8 @@ def read_registries(file: Path) -> list[str]:
 async def keep_registries(file: Path, catalog: Catalog, accepted: Container[str]) -> None:
     """Keep the file up to date until cancelled.
 
-    Adds the catalog's registries that are in `accepted`, and removes registries that are not in `accepted`.
+    `catalog` has the names of all pushed images, and `accepted` contains the registries that `push_registries` matches.
+    An accepted registry is added when it appears in the catalog. A registry is removed only if it is not accepted.
     """
     written = set(await in_thread(read_registries, file))
     wanted, revision, has_warned = written, -1, False

@@ -24,14 +24,17 @@ if TYPE_CHECKING:
 def save_image(
     client: RegistryClient, name: Name, archive: ArchiveWriter, listed: Iterable[Mapping[str, Any]]
 ) -> list[str]:
-    """Write an image and its referrers to the archive. `listed` is the local API's list of images, in which the
-    referrers are looked up.
+    """Write an image and its referrers to the archive.
+
+    `listed` is the local API's list of pushed images, in which the referrers are looked up.
 
     Returns the platforms that the image's index lists but the cluster lacks. Raises `RegistryError` and `ArchiveError`.
     """
     copier, root = _Copier(client, name.repository, archive), client.resolve(name)
     runnable = copier.copy(root)
     archive.add_image(str(name), copier.descriptors[root], runnable)
+    # A referrer can be the subject of another, such as the signature of an SBOM. So repeat until a round finds no
+    # referrer whose subject has been written.
     waiting = [(each, subject) for each in listed if (subject := subject_of(each))]
     while found := [(each, subject) for each, subject in waiting if subject in copier.descriptors]:
         waiting = [pair for pair in waiting if pair not in found]
@@ -49,7 +52,9 @@ def without_attached(
 ) -> Iterator[Name]:
     """Yield the names to save, referrers last. The caller must save each name before it requests the next.
 
-    A referrer is skipped if it was already written together with its subject, unless it has a tag that the user chose.
+    `referrers` are the referrers in the local API's list of pushed images. A referrer is skipped if it was already
+    written together with its subject, unless it has a tag that the user chose. A tag such as sha256-HEX.sig is derived
+    from the subject, and does not count as chosen.
     """
     digests = {each["name"]: Digest.parse(each["digest"]) for each in referrers}
     for name in sorted(names, key=lambda name: str(name) in digests):
@@ -65,7 +70,11 @@ def subject_of(image: Mapping[str, Any]) -> Digest | None:
 
 
 class _Copier:
-    """Writes each manifest of a repository once, since indexes may list one many times."""
+    """Copies manifests of one repository into the archive, with their blobs. Each is written only once.
+
+    `descriptors` describes the manifests that were copied. `missing` has the platforms of those that an index lists
+    but the cluster lacks.
+    """
 
     def __init__(self, client: RegistryClient, repository: Repository, archive: ArchiveWriter) -> None:
         self._client = client
@@ -109,6 +118,7 @@ class _Copier:
 
     def _write_blob(self, part: Part) -> None:
         object_id = self._repository, Kind.BLOB, part.digest
+        # A foreign layer has URLs of its own, and is usually not pushed.
         if not part.foreign or self._client.has(*object_id):
             with self._client.open(*object_id) as response:
                 self._archive.add_blob(part.digest, part.size, response)

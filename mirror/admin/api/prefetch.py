@@ -119,18 +119,20 @@ class Prefetching:
         }
 
     async def _poll(self) -> None:
+        # Only agents that can prefetch advertise a platform.
         members = {member.name for member in self._node.members() if PLATFORM in member.attributes}
         self._reports = {name: reports for name, reports in self._reports.items() if name in members}
+        # Members that were never asked go first. `_ask` moves each member to the end of `_reports`.
         names = [*sorted(members - self._reports.keys()), *self._reports]
         await asyncio.gather(*(self._ask(name) for name in islice(names, RENEWED_MAX)))
 
     async def _ask(self, name: str) -> None:
-        before = self._reports.pop(name, [])
+        last_reports = self._reports.pop(name, [])
         try:
             answer = await self._node.ask(name, write_question([], wish=False), ANSWER_S_MAX)
             self._reports[name] = read_reports(answer)
         except (UnansweredError, ValueError):
-            self._reports[name] = before  # keep the old reports, because the member may only be busy
+            self._reports[name] = last_reports  # the member may only be busy
 
     def start(self, query: Mapping[str, str]) -> dict[str, Any]:
         """Start the prefetch that a query describes. Raises ValueError, which says what is wrong."""

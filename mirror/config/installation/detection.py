@@ -3,6 +3,10 @@
 `skvaller install` detects these settings on every run, but does not replace a value that the operator set. To tell the
 two apart, the installation record (`mirror.config.installation.record`) keeps the values that were detected last time.
 Any other value in the settings file counts as the operator's.
+
+There are two exceptions. Version 0.1 wrote the address that it detected without recording it. On an upgrade from that
+version, the address is reset to `auto` if it is the one that would be detected, or if the machine no longer has it. And
+a Docker that does not read hosts.toml needs a port for Docker Hub, which is added to the operator's `registry_ports`.
 """
 
 from __future__ import annotations
@@ -55,7 +59,8 @@ class Machine:
 
     - `containerd`, `kubelet`, `nerdctl` and `docker_installed` are true if that program is installed.
     - `docker_runs` is true if a dockerd process exists.
-    - `docker` describes the engine if it responds, and is None otherwise. `docker_config` then has its settings.
+    - `docker` describes the engine, and `docker_config` has its settings. If the engine does not respond, `docker` is
+      None and `docker_config` has the defaults.
     """
 
     containerd: bool = False
@@ -103,18 +108,24 @@ def with_detected(text: str, machine: Machine, record: Record, flags: Collection
 
     `flags` names the settings that the operator passed on this run. Raises `SettingsError` and `FileTextError`.
     """
-    before = record.note(NOTE)
-    if record.files and not before:  # an installation of version 0.1, which also wrote the address that it detected
-        before, old = DETECTED_BY_0_1, _load(text)
+    recorded = record.note(NOTE)
+    if record.files and not recorded:  # an installation of version 0.1
+        recorded, old = DETECTED_BY_0_1, _load(text)
         if "address" not in flags and (not is_assigned(old.address) or old.address == detect(old.seeds)):
             text = with_settings(text, {"address": AUTO})
-    # `ours` has the settings that an earlier run detected, and `theirs` is the file's text without them.
-    ours = {name: value for name, value in settings_in(text).items() if value == before.get(name) and name not in flags}
-    theirs = with_settings(text, dict.fromkeys(ours))
-    found = _detect(machine, _load(theirs))
-    # Keep the settings that cannot be detected now, because containerd may just be stopped.
-    detected = ours | {name: None if name in settings_in(theirs) else value for name, value in found.items()}
-    text = with_settings(text, {name: value for name, value in detected.items() if name not in settings_in(theirs)})
+    # A setting that still has its recorded value came from an earlier detection. Without those settings, the file has
+    # only what the operator set, and the new detection starts from that.
+    earlier = {
+        name: value for name, value in settings_in(text).items() if value == recorded.get(name) and name not in flags
+    }
+    operator_text = with_settings(text, dict.fromkeys(earlier))
+    fresh = _detect(machine, _load(operator_text))
+    # Fresh values replace earlier ones. An earlier value without a fresh one stays, because containerd may just be
+    # stopped. A setting of the operator is noted as None, so that the next run does not take it for a detected one.
+    detected = earlier | {name: None if name in settings_in(operator_text) else value for name, value in fresh.items()}
+    text = with_settings(
+        text, {name: value for name, value in detected.items() if name not in settings_in(operator_text)}
+    )
     if machine.docker is not None and not machine.docker.reads_hosts_toml:
         text = with_settings(text, {"registry_ports": _with_hub_port(_load(text))})
     return text, detected
@@ -139,7 +150,8 @@ def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
         is_usual = docker.containerd_socket == Settings().containerd_socket
         found["containerd_socket"] = None if is_usual else str(docker.containerd_socket)
     elif asyncio.run(choose_store(chosen))[0] == CONTAINERD:
-        # `auto` would be wrong whenever containerd starts late. nerdctl and ctr use the namespace `default`.
+        # Name the store, because `auto` would choose another one whenever containerd starts after the agent. Without a
+        # kubelet, prefetch into the namespace `default`, which nerdctl and ctr use.
         found |= {"store": CONTAINERD, "prefetch_namespace": None if machine.kubelet else "default"}
     else:
         return found

@@ -59,10 +59,12 @@ class DockerConfig:
     def insecure_networks(self) -> list[str]:
         """The networks whose registries Docker treats as insecure, and containerd would not.
 
-        These are the networks in `insecure-registries`. If any insecure registry or mirror is set, Docker also treats
-        the loopback network as insecure. containerd already does so for `localhost` and the loopback addresses. So the
-        loopback network is returned only if there is no other network and one of `loopback_names` is not in
-        `insecure_names`.
+        These are the networks in `insecure-registries`, if it has any.
+
+        Otherwise the result may be the loopback network, which Docker treats as insecure as soon as any insecure
+        registry or mirror is set. containerd does the same for `localhost` and the loopback addresses, but not for a
+        name such as `registry.localhost`. So the loopback network is returned only if /etc/hosts has such a name
+        (`loopback_names`) that is not in `insecure_names` anyway.
         """
         networks = []
         for each in self.insecure:

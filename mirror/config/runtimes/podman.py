@@ -156,16 +156,21 @@ def text_with_mirror(
     - `later` has the name and content of each file that podman reads after the drop-in.
     - `signed` has the registries and repositories for which a signature store is configured.
 
+    The other arguments are described at `RegistriesConf`.
+
     Raises `FileTextError` for a value that cannot be copied.
     """
     documents, later = list(documents), list(later)
     known, repeated = _merged(documents, alone=len(documents) == 1 and not later)
+    # A table in a later file would replace ours. This maps its prefix to the name of that file.
     overridden = {prefix: name for name, document in later for prefix, _ in _tables(document)}
     all_prefixes = [*known, *overridden]
     with_port = {each.registry for each in ports}
     parts, skipped = [], {}
     for registry in sorted(set(registries)):
+        # A table for a part of the registry, such as docker.io/library, takes precedence and needs the mirror too.
         prefixes = sorted({registry, *(prefix for prefix in all_prefixes if prefix.startswith(f"{registry}/"))})
+        # If a table such as *.example.com covers the registry, a new table of ours would hide its settings.
         wildcard = next((each for each in all_prefixes if each.startswith("*.") and registry.endswith(each[1:])), None)
         # Signatures are an obstacle only if the mirror is reached through a path, so a port counts as `unsigned`.
         unsigned = registry in with_port or not any(f"{name}/".startswith(f"{registry}/") for name in signed)
@@ -309,6 +314,7 @@ def _cleanup(ours: Path) -> Change:
 
 
 def _made(text: str) -> int:
+    """Return how many directories were created for a drop-in, according to its first line (`MADE`)."""
     number = text.removeprefix(MADE).partition(".")[0]
     return int(number) if number.isdecimal() and len(number) < 4 else 0
 
@@ -326,7 +332,11 @@ def _parse(file: Path, text: str) -> Table:
 
 
 def _mirror_location(location: str, mirror: str, ports: Iterable[RegistryPort]) -> str | None:
-    """Return the mirror's address to use in place of a registry's `location`; None if the mirror cannot serve it."""
+    """Return the mirror's address to use in place of a registry's `location`; None if the mirror cannot serve it.
+
+    For example, `docker.io/library` becomes `127.0.0.1:29996/library` if Docker Hub has the port 29996, and
+    `127.0.0.1:29990/docker.io/library` if it has no port.
+    """
     url = urlsplit(mirror)
     registry, slash, path = location.partition("/")
     for each in ports:

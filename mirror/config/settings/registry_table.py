@@ -92,6 +92,8 @@ def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
     values = {name: _read_table((name,), table, {**POLICY_KEYS, **LOCATION_KEYS}) for name, table in tables.items()}
     _check_patterns(values)
     values = _by_name(values)
+    # A registry that is named only in an image pattern gets its own copy of the table that covers it. `_settings` can
+    # then turn that pattern into one for the registry's repositories: `quay.io/team/*` becomes `team/*`.
     for name in _named_in_patterns(values):
         values.setdefault(name, values[find_rule(name, values)])
     shared = values.get("*", {})
@@ -114,11 +116,11 @@ def combine(
     still apply, unless `words` sets the same key.
     """
     tables = _by_name(tables)
-    places = {}
-    for name, place in _by_name(words).items():
+    overrides = {}
+    for name, location in _by_name(words).items():
         rules = tables.get(find_rule(name, tables), {})
-        places[name] = {**{key: value for key, value in rules.items() if key in POLICY_KEYS}, **place}
-    return {**tables, **places}
+        overrides[name] = {**{key: value for key, value in rules.items() if key in POLICY_KEYS}, **location}
+    return {**tables, **overrides}
 
 
 def split_words(text: str) -> Mapping[str, Mapping[str, Any]]:
@@ -229,6 +231,10 @@ def _read_name(name: str) -> str:
 
 
 def _read_table(place: tuple[str, ...], table: object, keys: Mapping[str, Key]) -> dict[str, Any]:
+    """Parse the values of one table, which may have these `keys`. Raises `TableError`.
+
+    `place` is the table's path for errors: the registry's name alone, or empty for an entry of `mirrors`.
+    """
     if not isinstance(table, Mapping):
         raise TableError(place, f"a table with some of {', '.join(keys)}")
     values = {}
@@ -256,6 +262,7 @@ def _is_part_of_name(place: tuple[str, ...], name: str, keys: Mapping[str, Key])
     """
     if len(place) != 1 or is_registry(place[0]) or is_pattern(place[0]):
         return False
+    # A known key that takes a table, such as `tag_rules`, is no part of a name. Neither is a misspelled key.
     return keys[name].schema.get("type") != "object" if name in keys else not did_you_mean(name, keys)
 
 
@@ -271,20 +278,21 @@ def _tables_in(table: Mapping[str, Any], keys: Mapping[str, Key]) -> list[str]:
 
 
 def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
+    """Build the settings of the table `name` from its parsed and inherited values. Raises `TableError`."""
     rules = {key: value for key, value in values.items() if key in POLICY_KEYS}
     for key in rules.keys() & {"include", "exclude"}:
         rules[key] = tuple(_repository_pattern(name, pattern) for pattern in rules[key])
     if "tag_rules" in rules:
         rules["tag_rules"] = tuple((_repository_pattern(name, pattern), rule) for pattern, rule in rules["tag_rules"])
     policy = replace(RegistryPolicy(), **rules, authorize_is_set="authorize" in rules)
-    place = {key: value for key, value in values.items() if key in LOCATION_KEYS}
-    if not place:
+    location = {key: value for key, value in values.items() if key in LOCATION_KEYS}
+    if not location:
         return RegistrySettings(policy)
     if is_pattern(name):
-        raise TableError((name, next(iter(place))), "the name of one registry: a pattern cannot have an endpoint")
-    mirrors = place.pop("mirrors", ())
+        raise TableError((name, next(iter(location))), "the name of one registry: a pattern cannot have an endpoint")
+    mirrors = location.pop("mirrors", ())
     try:
-        registry_endpoint = _endpoint({"url": usual_endpoint(name).url, **place})
+        registry_endpoint = _endpoint({"url": usual_endpoint(name).url, **location})
     except TableError as error:
         raise TableError((name, *error.keys), str(error)) from error
     return RegistrySettings(policy, (*mirrors, registry_endpoint))

@@ -44,7 +44,7 @@ class Request:
     | `protection` | the registries that the requesting peer protects (`mirror.p2p.cluster.protection`) |
     | `gaps` | the record of which pieces the caller's file has, if the caller accepts pieces in any order |
     | `confirmed_public` | the registry serves the object anonymously, so a CI job's agent may use its own login |
-    | `slot_at` | a holder at which this node already has an upload slot for the object |
+    | `slot_at` | a holder that has already admitted this node as a downloader of the object (an *upload slot*) |
     | `in_ranges` | the client downloads blobs in parallel ranges, and would do the same at the registry |
     """
 
@@ -89,7 +89,10 @@ class Request:
         return replace(self, range=part)
 
     def behind_pieces(self) -> Request:
-        """Return a request that starts after the leading pieces that have arrived since this request was made."""
+        """Return a request whose range starts at the first piece that the caller's file still lacks (see `gaps`).
+
+        Pieces may have arrived since this request was made. If its range starts there or later, it is returned as is.
+        """
         if self.gaps is None or self.gaps.come <= (self.range.first if self.range else 0):
             return self
         return self.in_part(ByteRange.starting_at(self.gaps.come))
@@ -142,10 +145,10 @@ class Content:
     | `origin` | the kind of source: `store`, `peer` or `upstream` |
     | `holder`, `zone` | the name and the zone of the peer, if the source is one |
     | `source` | the label in metrics: as `origin`, or `in_flight` (a transfer here) or `peer_in_flight` (a peer's) |
-    | `givers` | the members or sources from which the bytes originate; a resume adds to the list |
-    | `relays` | the peers that only passed the bytes on; a resume adds to the list |
+    | `givers` | the holders, or kinds of source, that first sent the bytes; grows if another source continues |
+    | `relays` | the peers that only passed the bytes on; grows like `givers` |
     | `lineage` | the peers that the bytes pass through now, nearest first |
-    | `unshared` | call this when other nodes cannot follow this response; it releases the leases |
+    | `unshared` | releases the download's leases; call it if other nodes cannot read the blob from this node |
     | `only_reader` | the holder serves the blob to no other node, so no follower is expected |
     | `stream` | the connection to the peer, if the body starts with one |
     | `successor` | takes the position reached, and returns a better source's content for the rest, or None |
@@ -214,6 +217,7 @@ class FileBody:
         piece = FileChunk(self.descriptor, self.positions.start, len(self.positions))
         if piece.length:
             yield piece
+        # The consumer has now sent the chunk, and has recorded in it how far it got.
         if piece.sent < piece.length:
             self.broke_off()
             raise UnavailableError(f"the file cannot be read to its end: {piece.failure}")
@@ -254,7 +258,7 @@ class ObservedBody:
 
     def __init__(self, body: Body) -> None:
         self._body = body
-        self._before = 0
+        self._before = 0  # the bytes of the chunks before the current one, `_piece`
         self._piece: Chunk = b""
 
     @property

@@ -1,7 +1,12 @@
 """Sends claims, renewals and releases to an object's coordinators, and answers those of other members.
 
-A claim goes to the coordinators in order of rank until one answers. A coordinator that missed a deadline is *silent*:
-it is asked last until it answers again.
+A *claim* asks for an object's lease, and the coordinator's answer is a *verdict*, such as "lead" or "follow that node".
+A leader keeps its lease with *renewals*, and ends it with a *release*. All of these are *questions*, which travel over
+gossip's connections. So does a `Look`, which asks an *uploader*, the peer that sends a blob, about its speed.
+
+Each object has a first coordinator and fallbacks, in an order of *rank* that all nodes compute alike
+(`mirror.p2p.cluster.rendezvous`). A claim goes to them in that order until one answers. A coordinator that missed a
+deadline is *silent*: it is asked last until it answers again.
 """
 
 from __future__ import annotations
@@ -90,7 +95,8 @@ class Claims:
     """Claims, renews and releases this node's leases, until `aclose`.
 
     - `closed_s` returns how long a member has been down (`mirror.p2p.peers.probes`).
-    - `late` is called with the member whose answer is late and those that may be asked next, to probe them.
+    - `late` tests the connections to members. It is called with a member whose answer is late, followed by the members
+      that may be asked next.
     - `until_unreachable` wraps a wait for a member, and raises `UnavailableError` when the member is unreachable.
     - `deadlines` limits the waits. Its `health` records which coordinators are silent.
     """
@@ -121,11 +127,12 @@ class Claims:
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
         """Return the verdict of the first coordinator that answers, or `Lead(escape=True)` if none does.
 
-        The coordinators are asked in two rounds, first with a short timeout and then with a longer one.
+        That verdict means that the caller fetches the object without a lease. Before it comes to that, the coordinators
+        are asked in two rounds, first with a short timeout and then with a longer one.
 
-        Set `patient` for a large object, whose second copy would cost more than waiting. The first coordinator in rank
-        then gets `Timing.busy_answer_s` to answer. In a large zone (`Claim.crowd`) it gets more, because the claims of
-        all other nodes may be queued there too.
+        Set `patient` for a large object, for which waiting costs less than a second download from the registry. Before
+        the two rounds, the first coordinator in rank then gets `Timing.busy_answer_s` to answer. In a large zone
+        (`Claim.crowd`) it gets more, because the claims of all other nodes may be queued there too.
         """
         if releasing := self._releasing.get((claim.scope, claim.object)):
             # Otherwise the claim could arrive first, and the release would end the lease that it was granted.
@@ -139,13 +146,14 @@ class Claims:
                 return await self._ask_or_report(first, claim, left_s)
         for ask in (self._ask_briefly, lambda name, claim: self._ask(name, claim, self._timing.busy_answer_s)):
             ranked = self._coordinators(claim)
-            # If the first coordinator is silent, a leader that it chose has had this long to renew at the next one.
+            # A fallback coordinator lets a claim wait briefly, in case an existing leader has yet to renew there. The
+            # time for which the first coordinator has been silent counts as waited, because a leader could use it too.
             silent_wait_s = min(self._silent_s(ranked[0]), GRACE_S)
-            left = list(ranked)
-            while left:
-                # Choose anew each time: during the last wait, the others were probed.
-                name = min(left, key=lambda name: self._silent_s(name) > 0)
-                left.remove(name)
+            unasked = list(ranked)
+            while unasked:
+                # Take the highest in rank that is not silent, if any. More may have turned silent during the last wait.
+                name = min(unasked, key=lambda name: self._silent_s(name) > 0)
+                unasked.remove(name)
                 claim = replace(claim, second=name != ranked[0], waited_s=max(_now() - began, silent_wait_s))
                 with suppress(UnansweredError, UnavailableError), self._probe_if_late(name, ranked):
                     return await ask(name, claim)
@@ -239,9 +247,11 @@ class Claims:
             raise
 
     async def _ask_briefly(self, name: str, question: Question) -> Verdict:
-        """Ask a member, with the timeout `Timing.answer_s`. On a timeout, end the other waits for that member too.
+        """Ask a member, with the short timeout `Timing.answer_s`.
 
-        The other waits continue if the member has answered another question meanwhile: only this answer was lost.
+        If the member does not answer, the other calls of this method that wait for it fail at once too, so that each
+        need not use up its own timeout. They continue if the member has answered one of them meanwhile, because then
+        only this answer was lost.
         """
         async with self._waits.of(name):
             waiting = self._waits.by_name[name]
@@ -257,8 +267,9 @@ class Claims:
     def _probe_if_late(self, late: str, ranked: list[str]) -> Deadline:
         """Start a timer that probes the coordinators in `ranked` if the answer of the coordinator `late` is late.
 
-        They are probed together, so that a pull waits only once however many are down. In a large zone, the first try
-        passes an empty `ranked`: pings from all nodes would double the queue that makes the answer late.
+        They are probed together, so that a pull waits only once however many are down. In a large zone, the patient try
+        of `claim` passes an empty `ranked`, so that no ping is sent. Pings from all nodes would double the queue that
+        makes the answer late.
         """
 
         def probe() -> None:

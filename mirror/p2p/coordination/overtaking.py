@@ -1,9 +1,9 @@
 """Moves a download from a slow peer to an alternative that is several times as fast, which may be the registry.
 
-A low rate alone does not show where the bottleneck is. It may be the uploader, the registry behind it, or this node's
-own link. So this node first downloads a *sample*, a short range of the blob, from the alternative, while the slow
-download continues over the same link. The download moves if the sample was `FACTOR` times as fast. It continues at the
-alternative from the same offset, and `mirror.p2p.peers.rates` remembers the result.
+A low rate alone does not show where the bottleneck is. It may be the *uploader* (the peer that sends the blob), the
+registry behind it, or this node's own link. So this node first downloads a *sample*, a short range of the blob, from
+the alternative, while the slow download continues over the same link. The download moves if the sample was `FACTOR`
+times as fast. It continues at the alternative from the same offset, and `mirror.p2p.peers.rates` remembers the result.
 
 The alternatives depend on where the uploader gets the blob:
 
@@ -12,8 +12,8 @@ The alternatives depend on where the uploader gets the blob:
 | follows another node | that node, if it is ahead |
 | leads, or has the whole blob | another holder, the registry |
 
-A download that moves to a peer gets an extra upload slot there. A download that moves to the registry takes the lease,
-so that other nodes, including a slow leader, follow this node.
+A peer serves only a few downloaders at a time, but admits an extra one for a download that moves there. A download that
+moves to the registry takes the lease, so that other nodes, including a slow leader, follow this node.
 
 Samples cost bytes, so each needs one of these reasons:
 
@@ -29,8 +29,10 @@ tells later nodes to sample the new leader instead.
 A holder may share its link among several downloaders. The registry's rate is compared with their total rate, and not
 with this node's share, because those downloaders will soon be holders themselves.
 
-If this agent's own CPU is the bottleneck, the alternative is the runtime (`mirror.p2p.coordination.direct_download`).
-Pieces have their own rules (`mirror.p2p.pieces`).
+If this agent's own CPU is the bottleneck, no other source would help. The agent may then end its response, so that the
+runtime downloads the rest from the registry itself (`mirror.p2p.coordination.direct_download`).
+
+Downloads in pieces have their own rules (`mirror.p2p.pieces`).
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ REGISTRY_S: Final = 3.0
 RECOVERED_FACTOR: Final = 2.0
 """The download stays with its uploader if its rate grows by this factor during a sample. The slowness was temporary."""
 FETCHED_TWICE_SHARE_MAX: Final = 0.15
-"""The largest lead, as a fraction of the blob, that a slow leader may have over the node that takes its lease.
+"""How far a slow leader may be ahead of the node that takes its lease, as a fraction of the blob.
 
 A leader that is further ahead keeps the lease, because the registry would have to send those bytes again.
 """
@@ -151,8 +153,9 @@ class Routes:
 class _Comparison:
     """A snapshot of a download at the time `at`.
 
-    `rate` is the download's own rate, and `node_rate` the total rate of this node's downloads from peers. `came` is the
-    number of bytes that had arrived, and `seen` the uploader's answer.
+    `rate` is the download's own rate, and `node_rate` the total rate of this node's downloads from peers. `position` is
+    the download's offset in the blob, and `came` the number of bytes that had arrived on `stream`. `seen` is what the
+    uploader reported about itself, such as how many bytes it is ahead of this node.
     """
 
     content: Content
@@ -187,10 +190,12 @@ class Overtaking:
         self._content: Content | None = None
         self._size = 0
         self._received = (0, -inf)  # the total from all peers, and when it was read
+        # The rate at the last comparison, the earliest time for the next one, and the pause after that.
         self._compared_rate, self._compare_at, self._pause_s = inf, -inf, PAUSE_S
+        # The earliest time for the next sample from a peer, and the pause after that.
         self._peers_at, self._peer_pause_s = -inf, PEER_PAUSE_S
         self._registry_samples = 0
-        self._faster: Open | None = None
+        self._faster: Open | None = None  # opens the rest of the blob, once the slow download has been left
         self._is_left_to_runtime = False
 
     def watch(self, content: Content) -> Content:
@@ -225,8 +230,11 @@ class Overtaking:
             return
         node_rate = self._measure_node_rate(now)
         is_due = now >= self._compare_at or rate < self._compared_rate / 2
-        is_short = routes.pace.cpu.is_short
-        if not (is_due and (is_short or (waits_for_peer and now - routes.waited_at(self._request) >= KEPT_UP_S))):
+        is_short_of_cpu = routes.pace.cpu.is_short
+        # Compare only if this agent's CPU or the peer may be the bottleneck. No other source helps a slow runtime.
+        if not (
+            is_due and (is_short_of_cpu or (waits_for_peer and now - routes.waited_at(self._request) >= KEPT_UP_S))
+        ):
             return
         self._compared_rate, self._compare_at = rate, now + self._pause_s
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
@@ -234,7 +242,7 @@ class Overtaking:
         if seen := await routes.claims.ask_uploader(content.holder, Look(self._name, position, rate, 0.0)):
             download = _Comparison(content, content.stream, position, rate, node_rate, came, now, seen)
             with suppress(SourceError, OSError):  # a timeout is an OSError too
-                await (self._try_runtime(download) if is_short else self._try_alternatives(download))
+                await (self._try_runtime(download) if is_short_of_cpu else self._try_alternatives(download))
 
     def _measure_node_rate(self, now: float) -> float:
         """Return the rate from all peers since the last call, or 0 at the first call."""
@@ -246,23 +254,32 @@ class Overtaking:
         """Sample the alternatives for which there is a reason; see the tables in the module's docstring."""
         routes, content, seen = self._routes, download.content, download.seen
         holders, left = routes.index.holders(self._request.digest), self._size - download.position
+        # The uploader has the rest of the blob, so it does not wait for a source of its own.
         has_all = content.source == "peer" or seen.ahead >= left or content.holder in _names(holders)
+        # The three reasons for a sample follow, in the order of the table's rows.
         holds_back = has_all or routes.pace.health.holds_back(seen.ahead, download.rate)
         lacks_cpu = seen.short_of_cpu and not routes.pace.cpu.is_limited
         long_s = LONG_S if self._size * SAMPLE_SHARE >= MEASURED_BYTES_MIN else SMALL_LONG_S
         is_long = download.rate * long_s < left and (holds_back or self._size >= GUESS_BYTES_MIN)
         if not (holds_back or lacks_cpu or is_long):
             return
+        # The lineage starts with the uploader. If it has a second entry, the uploader follows that node.
         if not has_all and (uploaders_source := [*filter(None, map(routes.index.member, content.lineage[1:2]))]):
             await self._try_peers(uploaders_source, download)
             return
-        was_faster = self._was_registry_faster(download)
-        has_reason = lacks_cpu or (holds_back and was_faster) or (is_long and self._may_registry_be_faster(download))
-        zones = routes.claims.roster().me.zone, content.zone  # bytes from other zones may cost money
-        if await self._try_peers([each for each in holders if has_reason or each.zone in zones], download):
+        was_registry_faster = self._was_registry_faster(download)
+        has_registry_reason = (
+            lacks_cpu or (holds_back and was_registry_faster) or (is_long and self._may_registry_be_faster(download))
+        )
+        # Bytes from a zone other than this node's or the uploader's may cost money. So holders there are sampled only
+        # for a reason that would also justify a sample from the registry.
+        free_zones = routes.claims.roster().me.zone, content.zone
+        if await self._try_peers(
+            [each for each in holders if has_registry_reason or each.zone in free_zones], download
+        ):
             return
-        is_near = has_all or seen.ahead < self._size * FETCHED_TWICE_SHARE_MAX
-        if has_reason and is_near and self._may_sample_registry():
+        may_take_lease = has_all or seen.ahead < self._size * FETCHED_TWICE_SHARE_MAX
+        if has_registry_reason and may_take_lease and self._may_sample_registry():
             await self._try_registry(download, has_all=has_all, factor=1.0 if lacks_cpu and not has_all else FACTOR)
 
     def _was_registry_faster(self, download: _Comparison) -> bool:
@@ -317,10 +334,15 @@ class Overtaking:
         return True
 
     async def _try_registry(self, download: _Comparison, *, has_all: bool, factor: float) -> None:
-        """Sample the registry if the coordinator allows it, and take the lease if the registry is much faster."""
+        """Sample the registry if the coordinator allows it. Take the lease if the sample is `factor` times as fast.
+
+        `has_all` says that the uploader has the rest of the blob. Otherwise the uploader is a leader.
+        """
         routes, claims = self._routes, self._routes.claims
         claim = Claim(Scope.CLUSTER, self._name, download.position, known=True, slow=download.content.holder)
-        match await claims.claim(replace(claim, trial=True)):  # a coordinator of 0.4.0 answers `Wait`, and has no limit
+        # A trial claim asks only for permission to sample. A coordinator of 0.4.0 does not limit samples and answers
+        # `Wait`, so that answer counts as permission too.
+        match await claims.claim(replace(claim, trial=True)):
             case Follow(leader):
                 await self._try_peers([*filter(None, [routes.index.member(leader)])], download)
                 return
@@ -345,6 +367,7 @@ class Overtaking:
         if not (is_possible and self._was_registry_faster(download)):
             return
         self._registry_samples += 1
+        # Request one byte, to check that the registry would serve the runtime.
         probe = replace(self._request, range=ByteRange(0, 0), gaps=None, missed=set(), trace=RequestTrace())
         async with asyncio.timeout(REGISTRY_S):
             response = await WithAnonymousToken(routes.upstream, routes.get_token).open(probe)

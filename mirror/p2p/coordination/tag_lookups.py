@@ -1,9 +1,12 @@
 """Resolves a tag at the registry once for all nodes of a zone that ask at the same time.
 
-One node leads, as for a blob, and the others wait for its answer while it renews its lease. After `PATIENCE_S` they
-stop waiting and ask the registry themselves, a few at a time. If the cluster already knows an image for the tag, all of
-them stop after `KNOWN_HOLD_S`. Nodes share answers, never failures: when the leader is refused or gets no answer, each
-node asks the registry itself at once.
+As for a blob, a coordinator grants one node a lease. That leader asks the registry, and the others wait for its answer.
+
+The wait is limited. After `PATIENCE_S`, the coordinator lets a few nodes at a time ask the registry themselves, and
+after `TIMING.hold_s` all of them do. If the cluster already knows an image for the tag, they wait only `KNOWN_HOLD_S`.
+
+Nodes share answers, never failures: when the leader is refused or gets no answer, each node asks the registry itself at
+once.
 
 An answer is shared together with its age. The tag's policy limits that age, and it is never above `leases.DONE_S`. A
 node that knows that the tag was invalidated gets no answer from before the invalidation.
@@ -81,7 +84,8 @@ class SharedTags:
         name = _name(request, invalidated_at)
         begun_at, hold_s = loop.time(), KNOWN_HOLD_S if self._is_known(request) else TIMING.hold_s
         while age_max_s and (waited_s := loop.time() - begun_at) < hold_s:
-            # The claim omits `known`: after a refusal, clients with credentials would lead one after the other.
+            # `Claim.known` stays False even if the client has credentials. Otherwise, after the registry has refused a
+            # leader, such clients would get the lease one after the other, instead of all asking at once.
             claim = Claim(Scope.ZONE, name, waited_s=waited_s, age_max_s=age_max_s)
             try:
                 async with asyncio.timeout_at(begun_at + hold_s):
@@ -105,7 +109,11 @@ class SharedTags:
         return ResolvedTag(await self._upstream.resolve(request))
 
     async def _ask(self, request: Request) -> Descriptor:
-        """Resolve the tag as the leader. Retry after a short backoff if the cluster knows no image to fall back on."""
+        """Resolve the tag at the registry, as the leader.
+
+        If the registry is unavailable and the error says when to retry, keep trying for a few seconds. If the cluster
+        knows an image for the tag, fail at once instead, so that the caller can fall back on that image.
+        """
         now = asyncio.get_running_loop().time
         begun_at = now()
         while True:

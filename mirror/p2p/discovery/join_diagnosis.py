@@ -67,9 +67,10 @@ class JoinMonitor:
                 return
             more = f" and {len(members) - 1} more" if members[1:] else ""
             log.info("this agent has joined the cluster: it knows %s%s", members[0].name, more)
+            # Wait until the agent is alone again, or the node is closed.
             async for _ in events:
                 await asyncio.sleep(to_tick(BATCH_S))
-                events.pending()
+                events.pending()  # discards them, because one check covers them all
                 if not self._node.members():
                     break
 
@@ -99,7 +100,7 @@ def _describe(problem: SeedProblem) -> str:
 
 
 def address_seeds(seeds: Sequence[str]) -> list[str]:
-    """Return the seeds of the form `host:port`, without URLs and Leases."""
+    """Return the seeds of the form `host:port`, without those that name a URL or a Kubernetes Lease."""
     return [seed for seed in seeds if "/" not in seed and re.fullmatch(r".+:[0-9]+", seed)]
 
 

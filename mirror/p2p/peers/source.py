@@ -1,7 +1,12 @@
 """The peers as a source: the gossiped index names the holders of an object, and this module asks them over HTTP.
 
-`mirror.p2p.peers.ranking` puts the holders in order, and `mirror.p2p.peers.health` says which of them can be asked. A
-peer is *full* if it has no free upload slot. It then names other peers to ask (`mirror.p2p.peers.upload_slots`).
+`mirror.p2p.peers.ranking` puts the holders in order, and `mirror.p2p.peers.health` says which of them can be asked.
+
+- A peer is *down* if a *probe*, a test connection or test download, has failed. It is skipped until a probe succeeds.
+- A peer serves a limited number of downloads at a time, each in an *upload slot*. It is *full* if it has no free slot,
+  and then names other peers to ask (`mirror.p2p.peers.upload_slots`).
+- To *hedge* is to ask the next peer too, while the response of the previous one is late.
+- This agent *lags* if its own event loop runs so late that it cannot judge the speed of its peers.
 """
 
 from __future__ import annotations
@@ -90,10 +95,11 @@ HOPS_S_MAX: Final = TIMING.hops_s_max
 """This and `HOPS_S` are defaults of `Timing`, under the names that earlier releases exported."""
 
 EXTRA_SLOT_WAIT_S: Final = 30.0
-"""The seconds that are added to `Skvaller-Waited` for a small object. While this agent lags, larger ones qualify.
+"""The seconds that a request for a small object adds to its real wait, in the header `Skvaller-Waited`.
 
-A peer grants extra upload slots to a request that has waited. A small upload costs the peer little more than a refusal,
-and a retry would take longer.
+A full peer grants an extra upload slot to a request that has waited, so small objects get one at once. Such an upload
+costs the peer little more than a refusal, and a retry would take longer. While this agent lags, larger objects count as
+small too.
 """
 
 PART_BYTES_MAX: Final = 128 * 1024
@@ -109,8 +115,8 @@ class Peers:
     - `fetched` is called with a peer's zone and the number of bytes that came from the peer.
     - `protection` returns the rules for private images that this node enforces.
     - `members` returns the names of all other members.
-    - `paths` has to be shared by all instances that share a `ranking`. Otherwise each instance records this agent's lag
-      again, and none can probe a peer that another instance found down.
+    - `paths` probes the peers. All instances that share a `ranking` have to share it too. Otherwise each instance
+      records this agent's lag again, and none can probe a peer that another instance found down.
     """
 
     def __init__(
@@ -199,7 +205,9 @@ class Peers:
         return await self.paths.reopen(closed[:CANDIDATES_MAX])
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
-        """Ask a member about its part in a rollout (`mirror.p2p.coordination.rollout_view`). Raises `UnavailableError`.
+        """Request a member's *part*: its report of what it does with a blob (`mirror.p2p.coordination.rollout_view`).
+
+        Raises `UnavailableError`.
 
         With `anyway`, the member is asked even if it is down. The connection is closed afterwards, so that it takes no
         space in the pool of connections for content.
@@ -248,6 +256,8 @@ class Peers:
 
         At most `tries` requests are sent. With `hedges`, the next peer is asked too when one is late. Hedging stops
         once a peer was full or had no bytes yet, because the next peers may just be waiting for bytes themselves.
+
+        If all fail, an error that is worth a retry (`FullError`, `NotYetError`) is raised in preference to others.
         """
         failure: UnavailableError | None = None
         retryable: FullError | NotYetError | None = None
@@ -264,7 +274,7 @@ class Peers:
                     break
                 may_hedge = hedges and can_try_more and not retryable and not self._is_lagging()
                 answered = await race.next(may_hedge=may_hedge) if race.running else None
-                if answered is None:
+                if answered is None:  # no request is running, or one is late and may be hedged
                     if race.running:
                         request.trace.note(StepKind.HEDGED, "peer")
                     race.start(candidates.pop(0))
@@ -284,9 +294,10 @@ class Peers:
                 except FullError as error:
                     request.trace.note(StepKind.FULL, "peer", holder.target.name)
                     retryable = error
-                    if error.in_pieces:
+                    if error.in_pieces:  # the peer offers the blob in pieces, which the caller fetches in another way
                         search.in_pieces = holder
                         raise
+                    # The peers that the full one names go first: those that were candidates already, then new ones.
                     named = [other for other in candidates if other.target.name in error.alternatives]
                     new = [name for name in error.alternatives if name not in seen | request.left_out]
                     seen.update(new)
@@ -316,9 +327,10 @@ class Peers:
         return UnavailableError(f"no peer that has {request.digest} can be reached")
 
     async def fetch_sample(self, holder: Holder, size: int, connect_s: float | None = None) -> Mapping[str, str]:
-        """Download a sample from a member, even if it is down, and return the headers. Raises `UnavailableError`.
+        """Download `size` test bytes from a member, even if it is down. Raises `UnavailableError`.
 
-        It uses a new connection, because on an idle one a busy peer and a dead one look the same.
+        Returns the response's headers. The download uses a new connection, because on an idle one a busy peer and a
+        dead one look the same.
         """
         path = f"{SAMPLE_PATH}?bytes={size:d}"
         answer = await self._ask_directly(
@@ -363,7 +375,11 @@ class Peers:
         return content
 
     def _content(self, holder: Holder, request: Request, answer: PeerResponse) -> Content:
-        """Turn a response into `Content`. Raises `NotFoundError` if its lineage contains this node or is too long."""
+        """Turn a response into `Content`.
+
+        The *lineage* lists the peers that the bytes pass through. Raises `NotFoundError` if it is too long, or if it
+        contains this node, which would then wait for its own bytes.
+        """
         descriptor, positions, _ = read_head(request, answer)
         if len(positions or ()) != answer.length and answer.status != 416:
             raise UnavailableError("the peer sent more than the requested range")
@@ -462,9 +478,11 @@ class Peers:
 class LastResort:
     """Wraps the registries, and falls back to peers that are normally skipped when a registry fails.
 
-    If the registry is unavailable, it first tries the holders that were down and now pass a probe. It then tries the
-    holders that `suspects` returns, which may have wrong bytes. That is safe because the caller hashes a blob that has
-    suspects (`mirror.p2p.peers.quarantine`).
+    If the registry is unavailable, the holders that are down are probed again, and the peers are asked if one is up.
+
+    If that does not help, or if the registry refuses the request or lacks the object, the holders that `suspects`
+    returns are asked. They may have wrong bytes. Asking them is safe because the caller hashes a blob that has suspects
+    (`mirror.p2p.peers.quarantine`).
 
     There is no fallback for a tag, nor for a 401 to a client that has yet to send its credentials.
     """
@@ -515,7 +533,8 @@ async def _discard(answer: Content | Descriptor) -> None:
 class PeerBody(ObservedBody):
     """A download from a peer (a `mirror.core.content.source.Stream`). It counts as that peer's load until it is closed.
 
-    `note` records a failure. If the `watch` cut the download, the body raises `TooSlowError`.
+    `note` records a failure, and returns the error to raise. `watch` monitors the download, and may cut it off because
+    the peer is too slow. The body then raises `TooSlowError`.
     """
 
     def __init__(

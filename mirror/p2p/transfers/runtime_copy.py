@@ -64,11 +64,10 @@ class RuntimeCopy:
         self._files: list[_File] = []
 
     async def match(self, ours: int, start: int, stop: int, block_bytes: int) -> int:
-        """Compare the bytes from `start` to `stop` in the file descriptor `ours` with the runtime's file, in whole
-        blocks.
+        """Compare the transfer's bytes from `start` to `stop` with the runtime's file.
 
-        Return the position up to which the copy can now serve them. That is `start` if they differ or have not been
-        stored yet.
+        `ours` is the file descriptor of the transfer's file. Return the position up to which the copy can now serve the
+        bytes, rounded down to a multiple of `block_bytes`. Return `start` if they differ or have not been stored yet.
         """
         try:
             return await finished(in_thread(self._match, ours, start, stop, block_bytes))
@@ -128,7 +127,7 @@ class _File:
         """Add these positions to `matched` if they have the same bytes as in `ours`. This blocks."""
         expected, found = bytearray(COMPARE_BYTES), bytearray(COMPARE_BYTES)
         for position in range(start, stop, COMPARE_BYTES):
-            del expected[stop - position :], found[stop - position :]
+            del expected[stop - position :], found[stop - position :]  # shortens the buffers for the last read
             lengths = {os.preadv(ours, [expected], position), os.preadv(self.descriptor, [found], position)}
             if lengths != {len(expected)} or expected != found:
                 log.warning("containerd's download differs from what the agent sent, so the spool is used instead")
@@ -136,6 +135,7 @@ class _File:
                 return False
         tail = bytes(expected[-TAIL_BYTES:])
         self.tail = stop - len(tail), tail
+        # `matched` is a single range, so after a gap it starts anew.
         self.matched = range(self.matched.start if self.matched.stop == start else start, stop)
         return True
 

@@ -1,8 +1,9 @@
 """A window on a blob that is being downloaded: the file holds only the newest bytes, and the space of older ones is
 freed.
 
-A transfer has one *writer*, which appends to the file, and any number of *readers*, which send from it. When the file
-is full, the writer must drop old bytes before it can go on. The two kinds of window differ in which bytes they drop.
+A transfer has one *writer*, which appends to the file, and any number of *readers*, which send from it. The file's
+*room* is the number of bytes that it may hold at a time. When the room is used up, the writer must drop old bytes
+before it can go on. The two kinds of window differ in which bytes they drop.
 
 `BackedWindow` is the usual kind. It drops the bytes that the runtime has already stored, and readers get those bytes
 from the runtime's file (`mirror.p2p.transfers.runtime_copy`). So while the runtime keeps storing, the writer never
@@ -90,7 +91,7 @@ class Window:
                 await self._follow_readers(written, length, held_back, PUNCH_BYTES)
 
     async def _follow_readers(self, written: int, length: int, held_back: int, block_bytes: int) -> None:
-        """Drop the bytes that all readers have passed, or wait for a reader."""
+        """Drop the bytes that all readers have passed, in whole blocks of `block_bytes`, or wait for a reader."""
         passed = min(written, min((reader.position for reader in self._readers), default=self.start))
         passed -= passed % block_bytes
         await (
@@ -98,6 +99,7 @@ class Window:
         )
 
     async def _drop(self, stop: int, needed_to: int) -> None:
+        """Free the bytes before `stop`. `needed_to` is the offset at which the next write will end."""
         start, self.start = self.start, stop  # no reader gets these bytes from now on
         if not await self._file.punch(start, stop):
             raise UnavailableError("the spool is full, and its filesystem cannot free parts of a file")
@@ -190,11 +192,11 @@ class BackedWindow(Window):
 
     async def _follow_runtime(self, written: int, length: int) -> bool:
         """Drop the bytes that the runtime has stored. Returns whether there were any."""
-        size = self._copy.size
+        size_before = self._copy.size
         stop = await self._copy.match(self._descriptor(), self.start, written, self._file.block_bytes)
         # The runtime makes progress if its file has changed size and has reached the window. A download that started
         # again and is still before the window does not count.
-        if size != self._copy.size >= self.start:
+        if size_before != self._copy.size >= self.start:
             self._stored_at = self._clock()
         if stop == self.start:
             return False
@@ -202,6 +204,7 @@ class BackedWindow(Window):
         return True
 
     def _idle_s(self) -> float:
+        """For how long the runtime's file has made no progress."""
         return self._clock() - self._stored_at
 
     async def _pause(self) -> None:

@@ -88,6 +88,7 @@ def names_loopback(host: str) -> bool:
 
 
 def _header(scope: Scope, name: bytes) -> str:
+    """Return a header's value, or "" if the header is missing or repeated."""
     values = [value for key, value in scope["headers"] if key == name]
     return values[0].decode("latin-1") if len(values) == 1 else ""
 

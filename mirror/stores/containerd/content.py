@@ -66,7 +66,7 @@ BATCH_EVENTS_MAX: Final = 4096
 """The maximum number of changes in one batch of inotify events. The kernel queues 16,384 events by default."""
 
 DATED_MIN: Final = 32_768
-"""The number of new objects from which a listing is sorted by modification time, with the newest last.
+"""A listing with at least this many new objects is sorted by modification time, with the newest last.
 
 So many objects may not all fit into the cluster's index, which then prefers the last ones. Smaller listings are sorted
 by digest, because reading a file's time takes some microseconds.
@@ -95,14 +95,14 @@ class ContentDirectory:
         self._path = path
         self._rescan_interval_s = rescan_interval_s
         self._warned = ""
-        self._listed: dict[str, int] | None = None
+        self._listed: dict[str, int] | None = None  # the result of `_changed_at` before the last listing
         self.sizes: dict[Digest, int] = {}
         """The sizes of the objects that containerd or the agent has verified, as far as they are known."""
         self._damaged: dict[Digest, _State] = {}  # each with its file's state when the damage was found
         self._verifying: dict[Digest, asyncio.Task[None]] = {}
-        self._idle_timeout: asyncio.Timeout | None = None
+        self._idle_timeout: asyncio.Timeout | None = None  # set while `changes` waits for an event
         self._listing_requested = False
-        self._watched: _Watched | None = None
+        self._watched: _Watched | None = None  # set while inotify keeps the reported objects up to date
 
     @property
     def path(self) -> Path:
@@ -319,11 +319,12 @@ class ContentDirectory:
         damaged = {digest for digest in damaged if not self._is_repaired(digest)}
         gone = sorted(digest for digest in reported if digest.hex not in listed[digest.algorithm] or digest in damaged)
         reported.difference_update(gone)
-        known = {digest.hex for digest in chain(reported, damaged)}
-        names = [(algorithm, name) for algorithm, found in listed.items() for name in found - known]
+        known_hexes = {digest.hex for digest in chain(reported, damaged)}
+        new_names = [(algorithm, name) for algorithm, hexes in listed.items() for name in hexes - known_hexes]
         batch: list[StoreEvent] = [ContentRemoved(digest) for digest in gone]
-        with without_collections() if len(names) >= DATED_MIN else nullcontext():
-            new = [Digest(*name) for name in names]
+        # Python's garbage collector is paused while very many objects are created.
+        with without_collections() if len(new_names) >= DATED_MIN else nullcontext():
+            new = [Digest(*name) for name in new_names]
             ordered = sorted(new, key=str) if len(new) < DATED_MIN else latest_last(self._path / "blobs", new)
             batch += map(ContentAdded, ordered)
             reported.update(new)
@@ -374,7 +375,9 @@ class ContentDirectory:
                 return batch, True
             path = event.path
             digest = digest_of(path.parent.name, path.name) if path is not None else None
-            if digest is not None and event.mask & _WRITTEN:  # containerd never writes in place
+            if digest is not None and event.mask & _WRITTEN:
+                # containerd never writes in place, so another program has changed the file. If the file was damaged,
+                # that may be a repair, which the next listing checks. Otherwise it may be damaged now.
                 if digest in self._damaged:
                     return batch, True
                 self.doubt(digest)
