@@ -11,8 +11,8 @@ binary secret on a line of a text file, write `base64:` followed by its base64 e
 
 A byte order mark, or a letter such as `ö` in a comment, also makes a file non-ASCII. The whole file is then the current
 secret, for compatibility with the first release. The secrets on its lines are accepted as previous secrets, so nodes
-with a plain ASCII copy of the file can be members. Those nodes cannot use this node as their seed, because they lack
-the key with which it listens. `ClusterSecret.remark` then holds a warning.
+with a plain ASCII copy of the file can be members. But those nodes cannot use a node with the non-ASCII file as their
+seed, because they lack the key with which it listens. `ClusterSecret.remark` warns about such a file.
 
 **Rotation.** A node accepts every secret in the file. It listens with the key of the current secret, and advertises
 that key in its record. To rotate without downtime, add the new secret above the old one and restart the nodes one by
@@ -97,7 +97,7 @@ class ClusterSecret:
             return cls(*_materials(content))
         try:
             listed = _materials(_decode(content))
-            cls(*listed)
+            cls(*listed)  # only validates; if the lines are no valid secrets, the file is binary
         except (ConfigError, UnicodeError):
             return cls(content)
         secret = cls(content, *listed[: SECRETS_MAX - 1])
@@ -130,7 +130,7 @@ def _materials(text: bytes) -> list[bytes]:
     """Return the secrets in the text of a file. Raises `ConfigError`."""
     lines = [line for line in (each.strip() for each in text.split(b"\n")) if line]
     secrets = [line for line in lines if not line.startswith(b"#")]
-    if not secrets:  # a password may start with #, but has no spaces
+    if not secrets:  # every line starts with #: a long one without spaces is a password, and not a comment
         secrets = [line for line in lines if len(line) >= SECRET_BYTES_MIN and len(line.split()) == 1]
     if lines and not secrets:
         raise ConfigError("secret", "a comment", f"a line of at least {SECRET_BYTES_MIN} random characters")

@@ -1,5 +1,8 @@
 """Finds out why a node cannot join through its seeds.
 
+A node has two ports. It accepts `Join` and other requests on its *router port*, and subscribers on its *publish port*.
+A seed's address must name the router port.
+
 A seed never says why it refuses a node, so the cause is inferred from how far a new connection gets:
 
 | handshake with the seed's port | further test                                  | cause           |
@@ -12,8 +15,8 @@ A seed never says why it refuses a node, so the cause is inferred from how far a
 | is refused                     | the port sends the greeting                   | `OTHER_SECRET`  |
 
 A name that does not resolve gives `UNKNOWN_HOST`. A seed on another machine gives `LOOPBACK` if it answers while this
-node advertises a loopback address. This node's own address is skipped. So is another address of this machine at which
-nothing answers on this node's port.
+node advertises a loopback address. This node's own address is not tested. `NO_ANSWER` is not reported for another
+address of this machine with this node's router port, because that is most likely this node itself.
 
 The subscriber test and the greeting test run only after a refusal, because a working seed would count them as refused
 connections.
@@ -52,6 +55,7 @@ class JoinDiagnosis:
         self._transport = transport
         self._resolver = resolver
         self._join = join
+        # The public keys with which a seed may listen, one for each secret. Without a secret, the key is empty.
         self._server_keys = [keys.public for keys in config.curve_keys()] or [b""]
 
     async def run(self, seeds: Sequence[str], timeout_s: float) -> list[SeedProblem]:

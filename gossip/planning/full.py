@@ -59,12 +59,12 @@ class FullRun:
         faults = Faults(scenario.loss, 0.0, scenario.latency_s, scenario.latency_between_s, ordered=True)
         self._cluster = _Watched(scenario.seed, self._names[:SEEDS], faults, zones, self._on_claim)
         self._dead: dict[str, DeathOutcome] = {}
-        self._called_down: set[tuple[str, object]] = set()
-        self._side: frozenset[str] = frozenset()
+        self._called_down: set[tuple[str, object]] = set()  # each (name, incarnation) that was declared DOWN
+        self._side: frozenset[str] = frozenset()  # one side of the current or last partition
         self._partitioned = False
-        self._image: list[bytes] = []
-        self._layers = dict.fromkeys(self._names, 0)
-        self._began_at = 0.0
+        self._image: list[bytes] = []  # the keys of the rollout's layers, which all nodes add in the same order
+        self._layers = dict.fromkeys(self._names, 0)  # how many of those layers each node has added
+        self._began_at = 0.0  # the simulated time at which the warm-up ended, or 0 until then
 
     def steps(self) -> Iterator[float]:
         """Run the scenario. Yield 0 after the setup, then the simulated seconds after each step. Call it only once."""
@@ -93,6 +93,7 @@ class FullRun:
     def report(self) -> Report:
         """Return the results so far."""
         hosts = self._cluster.hosts.values()
+        # The tracked changes that have not reached a running node yet, once for each such node.
         missing = [change for host in hosts if host.replica is not None for change in host.awaits.values()]
         began_at = self._began_at
 
@@ -110,9 +111,9 @@ class FullRun:
             self._at(at_s, self._add_one)
         until_s = min(scenario.rollout_at_s + scenario.rollout_for_s, end_s)
         rollout = list(self._moments(scenario.rollout_rate, scenario.rollout_at_s, until_s))
-        every = math.ceil(len(rollout) / TRACKED_MAX)
+        track_every = math.ceil(len(rollout) / TRACKED_MAX)
         for number, at_s in enumerate(rollout):
-            self._at(at_s, partial(self._add_layer, tracked=number % every == 0))
+            self._at(at_s, partial(self._add_layer, tracked=number % track_every == 0))
         for at_s in self._moments(scenario.stalls_per_hour * scenario.nodes / 3600, 0.0, scenario.end_s):
             length_s = self._rng.lognormvariate(math.log(STALL_MEDIAN_S), STALL_SIGMA)
             self._at(at_s, partial(self._stall, length_s))
@@ -181,7 +182,11 @@ class FullRun:
     # Measurements.
 
     def _on_claim(self, publisher: str, claim: Claim) -> None:
-        """Count a published record: a suspicion when its accuser publishes it, and DOWN when it first appears."""
+        """Record when a dead node is first suspected, and count false suspicions and false DOWN records.
+
+        A record is *false* if its node is running and not cut off from the publisher. Many nodes forward each record.
+        So a suspicion counts only when the suspecting node (`accuser`) publishes it, and DOWN when it first appears.
+        """
         if not self._began_at:
             return
         name = claim.member.name
@@ -197,6 +202,7 @@ class FullRun:
             self._record.false_downs += name not in self._dead and not cut_off
 
     def _measure_detection(self) -> None:
+        """For each dead node whose detection is still being measured, record how many running nodes hide it."""
         undetected = [name for outcome in self._record.fates for name in outcome.seen]
         if not undetected:
             return
@@ -208,7 +214,11 @@ class FullRun:
             outcome.look(hiding, len(running), self._record.elapsed_s)
 
     def _count_hidden_pairs(self) -> None:
-        """Count the pairs of running nodes in which one hides the other."""
+        """Count the pairs of running nodes in which one hides the other.
+
+        `within` counts pairs on the same side of the current or last partition, and `across` the others. The latter are
+        not reported while the partition lasts, because those nodes are right to hide each other.
+        """
         within = across = 0
         for name in self._cluster.running():
             here = name in self._side

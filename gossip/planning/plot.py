@@ -109,7 +109,7 @@ def _draw(chart: _Chart, top: int, length_s: int, colour: str) -> Iterator[str]:
 
 
 def _marks(report: Report, top: int, length_s: int, *, named: bool) -> Iterator[str]:
-    """Draw a grey band for each event with a duration, and a line for each other event."""
+    """Draw a grey band for each event with a duration, and a line for each other event. `named` adds labels."""
     scenario = report.scenario
     spans = [("partition", event.at_s, event.for_s) for event in scenario.partitions]
     spans.extend(("pause", event.at_s, event.for_s) for event in scenario.pauses)

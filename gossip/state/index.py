@@ -39,19 +39,19 @@ class Index:
     """
 
     def __init__(self, group_of: Callable[[bytes], bytes | None]) -> None:
-        self.pairs = 0
+        self.pairs = 0  # the number of (key, holder) pairs
         self._group_of = group_of
         self._ids: dict[bytes, int] = {}
-        self._keys: list[bytes] = []
+        self._keys: list[bytes] = []  # indexed by id, as are `_audits` and `_holders`
         self._audits: array[int] = array("Q")
         # A single holder, by far the most common case in small clusters, is stored as a plain integer.
         self._holders: list[int | array[int]] = []
         self._free_ids: list[int] = []
-        self._pins = 0
+        self._pins = 0  # the number of open `pinned` contexts
         self._pinned_ids: list[int] = []
         """The ids of keys that were removed while the index was pinned. `sweep` frees them later."""
         self._free_slots: list[int] = []
-        self.slots_claimed = 0
+        self.slots_claimed = 0  # an exclusive upper bound of all slots; releasing one does not lower it
         self._groups: dict[bytes, dict[int, None]] = {}
         self._grown_at: dict[bytes, int] = {}  # `group_changes` when a group last got a key; the latest comes last
         self.group_changes = 0
@@ -142,7 +142,10 @@ class Index:
         return sorted(self._keys[identity] for identity in self._groups.get(group, ()))
 
     def insert(self, slot: int, keys: Iterable[bytes]) -> list[int]:
-        """Add `slot` as a holder of these keys, and return their ids. Stop at a key that `slot` already holds."""
+        """Add `slot` as a holder of these keys, and return their ids.
+
+        This stops at the first key that `slot` already holds. The result is then shorter than `keys`.
+        """
         ids, all_holders = self._ids, self._holders
         identities: list[int] = []
         for key in keys:

@@ -1,9 +1,9 @@
 """Answers `holders` and `members` queries in microseconds, by combining the index with the members' visibility.
 
 Holders have one of three ranks: in this node's zone, in another zone, or ranked last. The index returns a key's holders
-as *slots*, small integers that each stand for one cell. Each rank has a list that maps a slot to its member, or to None
-if the member does not have this rank. Changes are applied lazily at the next query, which takes a few microseconds for
-each changed member.
+as *slots*, small integers that each stand for one member's set of keys (its cell). Each rank has a list that maps a
+slot to its member, or to None if the member does not have this rank. Changes are applied lazily at the next query,
+which takes a few microseconds for each changed member.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ OUTDATED_MAX: Final = 256
 
 
 class Lookup:
-    """Queries one replica's state. Call `outdated` whenever a member's record, visibility or slot changes."""
+    """Queries one replica's state. Call `outdated` whenever a member's record, visibility or slot changes.
+
+    `held` has the keys of all members.
+    """
 
     def __init__(self, membership: Membership, held: ORSet) -> None:
         self._membership = membership
@@ -102,6 +105,7 @@ class Lookup:
                 self._sizes[number] += 1
 
     def _list(self, name: str, other: KnownMember | None) -> None:
+        """Move a member to the sorted list for its visibility, or remove it if it is hidden or unknown (None)."""
         before = self._visible.get(name, Visibility.HIDDEN)
         after = Visibility.HIDDEN if other is None else other.visibility
         if before is after:

@@ -1,7 +1,8 @@
 """Downloads blobs for a job agent, so that every job gets them and jobs cannot starve the nodes' pulls.
 
-A node has few upload slots, and a download holds one until its last byte. A node's own runtime reads fast and requests
-only three layers at a time, but a job may read slowly and request many. So a job agent:
+A node sends only a few blobs to other nodes at a time. Each download from the node holds one of these *upload slots*
+until its last byte. A node's own runtime reads fast and requests only three layers at a time, but a job may read slowly
+and request many. So a job agent:
 
 - downloads a blob completely and at full speed, and lets its clients read that copy.
 - downloads at most `DOWNLOADS_MAX` blobs from other members at a time. Further requests wait.
@@ -65,6 +66,8 @@ class Downloads:
 
     - `pull` is the agent's ordinary source. It downloads from `peers` and `registries` into `store` and `transfers`.
     - `is_remote` returns whether another member holds a blob that this agent lacks.
+    - `registries` can use the operator's login (`job_auth_file`). If `pull` fails with a rate limit and there is such a
+      login, the request is repeated directly at the registry.
     """
 
     def __init__(
@@ -117,6 +120,11 @@ class Downloads:
         raise failure
 
     async def _open(self, source: Source, request: Request) -> Content:
+        """Open an object. If a blob is not in the store, first start its download from `source`.
+
+        The client reads from that download, and not from `source`. It gets a stream of its own if the blob does not fit
+        the cache, or if its range is far ahead of the download.
+        """
         if request.kind is Kind.MANIFEST:
             return await source.open(request)
         with suppress(NotFoundError):
@@ -129,11 +137,13 @@ class Downloads:
         if not self._no_space.get(request.digest):
             with suppress(NotFoundError):  # the range is far ahead of the download
                 copy = await self._open_copy(request)
-                # The request that started the download is a cache miss, also if the blob is in the store by now.
+                # `started` names the real source. So the request that started the download counts as a cache miss, even
+                # if the blob is in the store by now.
                 return replace(started, positions=copy.positions, body=copy.body) if started else copy
         return resuming(self._uncached, request, await self._uncached.open(request))
 
     async def _open_copy(self, request: Request) -> Content:
+        """Open this agent's copy of a blob, which may still be arriving."""
         if request.range is None:
             return await self._pull.open(request)
         return await self._transfers.join(request) or await self._store.open(request)
@@ -145,6 +155,7 @@ class Downloads:
         """
         digest = request.digest
         async with AsyncExitStack() as turn:
+            # A blob that already has a transfer needs no slot. Any other takes a slot for its likely source.
             if self._transfers.descriptor(request) is None and not self._is_remote(digest):
                 await turn.enter_async_context(self._registry_turns.take(digest))
             # A member may have received the blob during that wait.
@@ -158,7 +169,10 @@ class Downloads:
         return content if starter is request else None
 
     async def _start(self, source: Source, request: Request) -> tuple[Request, Content]:
-        """Start the download of a whole blob, or find that there is no space for it."""
+        """Start the download of a whole blob, or record in `_no_space` that it does not fit.
+
+        Concurrent requests share the result. It includes `request`, so that each can tell whether it was the starter.
+        """
         content = await source.open(request)
         size = content.descriptor.size
         is_complete = content.source == "store" or (size is not None and size <= IN_MEMORY_BYTES_MAX)

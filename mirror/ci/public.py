@@ -1,5 +1,6 @@
-"""The source of the mirror port. It serves only objects that a registry in `job_registries` serves to anonymous
-clients.
+"""Serves only public objects on the port from which CI jobs pull (`job_mirror_port`).
+
+An object is *public* if a registry in `job_registries` serves it to anonymous clients.
 
 Nodes also hold private images, and a public manifest can list any digest. So the registry must confirm every single
 object, in the requested repository, to an anonymous client. Such a confirmation is a *proof* (`mirror.ci.proofs`):
@@ -7,7 +8,7 @@ object, in the requested repository, to an anonymous client. Such a confirmation
 | the newest proof is | the agent |
 |---|---|
 | from today | serves the object |
-| older | asks the registry, and serves the object unless the registry refuses it or no longer has it |
+| older, but valid | asks the registry, and serves the object unless a refusal or a 404 arrives within `RENEWAL_S_MAX` |
 | missing or expired | asks the registry, and serves the object only if the registry confirms it |
 
 The client's credentials are dropped, and the registry's refusal becomes a 404 without the challenge. The client then
@@ -102,8 +103,8 @@ class PublicSource:
         """
         if not self._allows(request.repository, request.reference):
             raise NotFoundError(f"{request.repository} is not mirrored for jobs; see the setting job_registries")
-        # With `all_or_nothing`, `mirror.pull.sources` does not expect a runtime to commit the blob. It therefore does
-        # not suspect the serving peer when no commit follows.
+        # `mirror.pull.sources` suspects a peer of wrong bytes if the runtime does not store a blob from that peer. A
+        # job's blobs never reach this node's runtime, so `all_or_nothing` is set to turn that check off.
         request = replace(request, authorization=None, protection="", all_or_nothing=True)
         try:
             request = request.by_digest(await self._digest(request))
@@ -140,7 +141,9 @@ class PublicSource:
         return descriptor
 
     def _remember(self, request: Request, descriptor: Descriptor) -> None:
-        if request.kind is Kind.BLOB:  # at its pull limit, a registry still describes manifests that it does not serve
+        # Only blobs are cached. A registry at its rate limit answers a HEAD for a manifest but refuses the GET, so a
+        # manifest's descriptor does not show that the manifest is available.
+        if request.kind is Kind.BLOB:
             self._blobs.put(_key(request), descriptor)
 
 

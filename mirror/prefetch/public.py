@@ -1,4 +1,4 @@
-"""Checks whether an image is public, because automatic prefetching gives only public images a name in the runtime.
+"""Checks whether an image is public, because automatic prefetching registers only public images with the runtime.
 
 The check is an anonymous request to the registry. An image is treated as private if its registry is protected
 (`authorize = "upstream"`), or if the agent always sends that registry the operator's headers or client certificate.

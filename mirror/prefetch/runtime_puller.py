@@ -1,9 +1,10 @@
 """Prefetches an image into containerd: writes its layers one by one, and then has containerd pull it.
 
-containerd's pull is requested as a kubelet would request it. It uses the job's own name for the image, such as a tag,
-because a kubelet looks an image up under the name in the pod's spec. The pull finds the layers already there and
-fetches whatever is missing. The job succeeds if this pull succeeds, even if writing the layers failed. Outside the
-`k8s.io` namespace there is no such pull, so the agent unpacks the layers and creates the image record itself.
+containerd's pull is requested as a kubelet would request it. It uses the name under which the prefetch job lists the
+image, such as a tag, because a kubelet looks an image up under the name in the pod's spec. The pull finds the layers
+already there and fetches whatever is missing. The job succeeds if this pull succeeds, even if writing the layers
+failed. Outside the `k8s.io` namespace there is no such pull, so the agent unpacks the layers and creates the image
+record itself.
 
 All steps run under a containerd *lease*, which protects data from garbage collection and is named after the image. What
 happens to the lease depends on how the attempt ends:
@@ -86,7 +87,8 @@ log = logging.getLogger("mirror.prefetch")
 class RuntimePuller:
     """A `Puller` for the containerd at `socket`. `content_dir` overrides the content directory that containerd reports.
 
-    `runtime_pulls` is called before containerd is told to pull.
+    `client` downloads through this node's agent. `runtime_pulls` is called before containerd is told to pull. The
+    attribute `control` lets the worker pause or cancel the job when a pod pulls (`mirror.prefetch.job_control`).
     """
 
     disk_factor = 3.0
@@ -155,7 +157,7 @@ class RuntimePuller:
             await self.control.begin_unpacking()  # the runtime's pull only unpacks now, so a pod must not cancel it
         except (PullFailedError, UnavailableError) as error:
             log.debug("%s: the runtime fetches what is missing: %s", image, error)
-            self.control.idle.set()
+            self.control.idle.set()  # the job may be cancelled again, because nothing is being unpacked
         self._runtime_pulls()
         began_at, credentials = time.time(), (login.username, login.password) if login else None
         try:
@@ -177,24 +179,29 @@ class RuntimePuller:
     ) -> StoredImage:
         """Put an image into the content store and unpack it. Raises `PullFailedError` and `UnavailableError`.
 
-        A runtime handler can have its own snapshotter. So the image is unpacked for each snapshotter that containers of
-        the same repository use here, or else for the default one. Snapshotters that load layers lazily are left out. If
-        `runtime_unpacks` is true, so is the default snapshotter, because containerd's pull follows and unpacks for it.
+        Layers are unpacked separately for each *snapshotter*, containerd's storage driver, and a runtime handler can
+        have its own. So the image is unpacked for each snapshotter that this node's containers of the same repository
+        use. If there is no such container, it is unpacked for the default snapshotter.
+
+        Nothing is unpacked for a snapshotter that loads layers lazily. `runtime_unpacks` means that containerd's pull
+        follows. That pull unpacks for the default snapshotter, so this method does not.
         """
         repository, reference = parse_image_name(image)
         default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)
         containers = [each for each in await unpacker.containers() if each.snapshotter]
         used = {each.snapshotter for each in containers if _REFERENCE.sub("", each.image) == str(repository)}
+        # `wanted` are the snapshotters that need the image. This method unpacks for those in `unpacked_here`.
         wanted = EAGER_SNAPSHOTTERS & (used | {default} if runtime_unpacks or not used else used)
-        own = wanted - {default} if runtime_unpacks else wanted
-        steps = LayerUnpacking(unpacker, own, lease, self.control) if own else None
+        unpacked_here = wanted - {default} if runtime_unpacks else wanted
+        steps = LayerUnpacking(unpacker, unpacked_here, lease, self.control) if unpacked_here else None
         put = partial(put_layers, snapshotters=wanted, control=self.control, unpacking=steps)
         try:
             async with asyncio.timeout(self._lease_s / 2), self._client.connect(repository, login) as agent:
                 stored = await put(containerd, self._namespace, lease, agent, reference)
             if stored is None:
                 raise PullFailedError("containerd's snapshotter fetches layers by itself")
-            for snapshotter in own:
+            for snapshotter in unpacked_here:
+                # The config refers to the top layer's snapshot, so that the snapshots outlive the lease.
                 top = stored.layers()[-1].chain_id
                 await unpacker.refer(Digest.of(stored.config), {f"snapshot.{snapshotter}": top})
         except TimeoutError as error:
@@ -217,7 +224,8 @@ class RuntimePuller:
     async def _renew(self, containerd: Containerd, unpacker: Unpacker, image: str) -> None:
         """Make sure that the image has a lease that outlasts one attempt.
 
-        The expiry of a lease cannot be changed. An old lease is therefore copied to a temporary name and back.
+        The expiry of a lease cannot be changed. So the data of an old lease is moved to a new lease with a temporary
+        name, and from there to a new lease with the original name.
         """
         lease, now = lease_name(image), time.time()
         create = partial(containerd.create_passing_lease, labels={IMAGE_LABEL: image}, ends_at=now + self._lease_s)

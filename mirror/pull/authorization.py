@@ -9,14 +9,16 @@ To save requests, the agent serves an object without asking again if both of the
 1. The client is *admitted* to the repository: the registry served it an object of that repository. This is cached for
    `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. If the registry serves a
    repository anonymously, every client is admitted to it.
-2. The repository has the object. Either the registry said so (the object is then *attested*), or a manifest of the
-   repository lists the object and some node stores it under that repository (`mirror.pull.provenance`).
+2. The repository has the object. Either the registry said so or a tag of the repository resolved to it (the object is
+   then *attested*), or a manifest of the repository lists the object and some node stores it under that repository
+   (`mirror.pull.provenance`).
 
 A manifest alone does not prove that the repository has an object. Its author can list any digest, and objects that are
 still being downloaded are shared between all repositories of a registry.
 
-With `unreachable = "open"`, every client is admitted during an outage. That requires that the registry does not answer
-at all (`mirror.upstream.error_responses`), and is down for the runtime too (`mirror.pull.outages.detection`).
+With `unreachable = "open"`, every client is admitted during an outage. For this rule, an outage means that the registry
+does not answer at all (`mirror.upstream.error_responses`), and is down for the runtime too
+(`mirror.pull.outages.detection`).
 
 The usual cost is one or two HEAD requests for each pull, and a one-byte GET for each layer that no node stores yet.
 """
@@ -92,6 +94,8 @@ class Authorization:
         self._policy = policy
         self._clock = clock
         self._key = key
+        # `_admitted` has (repository, hash of the header). `_private` has the repositories that refused an anonymous
+        # token. `_attested` and `_listed` have the objects for the two cases of rule 2 in the module docstring.
         self._admitted: _ExpiringSet[tuple[Repository, bytes]] = _ExpiringSet(CLIENTS_MAX, clock)
         self._private: _ExpiringSet[Repository] = _ExpiringSet(CLIENTS_MAX, clock)
         self._attested: _ExpiringSet[tuple[Repository, Kind, Digest]] = _ExpiringSet(OBJECTS_MAX, clock)
@@ -132,18 +136,18 @@ class Authorization:
 
     async def resolve(self, request: Request) -> Descriptor:
         """Ask the registry itself for an object as this client, and cache the authorization. Raises `SourceError`."""
-        admitted = self._hash(request.authorization)
+        client_key = self._hash(request.authorization)
         try:
             descriptor = await self._upstream.authorize(request)
         except RefusedError as refusal:
             public = await self._try_anonymously(request, refusal)
             if public is None:
                 raise
-            descriptor, admitted = public, _ANONYMOUS
+            descriptor, client_key = public, _ANONYMOUS
         ends = self._clock() + YES_S
-        if request.authorization is not None and admitted != _ANONYMOUS:
+        if request.authorization is not None and client_key != _ANONYMOUS:
             ends = min(ends, expires_at(request.authorization) or ends)
-        self._admitted.add((request.repository, admitted), ends)
+        self._admitted.add((request.repository, client_key), ends)
         self.attested(request.repository, request.kind, descriptor.digest)
         return descriptor
 

@@ -5,8 +5,8 @@ though the registry has it. So before the agent serves a whole manifest, it reso
 except those that clients download from elsewhere. If one is missing, it answers 404 for the manifest, and the client
 pulls the whole image from the registry. The check downloads no blob, so a source can still fail afterwards.
 
-These clients also stay with the host that served an image index. An index is checked only if the client's fallback,
-the registry, would refuse the client:
+These clients also stay with the host that served an image index. To *check* an index is to check every manifest that it
+lists, with its blobs. The agent does that only if the registry would refuse the index to this client:
 
 - An index that has just come from upstream is served unchecked.
 - For any other index, the agent asks the registry whether it would serve that index to this client. If the registry
@@ -14,9 +14,10 @@ the registry, would refuse the client:
 - If the registry is down or gives no clear answer in time, the index is served unchecked. In an outage, falling back to
   the registry could not help.
 
-Why a blob is missing does not matter: a 401, a 403 or a timeout also turns the manifest into a 404. Only a refusal of
-the manifest itself is relayed. Relaying a blob's challenge would not help, because these clients read challenges at
-`/v2/` only (`mirror.config.settings.registry_ports`), and send the registry's credentials only to the registry.
+Why a blob is missing does not matter: a 401, a 403 or a timeout for a blob also turns the manifest into a 404. The
+client sees the registry's refusal only if the manifest itself was refused. Passing on a blob's 401 would not make the
+client log in: these clients read challenges at `/v2/` only (`mirror.config.settings.registry_ports`), and send the
+registry's credentials only to the registry.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ ATTESTED_S_MAX: Final = 1.0
 class AllOrNothing:
     """A `Source` in front of another one. It checks the requests that have `Request.all_or_nothing` set.
 
-    - `registries` is asked whether the client may have an index. Without it, every index is served.
+    - `registries` is asked whether the client may have an index. Without it, no index is checked.
     - `is_down` returns whether a registry has an outage. Such a registry is not asked, because it may still send
       challenges, which would look like refusals.
     """
@@ -89,6 +90,7 @@ class AllOrNothing:
         return False
 
     async def _check(self, request: Request, objects: list[Listed]) -> None:
+        """Raise `NotFoundError` unless all `objects` are available. A manifest among them is checked as in `open`."""
         slots = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
 
         async def check(wanted: Listed) -> None:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 class EffectiveRule:
     """The rules for one registry, for the registries that match a pattern, or (`*`) for all others.
 
+    - `mirror` is whether the registry is mirrored, and `tags` says who resolves its tags. Both are this node's rules.
+    - `authorize` is "upstream" if the rules of any node protect the registry, and "open" otherwise.
     - `protected_by_others` means that only another node's rules protect the registry.
     - `credentials` names the configured headers and certificates that authorize this node at the registry. All of the
       node's clients benefit from them.
@@ -31,7 +33,7 @@ class EffectiveRule:
 
 
 def effective_rules(policy: Policy, credentials: Mapping[str, Sequence[str]]) -> list[dict[str, Any]]:
-    """The rules, sorted by registry. `credentials` names what each registry gets besides a client's own header."""
+    """The rules, sorted by registry. `credentials` has `EffectiveRule.credentials` for each registry."""
     others = {name for rules in policy.others.lists for name, _ in rules}
     rules = []
     for name in sorted({*policy.registries, *others, *credentials, "*"}):

@@ -1,11 +1,12 @@
 """Resolves a tag to a digest. The rest of a pull is by digest.
 
 The policy says who resolves a tag (`mirror.pull.policy.Tags`). Usually the agent asks the registry with the client's
-own credentials, and all nodes learn the answer. With `tags = "cluster"` they reuse that answer until its TTL is over.
+own credentials, and all nodes learn the answer. With `tags = "cluster"` they reuse that answer until its TTL is over,
+or until the tag is *invalidated*, which marks the earlier answers as outdated.
 
-If the registry gives no usable answer, the agent may serve the tag's last known image
-(`mirror.p2p.cluster.tag_precedence`). Only `Tags._serve_last_known` does this, and only if the pull's own requests show
-one of these cases (`mirror.pull.outages.verdict`):
+If the registry gives no usable answer, the agent may serve the tag's *last known image*: the one that the tag points to
+as far as the cluster knows (`mirror.p2p.cluster.tag_precedence`). Only `Tags._serve_last_known` does this, and only if
+the pull's own requests show one of these cases (`mirror.pull.outages.verdict`):
 
 - The registry or its token server is down for the runtime too, or the registry keeps answering 429. For a protected
   registry, `Authorization.admits_unasked` must also accept the client.
@@ -13,10 +14,12 @@ one of these cases (`mirror.pull.outages.verdict`):
 - The registry answers 404, the rule is `deleted = "keep"`, and the registry lets the client see the repository.
 
 Nodes that want the same tag share one request to the registry, unless the registry is protected
-(`mirror.p2p.coordination.tag_lookups`). On one node, clients with the same request and credentials share a running
-request during its first second, unless the tag was invalidated in between.
+(`mirror.p2p.coordination.tag_lookups`). Within one node, a client also joins the running request of another client with
+the same tag, Accept header and credentials. It does so only in that request's first second, and only if the tag has not
+been invalidated since the request began.
 
-A loopback name means a different registry on each machine, so only that registry resolves its tags.
+A registry with a loopback name, such as `localhost:5000`, is a different one on each machine. So its tags are always
+resolved by the registry itself, and never from other nodes' answers.
 """
 
 from __future__ import annotations
@@ -96,7 +99,10 @@ class Deletion(NamedTuple):
 
 
 def judge_deletion(known: TagStatus, copies: Callable[[Digest], int], policy: Policy, registry: str) -> Deletion | None:
-    """Apply the `deleted` rule after a 404; None if no node can serve the tag's image."""
+    """Apply the `deleted` rule after a 404; None if no node can serve the tag's image.
+
+    `copies` counts the nodes that can serve an image.
+    """
     count = copies(known.last) if known.last else 0
     if not count:
         return None
@@ -122,6 +128,7 @@ class Tags:
     - `shows` returns whether a client can see the repository of a deleted tag. It also gets the tag's last image.
     - `outages` decides whether a registry is down. Without it there are no probes.
     - `served_in_outage` is called with the registry whenever a last known image is served because of an outage.
+    - `token_servers` looks for an outage behind a 401 or 403. Without it, the client always gets such a refusal.
     """
 
     def __init__(
@@ -159,8 +166,8 @@ class Tags:
     async def resolve(self, request: Request, log_in: LogIn | None = None) -> Descriptor:
         """Describe the image of the request's tag. Raises `SourceError`, or `NotFoundError` if the tag is not mirrored.
 
-        An agent for CI jobs passes `log_in`. That agent serves only images that prove to be public, so its clients need
-        no authorization here.
+        A job agent passes `log_in`, which answers the registry's challenge with an anonymous token. That agent serves
+        only images that prove to be public, so its clients need no authorization here.
         """
         repository, tag = request.repository, request.reference
         assert isinstance(tag, Tag), "a digest needs no resolving"
@@ -174,6 +181,7 @@ class Tags:
             return descriptor
         if self._token_servers and request.authorization is not None:
             self._token_servers.authenticated(repository.registry)
+        # `fresh` is the digest of an answer that is still within the TTL, if the cluster has one.
         fresh = self._known(request).fresh(self._clock(), rules.tag_ttl_s)
         if rule is Rule.CLUSTER and fresh and (log_in or self._authorization.admits(repository, request.authorization)):
             with suppress(SourceError):  # no node holds that image, and the registry may have a newer one
@@ -195,12 +203,14 @@ class Tags:
         The repetitions then run in the background, only to find out whether the agent is cut off or the registry is
         down.
         """
+        # `is_waiting` is true until this call ends. `send` may still be called after that, by background tasks.
         repository, outages, is_waiting = request.repository, self._outages, True
 
         def send(*, is_first: bool = False) -> asyncio.Task[Descriptor]:
             known = self._known(request)
             key = repository, request.reference, request.accept, request.authorization, known.invalidated_at, log_in
-            # a short wait leaves no time to go through another node
+            # Only the first request is shared with other nodes. Even that one is not if the registry is considered
+            # down, because the pull's wait is then too short to go through another node.
             alone = not is_first or outages.condition.wait_s(repository.registry) < WAIT_S
             # only the first request is traced, so that a pull counts as one miss
             sent = request if is_first else replace(request, trace=RequestTrace())
@@ -211,7 +221,8 @@ class Tags:
             return outages.ask(Pull(repository, authenticated=authenticated, kept=kept), first, send)
 
         first = send(is_first=True)
-        # Only a job's request can fail with a refusal of the token server, because the agent logs in for it.
+        # `kept` makes a refusal by the token server count as an outage. It matters only for a job's request, because
+        # the agent logs in for a job. Other clients go to the token server themselves.
         kept = log_in is not None and self._policy().of(repository.registry).refused is Refused.KEEP
         if self._known(request).last is None:
             await asyncio.wait([first])
@@ -227,8 +238,9 @@ class Tags:
             outages.diagnose(("tag", repository.registry), ask)
             raise
         finally:
-            # Later repetitions only test the registry. No node would pull a new image that they found, so publishing it
-            # would leave the tag without an image to serve in an outage.
+            # From now on, repetitions only test the registry, and their answers are not published. Suppose that one
+            # finds that the tag has moved from v1 to v2. No client is waiting, so no node pulls v2. Publishing v2 would
+            # make v1 outdated, and leave the tag without an image to serve in an outage.
             is_waiting = False
 
     async def _handle_refusal(self, request: Request, refusal: RefusedError, *, authenticated: bool) -> Descriptor:
@@ -238,8 +250,11 @@ class Tags:
             return await self._serve_last_known(request, deleted, refusal, self._kept)
         if self._token_servers is None:
             raise refusal
+        # `is_lookup` means that the tag only looks for an image's signatures. In an outage, such a request can be
+        # answered even without a last known image.
         known, is_lookup = self._known(request), is_signature_lookup(request)
         is_known, is_fresh = is_lookup or known.last is not None, known.fresh(self._clock(), FRESH_S) is not None
+        # `found` has the evidence for an outage behind the refusal, or is None.
         found = await self._token_servers.examine(
             request, refusal, is_known=is_known, is_fresh=is_fresh, is_anonymous=not authenticated
         )
@@ -283,11 +298,15 @@ class Tags:
         return descriptor
 
     async def _verify(self, request: Request, *, known: TagStatus, alone: bool, publishes: bool) -> Descriptor:
-        """Ask the registry. With `publishes`, all nodes learn its answer. With `alone`, no node shares the request."""
+        """Ask the registry what the tag resolves to.
+
+        `known` is what the cluster knew of the tag before the request. With `alone`, this node asks by itself instead
+        of using another node's answer. With `publishes`, all nodes learn the answer.
+        """
         repository, tag = request.repository, request.reference
         assert isinstance(tag, Tag)
         rules = self._policy().of(repository.registry)
-        asked_at = self._clock()  # an answer to a request from before an invalidation must not outrank it
+        asked_at = self._clock()  # dates the answer, so that an invalidation during the request still overrides it
         if self._policy().is_protected(repository.registry):
             meaning = ResolvedTag(await self._authorization.resolve(request))
         else:
@@ -297,7 +316,7 @@ class Tags:
         if not publishes:
             return meaning.descriptor
         digest, at = meaning.descriptor.digest, asked_at - meaning.age_s
-        if not meaning.age_s:
+        if not meaning.age_s:  # a new answer, and not an earlier one that was reused
             at = known.date_of_answer(digest, at)
         self._knowledge.verified(repository, tag, digest, at, min(RENEWAL_S, rules.tag_ttl_s))
         await self._remember(request, digest)

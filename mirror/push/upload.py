@@ -1,4 +1,4 @@
-"""Writes one blob into `push_dir`, and hashes it while it is written."""
+"""Writes one pushed blob into the directory of the setting `push_dir`, and hashes it while it is written."""
 
 from __future__ import annotations
 
@@ -26,6 +26,9 @@ class Upload:
     """A blob that is being written to the directory.
 
     End it with `commit` or `abort`. After a successful `commit`, `abort` does nothing.
+
+    The bytes are hashed with `algorithm` as they arrive. If the digest given to `commit` uses another algorithm, the
+    file is read again.
     """
 
     def __init__(self, files: Files, blobs: Blobs, algorithm: str) -> None:
@@ -83,12 +86,14 @@ class Upload:
             await self._blobs.discard(self._file, self.size)
 
     async def _start(self, batch: list[bytes], size: int) -> None:
+        """Wait for the previous batch, reserve space for this one, and start writing it in the background."""
         await self._written()
         await self._blobs.reserve(size)
         self.size += size
         self._writing = asyncio.ensure_future(self._files.change(self._write, batch))
 
     async def _written(self) -> None:
+        """Wait for the running write, if any. Cancelling the caller does not cancel the write."""
         if self._writing is not None:
             await asyncio.shield(self._writing)
 
@@ -103,7 +108,7 @@ class Upload:
             os.posix_fadvise(file.fileno(), start, 0, os.POSIX_FADV_DONTNEED)
 
     def _finish(self, algorithm: str) -> Digest:
-        with self._file.open("rb") as file:  # it must not create the file again after an `abort`
+        with self._file.open("rb") as file:  # not "ab", which would create the file again after an `abort`
             os.fsync(file.fileno())
             hashed = self._hash if self._hash.name == algorithm else hashlib.file_digest(file, algorithm)
         return Digest(algorithm, hashed.hexdigest())

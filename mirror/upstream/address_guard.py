@@ -69,8 +69,8 @@ def is_refused(text: str) -> bool:
 class AddressGuard:
     """Resolves names in `resolve`, and checks the resulting addresses in `open_socket`.
 
-    `configured` returns the URLs that the operator has currently set. `resolver` and `check_request` let aiohttp use
-    the guard. Only code written for earlier releases does that.
+    `configured` returns the URLs that the operator has currently set. `resolver` and `check_request` exist only for
+    code that was written for earlier releases, and that plugs the guard into aiohttp.
     """
 
     def __init__(self, configured: Callable[[], Iterable[str]]) -> None:
@@ -86,7 +86,11 @@ class AddressGuard:
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        """Resolve a name. If the operator configured it, its addresses are allowed from now on. Raises `OSError`."""
+        """Resolve a name. Raises `OSError`.
+
+        If the operator configured this name and port, the resulting addresses are allowed at that port. They replace
+        those of the previous lookup.
+        """
         if host == "invalid" or host.endswith(".invalid"):
             raise OSError(errno.ENOENT, f"{host} does not exist, by RFC 6761 section 6.4")
         results = await self._names.look_up(host, port, family)
@@ -153,13 +157,15 @@ def _embedded_by_site_nat64(octets: bytes) -> list[IPv4Address]:
 
     The site's prefix has 48, 56, 64 or 96 bits, and the address does not show which. So each length is tried.
 
-    All octets after the IPv4 address are 0, and octet 8 is not part of it (RFC 6052, section 2.2). An IPv4 address that
-    ends in 0 therefore looks like another address after a shorter prefix, and is read as that other address.
+    The IPv4 address follows the prefix, skips octet 8, and is followed by zeros (RFC 6052, section 2.2). So a shorter
+    prefix is taken as possible if its four octets end with the last one that is not 0. An IPv4 address that itself ends
+    in 0 is ambiguous, and may be read as a different address that begins earlier.
     """
     embedded = []
+    # 96 bits: no shorter prefix can fill octets 13 to 15. This length is also assumed if octets 9 to 11 are all 0.
     if any(octets[13:]) or not any(octets[9:12]):
         embedded.append(IPv4Address(octets[12:]))
-    for prefix in (6, 7, 8):
+    for prefix in (6, 7, 8):  # 48, 56 and 64 bits
         after_prefix = octets[prefix:8] + octets[9:]
         if after_prefix[3] and not any(after_prefix[4:]):
             embedded.append(IPv4Address(after_prefix[:4]))

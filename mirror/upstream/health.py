@@ -1,7 +1,12 @@
 """The health of each registry: whether it answers, how fast it sends, and whether only this agent cannot reach it.
 
 The operator sees a registry's `State`. How long a pull waits depends mainly on the `Contact` with each of the
-registry's servers. The table applies to a *known* tag: one whose last known image can be served when the wait ends.
+registry's *servers*: the registry itself, its token server, and its *other mirrors*, which the runtime uses besides
+this agent.
+
+The table applies to a *known* tag: one whose last known image can be served when the wait ends. A *probe* is a request
+that only tests whether a server is up. A *real* answer is any response except a challenge (401) or the response to a
+probe. A wait *ends in an outage* if `mirror.pull.outages.verdict` finds that a direct pull would fail too.
 
 | contact | begins when | a pull of a known tag waits | ends with |
 |---|---|---|---|
@@ -9,11 +14,10 @@ registry's servers. The table applies to a *known* tag: one whose last known ima
 | failed | a request gets no answer | `WAIT_S` | any answer |
 | silent | a pull's wait ends in an outage | `SHORT_WAIT_S` | any answer |
 | slow | a pull's wait ends, but probes are answered | `WAIT_S`; after `HANGS_S`, `SHORT_WAIT_S` | a real answer |
-| hanging | as silent, but probes or challenges are answered | `SHORT_WAIT_S` | a real answer |
+| hanging | an outage, although probes or challenges are answered | `SHORT_WAIT_S` | a real answer |
 
-A *probe* is a request that only tests whether a server is up. A *real* answer is any response except a challenge (401)
-or the response to a probe. `SHORT_WAIT_S` applies only within `SILENT_S` of the last failure. It never applies while
-the agent is *cut off*, which means that the runtime reaches the registry and the agent does not.
+`SHORT_WAIT_S` applies only within `SILENT_S` of the last failure. It never applies while the agent is *cut off*, which
+means that the runtime reaches the registry and the agent does not.
 
 Without further failures, silent turns into failed after `SILENT_S`, and slow and hanging do so after `LATELY_S`.
 """
@@ -61,7 +65,8 @@ WAITED_S: Final = 4.0
 IN_VAIN_S: Final = 60.0
 """The minimum backoff for downloads once errors have lasted for `WAITED_S`.
 
-No client waits that long, so runtimes fall back to the registry at once.
+A *backoff* is the time until the registry is asked again. No client waits this long, so runtimes fall back to the
+registry at once.
 """
 MIRROR_S: Final = 25.0
 """How long a response from a registry's mirror counts as recent. It is longer than a pull waits for a tag."""
@@ -108,10 +113,10 @@ _ENDS: Final = {
 @dataclass(slots=True)
 class _Server:
     contact: Contact = Contact.ANSWERING
-    since: float = 0.0
+    since: float = 0.0  # when the failure began
     failed_at: float = -inf
     answered_at: float = -inf
-    why: str = ""
+    why: str = ""  # the latest failure; cleared by an answer
 
     @property
     def needs_real_answer(self) -> bool:
@@ -139,17 +144,17 @@ class MirrorHealth:
 class _Registry:
     state: State | None = None
     state_since: float = 0.0
-    state_at: float = 0.0
+    state_at: float = 0.0  # when the state was last confirmed
     reason: str = ""
     servers: dict[Server, _Server] = field(default_factory=lambda: {server: _Server() for server in Server})
-    limits_downloads: bool = False
+    limits_downloads: bool = False  # rate-limited for downloads of manifests, although tags may still resolve
     mirrors: MirrorHealth = field(default_factory=MirrorHealth)
-    bytes_s: float = 0.0
-    slow_at: float = -inf
-    downloads: int = 0
+    bytes_s: float = 0.0  # the last measured download rate
+    slow_at: float = -inf  # when that rate was measured, if it was too low
+    downloads: int = 0  # running now; the next two fields count from when this was last 0
     downloads_since: float = 0.0
     downloaded_bytes: int = 0
-    errors_since: float = -inf
+    errors_since: float = -inf  # when the current series of error responses began
     first_backoff_s: float = 0.0
 
 
@@ -198,7 +203,8 @@ class RegistryHealth:
     def resolved(self, name: str) -> None:
         """Record that a tag was resolved, perhaps by another node. This normally means that the registry is up.
 
-        It does not if the agent is cut off, or if downloads are rate-limited: Docker Hub still resolves tags then.
+        The state stays as it is in two cases. If the agent is cut off, another node's answer does not end that. If
+        downloads are rate-limited, an answer shows nothing, because Docker Hub still resolves tags at its limit.
         """
         if self.status(name) is None or not (name in self.cut_off or self._record(name).limits_downloads):
             self.report(name, State.UP)
@@ -233,7 +239,8 @@ class RegistryHealth:
         each, now = self._server(name, server), self._clock()
         if contact is Contact.SILENT and each.answered_at > now - waited_s:
             return
-        # `since` is reset when a failure begins, and when a failed or silent server turns slow or hanging.
+        # `since` moves to the start of this wait in two cases: the server was answering until now, or it turns from
+        # failed or silent to slow or hanging. In the second case, `HANGS_S` thus counts from that change.
         if each.contact is Contact.ANSWERING or not (each.needs_real_answer or contact is Contact.SILENT):
             each.since = now - waited_s
         each.contact, each.failed_at, each.why = contact, now, each.why or "it did not answer in time"

@@ -3,9 +3,9 @@
 The explainer resolves the tag and reads the manifests as an anonymous client would, with a token if the registry
 requires one. It downloads nothing else. For a private image, it can only use what the cluster already has.
 
-A multi-platform image lists several manifests. To save requests to the registry, a listed manifest that would have to
-come from there is read only if this machine can run its platform. That shortcut does not apply to images that bypass
-the mirror: all their manifests are read.
+A multi-platform image lists several manifests. To save requests, a listed manifest that only the registry could supply
+is skipped unless this machine can run its platform. Its layers are then missing from the explanation. For an image that
+bypasses the mirror, for example because the rules exclude it, no manifest is skipped.
 """
 
 from __future__ import annotations
@@ -88,8 +88,8 @@ class Part:
     """One object of an image, and how a request for it would be served.
 
     - `role` is the object's role in the image, such as "index", "manifest" or "layer".
-    - `source` is `store`, `transfer`, `peer` (the first candidate) or `upstream`. It is `aside` if the runtime would be
-      sent to the registry.
+    - `source` is `store`, `transfer`, `peer` (the first candidate) or `upstream` (the agent downloads it). It is
+      `aside` if the runtime would bypass the mirror and ask the registry itself.
     - `why` is the reason for that source.
     - `holders` is the number of other nodes that have the object.
     - `candidates` lists some of those nodes, in the order in which they would be tried.
@@ -189,6 +189,7 @@ class Explainer:
         return explanation
 
     async def _resolve(self, repository: Repository, reference: Reference) -> tuple[Digest, str]:
+        """Return the reference's digest, and a text that says how it was determined."""
         if isinstance(reference, Digest):
             return reference, "the name contains the digest"
         try:
@@ -214,7 +215,7 @@ class Explainer:
         if self.knowledge is None:
             return digest, description
         known = self.knowledge.known(repository, tag, time.time())
-        if known.meaning is None:
+        if known.meaning is None:  # none of the known facts applies to this machine's platform
             others = ", ".join(sorted({name for fact in known.facts for name in fact.platforms}))
             return digest, f"a pull fails: {error}, and nodes hold this tag only for {others}, not for {HERE}"
         description += f"; {_ORIGINS[known.meaning.origin]} {_date(known.meaning.at_ms)}"
@@ -230,6 +231,10 @@ class Explainer:
         return digest, description
 
     def _who_is_served(self, registry: str, *, is_refused: bool) -> str:
+        """Return a sentence that says whether clients get the last known image, or "" if there is nothing to add.
+
+        `is_refused` is true after a 401 or 403, and false after another failure of the token server.
+        """
         fails = ". A pull by tag fails unless the registry accepts the client's credentials"
         if self.policy().is_protected(registry):
             return fails
@@ -258,6 +263,7 @@ class Explainer:
                 part.source, part.why = "aside", "the kill switch has turned mirroring off; see `skvaller mirroring`"
             elif not (mirrored and self.policy().mirrors(repository, request.digest)):
                 part.source, part.why = "aside", "the registry rules exclude it from mirroring"
+            # `preference` is None for a platform that this machine cannot run.
             if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
                 for child in await self._read_manifest(part, request):
                     if (digest := Digest.parse(child.digest)) not in seen:

@@ -4,9 +4,9 @@ Two clusters that share a secret and can reach each other merge into one, unless
 nodes then share resolved tags. If each cluster has its own registry under the same name, one cluster gets the other's
 images.
 
-To detect that mistake, the node asks its own registry for the manifests that other members recently verified at theirs.
-It asks by digest, so a tag that has moved since does not matter. A missing manifest suggests a different registry, but
-the image may also have been deleted.
+To detect that mistake, the node asks its own registry for manifests that other members have recently *verified*: their
+registry resolved a tag to that manifest. It asks by digest, so a tag that has moved since does not matter. A missing
+manifest suggests a different registry, but the image may also have been deleted.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ def containerd_at_hand(self: ContainerdStore, request: Request) -> Content | Non
 
 
 def open_at_hand(self: ContentDirectory, digest: Digest) -> int | None:
-    """`ContentDirectory.open_at_hand`: open an object that is known to be complete, and return its descriptor."""
+    """`ContentDirectory.open_at_hand`: open an object that is known to be complete, and return its file descriptor."""
     size = self.sizes.get(digest)
     if size is None or digest in self._damaged or self.lacks(digest):
         return None
@@ -159,8 +159,10 @@ def switched_at_hand(self: Switched, request: Request) -> Content | None:
 
 
 def provenance_at_hand(self: Provenance, request: Request) -> Content | None:
-    """`Provenance.at_hand`: open a cached object, unless it is protected and its known origins do not allow the
-    repository.
+    """`Provenance.at_hand`: open a cached object.
+
+    If protection applies to the request, the object's *origins* (the repositories from which it was pulled) must allow
+    the requested repository.
     """
     protection = self._protection_for(request)
     if protection and not self._allows(protection, request.repository, self._origins.get(request.digest, frozenset())):

@@ -72,12 +72,13 @@ class Rounds:
         self._is_running = True
 
     async def _withdraw(self, job: _Job) -> None:
+        """Remove a job from the queue. If the thread has already taken it, wait until it has finished."""
         with self._lock:
             if job in self._jobs:
                 self._jobs.remove(job)
                 return
         if not job.is_notified:
-            job.done = asyncio.get_running_loop().create_future()
+            job.done = asyncio.get_running_loop().create_future()  # the cancellation has cancelled the old future
             await job.done
 
     def _run_rounds(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -51,7 +51,7 @@ class Rating(Enum):
     SLOW = auto()
     """Other sources are faster, but this one works and may soon be the best available."""
     HOPELESS = auto()
-    """The source is below the minimum rate and reports no reason."""
+    """The source is below the minimum rate, and has not reported a reason for being slow."""
 
 
 RateJudge = Callable[[float, int], Awaitable[Rating]]
@@ -111,10 +111,12 @@ class ThroughputWatch:
 
     async def _watch(self) -> None:
         loop = asyncio.get_running_loop()
-        began_with = before = self._received()
+        # `at_start`, `previous` and `received` are byte counts: when the watch began, and at the start and the end of
+        # the current measurement.
+        at_start = previous = self._received()
         self._position += self._taken
-        since, found_slow = loop.time(), 0
-        while before is not None and began_with is not None:
+        since, slow_in_a_row = loop.time(), 0
+        while previous is not None and at_start is not None:
             reader_is_slow = False
             while loop.time() - since < LOOK_S:
                 await asyncio.sleep(SAMPLE_S)
@@ -123,13 +125,13 @@ class ThroughputWatch:
             if received is None:
                 return
             if not reader_is_slow:
-                rate, position = (received - before) / (now - since), self._position + received - began_with
+                rate, position = (received - previous) / (now - since), self._position + received - at_start
                 self.rating = await self._judge(rate, position)
-                found_slow = 0 if self.rating is Rating.FAIR else found_slow + 1
-                if found_slow == LOOKS:
+                slow_in_a_row = 0 if self.rating is Rating.FAIR else slow_in_a_row + 1
+                if slow_in_a_row == LOOKS:
                     await self._leave()
                     return
-            before, since = received, now
+            previous, since = received, now
 
     async def _leave(self) -> None:
         self.left = True

@@ -29,7 +29,11 @@ if TYPE_CHECKING:
     from mirror.config.installation.record import Record
 
 NOTE: Final = "daemon_json"
-"""The name of this module's note in the installation record."""
+"""The name of this module's note in the installation record.
+
+The note has the `file`, the added `mirror`, the file's text `before` the change (None if there was no file), and the
+number of `directories` that had to be created for the file.
+"""
 
 
 def add_mirror(record: Record, file: Path, mirror: str) -> Change:
@@ -75,17 +79,18 @@ def _add(record: Record, file: Path, mirror: str) -> Change:
 
 def _remove(record: Record, file: Path, *, keep_key: bool) -> Change:
     note, text = record.note(NOTE), read(file)
-    before = parse_daemon_json(note["before"])
+    original = parse_daemon_json(note["before"])
     listed = parse_daemon_json(text).get(MIRRORS)
     if listed is None:
         return Change(file, Action.UNCHANGED)
     others = [each for each in listed if each.rstrip("/") != note["mirror"]]
-    new: str | None = _with_mirrors(text, others if others or keep_key or MIRRORS in before else None)
+    # An empty list is dropped with its key, unless the caller needs the key or the original file had it.
+    new: str | None = _with_mirrors(text, others if others or keep_key or MIRRORS in original else None)
     # If nothing but our entry has changed in the settings, restore the original text with its formatting.
-    if not keep_key and _with_mirrors(text, others) == _with_mirrors(note["before"], before.get(MIRRORS) or []):
-        new = note["before"]
+    if not keep_key and _with_mirrors(text, others) == _with_mirrors(note["before"], original.get(MIRRORS) or []):
+        new = note["before"]  # None if there was no file, which is then removed
     elif listed and others == listed:
-        new = text
+        new = text  # our entry is already gone, so the file is not reformatted
     if new == text:
         return Change(file, Action.UNCHANGED)
     if new is None:

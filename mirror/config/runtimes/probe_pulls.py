@@ -1,8 +1,9 @@
 """Makes containerd or Docker pull an image, and returns the error that the runtime reports.
 
 The agent uses this for a *probe*: a pull of a tag that does not exist, whose error shows whether the runtime can reach
-a registry (`mirror.pull.outages.probes`). The runtime asks the agent for that tag first. Some runtimes would report the
-agent's 404 instead of the registry's error, so the agent must redirect them to the registry.
+a registry (`mirror.pull.outages.probes`). The runtime asks its mirror, the agent, for that tag first. If the agent
+answers 404 and the registry then fails, some runtimes report only the 404. So the agent must answer those runtimes with
+a redirect to the registry instead.
 
 containerd is asked through its CRI plugin, and Docker through its Engine API.
 """

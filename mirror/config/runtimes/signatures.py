@@ -1,10 +1,10 @@
 """Tells podman and related tools where to find the signatures of images that come from the mirror.
 
 These tools keep their signature settings (`lookaside`, `use-sigstore-attachments`) in the directory registries.d. They
-look the settings up under the address that an image is actually pulled from. With the mirror, that is one of the
-agent's registry ports (`mirror.config.settings.registry_ports`). So the port's address needs the same entries as its
-registry, or an image that must be signed is rejected. This module copies the entries into a file of its own in
-registries.d.
+look the settings up under the address that an image is actually pulled from. With the mirror, that is a *registry
+port*: a port of the agent that stands for one registry (`mirror.config.settings.registry_ports`). So the port's address
+needs the same entries as its registry, or an image that must be signed is rejected. This module copies the entries into
+a file of its own in registries.d.
 
 It parses only the subset of YAML that containers-registries.d(5) describes: a table of names below `docker`, each with
 plain values. If a file contains anything else, podman is not configured to use the mirror.
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     Entries = dict[str, list[str]]
+    """The settings of each registry or repository, as lines such as `lookaside: URL`."""
 
 DIRECTORY: Final = "registries.d"
 NAME: Final = "zz-skvaller.yaml"
@@ -42,7 +43,7 @@ _VALUE = re.compile(r" +(?P<text>[a-z-]+\s*:\s*\S.*)")
 def entries_in(registries_conf: Path) -> Entries:
     """Return the operator's entries in the registries.d beside a registries.conf, by registry or repository.
 
-    Raises `FileTextError` if a file cannot be parsed, or if a file of the operator's has the name of ours.
+    Raises `FileTextError` if a file cannot be parsed, or if a file called `NAME` exists that this module did not write.
     """
     found: Entries = {}
     for file in sorted((registries_conf.parent / DIRECTORY).glob("*.yaml")):
@@ -81,14 +82,15 @@ def _write(file: Path, new: str | None) -> Change:
 
 
 def _read(file: Path, text: str) -> Entries:
+    """Parse the entries below `docker:` in one file. Raises `FileTextError`."""
     found: Entries = {}
-    values: list[str] | None = None
-    below_docker, indent = False, ""
+    values: list[str] | None = None  # the settings of the name that was read last
+    below_docker, indent = False, ""  # `indent` is that of the first name; settings are indented further
     for line in _lines(text):
         if line in {"docker:", "default-docker:"}:
             below_docker, indent = line == "docker:", ""
         elif line.startswith(" ") and not below_docker:
-            continue  # default-docker applies to every location
+            continue  # default-docker applies to every address, so it need not be copied
         elif (name := _NAME.fullmatch(line)) and indent in {"", name["indent"]}:
             indent, values = name["indent"], found.setdefault(name["name"], [])
         elif values is not None and len(line) - len(line.lstrip()) > len(indent) and (value := _VALUE.fullmatch(line)):

@@ -1,5 +1,7 @@
 """The chunks that a response body yields. Each consumer moves them in the most efficient way that it supports.
 
+The *consumer* is the code that iterates over the body, such as the HTTP server or the writer of a transfer.
+
 There are four kinds of chunk:
 
 - `bytes` in memory;
@@ -79,7 +81,10 @@ class SocketChunk:
 
 @dataclass(slots=True)
 class PieceMapChunk:
-    """A chunk of `length` bytes that other tasks write into the consumer's file, as pieces in any order."""
+    """A chunk of `length` bytes that other tasks write into the consumer's file, as pieces in any order.
+
+    `gaps` is the piece map, which records the pieces that have arrived.
+    """
 
     gaps: PieceMap
     length: int

@@ -49,10 +49,11 @@ _Manifest = TypeVar("_Manifest", bound=_Parsed)
 def walk_all_images(
     read: Callable[[Digest], _Manifest | None], root: Digest
 ) -> Iterator[tuple[Described, _Manifest | None]]:
-    """Yield each entry of an index with its manifest. Nested indexes are replaced by their entries.
+    """Yield each entry of an index with its manifest, or with None if that is missing.
 
-    `read` is called once for each manifest or index, and returns None if it is missing. A `root` that lists no
-    manifests is itself the only entry, with an empty descriptor.
+    Nested indexes are replaced by their entries. `read` is called once for each manifest or index, and returns it
+    parsed, or None if it is missing. A `root` that lists no manifests is itself the only entry, with an empty
+    descriptor.
     """
     entries, indexes = [Described("manifest", root, None, {})], set()
     manifests: dict[Digest, _Manifest | None] = {}
@@ -93,12 +94,14 @@ async def read_manifest(source: Source, repository: Repository, digest: Digest) 
 async def image_objects(store: Source, digest: Digest) -> dict[Digest, int] | None:
     """Return the sizes of an image's blobs by digest (0 if unknown), or None if the store lacks its manifest.
 
-    For an index, this uses the image for this machine's platform. If the store lacks that image, this uses those of the
-    first `CHILDREN_MAX` images that the store has.
+    For an index, the result has the blobs of the image for this machine's platform. If there is no such image in the
+    store, the first `CHILDREN_MAX` entries of the index are read instead. The result then has the blobs of all those
+    whose manifests the store has.
     """
     read = partial(read_manifest, store, _ANY)
 
     async def image(root: Digest) -> list[Step]:
+        """Return only the last step of the walk, which is the image's manifest, or [] if the walk fails."""
         try:
             return (await walk_to_image(read, root))[-1:]
         except (SourceError, ValueError):

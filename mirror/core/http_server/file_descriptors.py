@@ -51,8 +51,8 @@ class Descriptors:
 
     def __init__(self) -> None:
         self._used = _count_open()
-        self._opening = 0
-        self._short = False
+        self._opening = 0  # responses that are being prepared, whose descriptors a count may still miss
+        self._short = False  # whether the last response was refused, so that a shortage is logged once
 
     @contextmanager
     def for_answer(self) -> Iterator[None]:

@@ -48,8 +48,10 @@ Clients that fetch parallel ranges request everything from an offset on, and dis
 the kernel's default queue (tcp_wmem, 4 MiB), those queued bytes would cross the network for nothing.
 """
 UNSENT_SHARE: Final = 16
-"""The limit for unsent bytes doubles as a chunk is sent, up to `WINDOW_BYTES`. It doubles only if the new limit is at
-most the bytes already sent divided by this number. The fewer wake-ups save a third of the CPU time.
+"""The limit for unsent bytes doubles, up to `WINDOW_BYTES`, once this many times the new limit has been sent.
+
+For example, it grows to 1 MiB after 16 MiB of a chunk. A higher limit needs fewer wake-ups, which saves a third of the
+CPU time.
 """
 PIPES_MAX: Final = 256
 """The maximum number of pipes of one server. Further responses copy their bytes instead of splicing them."""
@@ -96,11 +98,13 @@ class Sender:
         Once a window is missing from the page cache, a thread of `disk` loads each further window before it is needed.
         """
         file, stop = piece.descriptor, piece.start + piece.length
+        # The file is known to be in the page cache up to `cached_to`. `reading` is the thread's load of the window that
+        # begins there, or None as long as no window was missing.
         cached_to, reading = piece.start, None
         while (position := piece.start + self.sent) < stop:
             if cached_to < min(position + WINDOW_BYTES, stop):
                 start, cached_to = cached_to, min(cached_to + WINDOW_BYTES, stop)
-                if reading or not _is_cached(file, start, cached_to):  # further probes would disturb the read-ahead
+                if reading or not _is_cached(file, start, cached_to):  # more checks would disturb the read-ahead
                     reading = reading or _start_reading(disk, file, start, cached_to)
                     await self._wait_for_disk(reading)
                     if cached_to < stop:
@@ -198,6 +202,7 @@ class Sender:
             self._waiter.unwatch()
             reading.add_done_callback(self._waiter.wake)
             self.source_s += await self._wait(DISK_S)
+        # The result of `reading` is an error message, or "" on success.
         if failure := reading.result() if reading.done() else f"it was silent for {DISK_S:g} s":
             raise OSError(failure)
 

@@ -1,5 +1,7 @@
 """Chooses which keys this node advertises when its store has more than the index allows for one member.
 
+A store has a gossip key for each object (a *content key*), and keys for its tags.
+
 Tags come first, each with its manifest. Other objects follow from newest to oldest, because other nodes are most likely
 to request an image that has just arrived. An omitted key is advertised again as soon as it fits.
 
@@ -72,15 +74,16 @@ class AdvertisedKeys:
         changed, self._changed = self._changed, {}
         if not changed:
             return [], []
+        # Below the limit, no key is left out now, and none will be even if every change adds one.
         if self._published and len(self._published) + len(changed) < self._elements_max:
             return self._incremental_changes(changed)
-        before, self._published = self._published, {}
+        previous, self._published = self._published, {}
         for key in self._by_priority():
             if len(self._published) == self._elements_max:
                 break
             self._published[key] = None
-        return [key for key in before if key not in self._published], [
-            key for key in self._published if key not in before
+        return [key for key in previous if key not in self._published], [
+            key for key in self._published if key not in previous
         ]
 
     def _incremental_changes(self, changed: dict[bytes, None]) -> tuple[list[bytes], list[bytes]]:

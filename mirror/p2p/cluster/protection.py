@@ -6,7 +6,8 @@ lag, so each request to a peer also carries the sender's rules, and the peer app
 
 Some members, such as those of an earlier release, do not announce that they enforce other members' rules. Such a member
 is served nothing from a protected registry. While any registry is protected, the member is also not asked for objects
-of unprotected registries. It might not check where an object came from, and could return a private object.
+of unprotected registries. Otherwise a client could request a private digest under the name of an unprotected registry,
+and that member might return the object without checking where it came from.
 
 **The rule for a registry** is the first of these that exists:
 
@@ -51,9 +52,10 @@ class Protection:
 
     @classmethod
     def of(cls, rules: Iterable[tuple[str, bool]]) -> Protection:
-        """Create the protection for one rules file. Unprotected names are kept only if they are needed.
+        """Create the protection for one rules file. Each rule is a name or pattern, and whether it protects.
 
-        Such a name is needed if it is a pattern, or if a protecting rule matches it.
+        A rule that does not protect is kept only if it may be an exception: if it is a pattern, or if a protecting rule
+        matches its name.
         """
         rules = tuple(rules)
         protecting = [name for name, protects in rules if protects]
@@ -87,8 +89,8 @@ class Protection:
     def may_cover(self, host: str) -> bool:
         """Whether content whose recorded origin is `host` may belong to a protected registry.
 
-        containerd records origins without the port. So a host matches if it is protected itself, or if a rule protects
-        any port of it.
+        An object's *origin* is where it was pulled from. containerd records origins without the port. So a host matches
+        if it is protected itself, or if a rule protects any port of it.
         """
         return self.covers(host) or any(
             protects and _split(name)[1] and _matches(host, _split(name)[0])
@@ -117,12 +119,12 @@ class Protection:
 
 def find_rule(registry: str, names: Iterable[str]) -> str:
     """Return the name or pattern whose rule applies to a registry, or "" if none does."""
-    best, found = len(_RANKS), ""
+    best_rank, best_name = len(_RANKS), ""
     for name in names:
         rank = _rank(registry, name)
-        if rank < best:
-            best, found = rank, name
-    return found
+        if rank < best_rank:
+            best_rank, best_name = rank, name
+    return best_name
 
 
 def is_pattern(name: str) -> bool:
@@ -162,11 +164,13 @@ def _split_to_fit(rules: Rules) -> list[Rules]:
     """Split rules into lists that each fit into a key. Every list repeats the exceptions."""
     exceptions = [name for name, protects in rules if not protects]
     while len(_write(tuple((name, False) for name in exceptions))) > RULES_BYTES_MAX // 2:
-        exceptions.pop()
+        exceptions.pop()  # leave half of each key for protecting rules
     parts: list[Rules] = []
-    chosen: set[str] = set()
+    chosen: set[str] = set()  # the protecting rules in the last part
     for name, protects in rules:
         if protects:
+            # Add the rule to the last part if it fits, and otherwise begin a new part. Filtering `rules` keeps their
+            # order, which decides between patterns.
             part = tuple(each for each in rules if each[0] in {*chosen, name, *exceptions})
             if parts and len(_write(part)) <= RULES_BYTES_MAX:
                 parts[-1] = part

@@ -4,25 +4,27 @@ During an outage, the cluster must know which image a tag points to. What an age
 restarts or its node leaves. So each node that has an image also saves what is known about the image's tags, even if it
 fetched the image by digest.
 
-- A *note* is such a saved fact (`mirror.p2p.cluster.tag_precedence.Fact`). It has the format of a gossip key
-  (`mirror.p2p.cluster.keys.fact_key`).
+- A *fact* is a dated statement about a tag, such as "the registry resolved it to this digest" or "it was invalidated"
+  (`mirror.p2p.cluster.tag_precedence.Fact`). Where facts disagree, that module decides which one *wins*.
+- A *note* is a fact that is saved on an image. It has the format of a gossip key (`mirror.p2p.cluster.keys.fact_key`).
 - An *answer* is the digest that the registry, or a push, gave a tag.
-- A *name* is a tag as the store itself records it.
+- A *name* is a tag as the store itself records it, such as an image record of containerd.
+- An image's *parts* are the objects that it refers to, such as its config and layers.
 - A `group` is a tag's full name as bytes, under which gossip groups the tag's keys.
 - To *review* a tag is to bring its notes up to date from all facts in the cluster.
 
 Two rules keep an outdated image from being served:
 
-1. An outdated image gets the tag's *newest* answer as its note. The cluster thus knows that the image is outdated for
-   as long as any node can serve it.
+1. An outdated image gets the tag's *newest* answer as its note. For example, if a tag moves from v1 to v2, each holder
+   of v1 saves "the tag points to v2" on v1. So as long as any node can serve v1, the cluster knows that v1 is outdated.
 2. Every agent remembers the registry's newest answer for each tag, and advertises it again if an outdated note would
-   otherwise win. The reason is that an answer leaves the index if only agents of 0.1.0, which keep no notes, have its
-   image. A node that was offline can then return with an outdated note.
+   otherwise win. For example, n1 is offline with v1 while the tag moves to v2. Only agents of 0.1.0 pull v2, and they
+   keep no notes, so the answer "v2" leaves the index. When n1 returns, its note "v1" would be the only answer left.
 
-A tag is *disputed* while any node states an outdated answer.
+A tag is *disputed* while any node advertises an outdated answer.
 
-A tag is reviewed after an event of the store, or when its group gets a new key. Disputed tags are also reviewed at
-every poll, and all tags once in `RENEWAL_S`.
+A tag is reviewed after an event of the store, or when its group gets a new key. Disputed tags are also reviewed every
+`INTERVAL_S`, and all tags once in `RENEWAL_S`.
 """
 
 from __future__ import annotations
@@ -126,14 +128,15 @@ class TagNotes:
         self._loaded = False
         self._names: dict[bytes, TagKey] = {}  # the store's image names, by tag
         self._images: dict[Digest, _Image] = {}
-        self._images_of: dict[bytes, list[Digest]] = {}  # by tag
-        self._part_of: dict[bytes, list[Digest]] = {}  # by content key
-        self._awaited: defaultdict[bytes, list[bytes]] = defaultdict(list)  # tags waiting for an absent image
+        self._images_of: dict[bytes, list[Digest]] = {}  # tag -> the images that have a note about it
+        self._part_of: dict[bytes, list[Digest]] = {}  # an object's content key -> the images that refer to it
+        # The content key of an image that the store lacks -> the tags to review when it arrives.
+        self._awaited: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self._keys: dict[bytes, list[bytes]] = {}  # the advertised keys, by tag
         self._answers: dict[bytes, Fact] = {}  # the registry's newest answer, by tag
-        self._disputed: dict[bytes, bool] = {}  # tags with an outdated answer -> whether to repeat the newest
-        self._seen_changes = 0
-        self._content_events = 0
+        self._disputed: dict[bytes, bool] = {}  # disputed tag -> whether this node advertises its entry in `_answers`
+        self._seen_changes = 0  # the value of `node.group_changes` when the cluster was last read
+        self._content_events = 0  # counts added and removed objects, to notice a change during a read
         self._rescan_at = 0.0
         # The work queues, in the order in which they are processed.
         self._new_names: dict[bytes, TagSet] = {}
@@ -151,7 +154,9 @@ class TagNotes:
             for group in self._awaited.pop(key, ()):
                 self._changed_tags[group] = None
                 if (name := self._names.get(group)) and name.digest == event.digest and (tag := tag_of(group)):
-                    self._loaded = False  # if only the file was missing, the store still has the image's notes
+                    # The image that the store's name points to has arrived. If only its manifest's file was missing,
+                    # the store still has its notes, so read the notes again.
+                    self._loaded = False
                     # If the image has no note, `_take_names` will record whether it was pulled or imported.
                     self._new_names.setdefault(group, TagSet(*tag, event.digest, name.at))
             self._changed_images.update(dict.fromkeys(self._part_of.get(key, ())))
@@ -248,6 +253,7 @@ class TagNotes:
                 self._to_save.set()
 
     async def _load(self, notes: dict[Digest, list[str]]) -> None:
+        """Adopt the store's saved notes for the images that are present, but not yet in `_images`."""
         self._loaded = True
         for number, (digest, lines) in enumerate(notes.items(), 1):
             if digest not in self._images and self._advertised.has(content_key(digest)):
@@ -270,7 +276,7 @@ class TagNotes:
             dict(zip(unknown, await self._store.arrivals(list(unknown.values())), strict=True)) if unknown else {}
         )
         for group, event in events.items():
-            if self._new_names.get(group) is not event:
+            if self._new_names.get(group) is not event:  # the name changed again while the store was being asked
                 continue
             del self._new_names[group]
             self._names[group] = TagKey(TagFact.STORED, event.at, event.digest, group)
@@ -289,9 +295,12 @@ class TagNotes:
     def _may_have_been_served(self, digest: Digest, group: bytes, arrived_ms: int) -> bool:
         """Whether an agent may have served a pulled image. If not, the runtime pulled it directly from the registry.
 
-        An agent may have served it if a fact other than a direct pull or a name exists about it. The fact may belong to
-        another tag of the image, because `ctr tag` copies names. For an image that arrived while this agent was
-        running, another node's name for it is enough, because agents of 0.1.0 advertise only names.
+        Either of these makes the result true:
+
+        - There is a fact about the image whose origin is neither `PULL` nor `NAME`, such as a registry's answer. The
+          image's notes about other tags count too, because `ctr tag` can give a served image a second name.
+        - The image arrived while this agent was running, and the cluster has any fact about it besides this node's own
+          name. Another node's name is enough here, because agents of 0.1.0 advertise only names.
         """
         notes = self._images[digest].notes.values() if digest in self._images else ()
         facts = [each for each in self._tags.facts(group, self._clock()) if each.digest == digest]
@@ -308,6 +317,7 @@ class TagNotes:
         self._advertise(group)
 
     def _read_cluster(self) -> None:
+        """Queue the tags that need a review because of other nodes' keys, or because `RENEWAL_S` has passed."""
         if self._clock() >= self._rescan_at:  # drop tags that are gone from `_awaited` and `_answers`
             # With `_seen_changes` at 0, every tag counts as changed and is reviewed.
             self._rescan_at, self._seen_changes = self._clock() + RENEWAL_S, 0
@@ -342,6 +352,8 @@ class TagNotes:
             saved_fact = next(
                 (each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None
             )
+            # An image's note is the tag's answer. Without an answer, it is the saved fact or else how the image
+            # arrived. An invalidation that still applies is saved beside it.
             fact = self._renewed(group, saved_fact, answer, facts) if answer else saved_fact or _arrival(digest, facts)
             self._set_note(digest, group, tuple(filter(None, (fact, invalidation))))
 
@@ -359,19 +371,23 @@ class TagNotes:
         This node starts to advertise the remembered answer when an outdated answer would otherwise win. It stops when
         no node states an outdated answer any more.
         """
-        repeats = self._disputed.pop(group, False)
+        was_advertising = self._disputed.pop(group, False)
         stated = [each for each in facts if each.origin is Origin.REGISTRY and not each.is_future(now_ms)]
+        # `winner` is the best answer that nodes state now. `newest` is the better of that and the remembered answer.
         if winner := decide(stated, "", now_ms):
             newest = self._answers[group] = decide([winner, self._answers.get(group, winner)], "", now_ms) or winner
             if any(each.digest != newest.digest for each in stated):
-                self._disputed[group] = repeats or winner.digest != newest.digest
+                self._disputed[group] = was_advertising or winner.digest != newest.digest
 
     def _renewed(self, group: bytes, saved_fact: Fact | None, answer: Fact, facts: list[Fact]) -> Fact:
         """Return the fact to save as a note: the new `answer`, or `saved_fact` if rewriting the note is unnecessary.
 
-        `saved_fact` is kept only if it is a registry answer with the same digest, from this agent's run and at most
-        `RENEWAL_S` older. It is not kept if this node made the new verification, or if a fact with another digest is at
-        least as new as `saved_fact` and could therefore outrank it.
+        Every rewritten note costs a gossip message. So `saved_fact` is kept if all of these hold:
+
+        - Both are answers of the registry, with the same digest.
+        - `saved_fact` dates from after this agent's start, and `answer` is at most `RENEWAL_S` newer.
+        - It was another node that got `answer` from the registry.
+        - No fact with another digest, apart from names, is as new as `saved_fact`. Such a fact could win against it.
         """
         if saved_fact is None or (saved_fact.origin, saved_fact.digest) != (Origin.REGISTRY, answer.digest):
             return answer
@@ -410,12 +426,12 @@ class TagNotes:
             for fact in self._note(digest, group):
                 platforms = inventory.platforms if inventory and fact.origin in {Origin.PULL, Origin.IMPORT} else ()
                 keys[fact_key(group, replace(fact, platforms=platforms))] = digest
-        before = self._keys.pop(group, [])
-        for key in before:
+        old_keys = self._keys.pop(group, [])
+        for key in old_keys:
             if key not in keys:
                 self._advertised.remove_tag(key)
         for key, digest in keys.items():
-            if key not in before:
+            if key not in old_keys:
                 self._advertised.add_tag(key, content_key(digest))
         if keys:
             self._keys[group] = list(keys)
@@ -431,7 +447,7 @@ class TagNotes:
         if group not in notes:
             self._images_of.setdefault(group, []).append(digest)
         elif notes[group] != facts:
-            del notes[group]
+            del notes[group]  # moves the tag to the end, so that the least recently changed one is first
         notes[group] = facts
         if len(notes) > TAGS_PER_IMAGE_MAX:
             self._drop_note(digest, next(iter(notes)))
@@ -452,10 +468,10 @@ class TagNotes:
 
     def _set_inventory(self, digest: Digest, inventory: Inventory | None) -> None:
         image = self._images[digest]
-        before, image.inventory = image.inventory, inventory
-        if before:
-            _unlist(self._part_of, map(content_key, before.parts), digest)
-            if not before.complete:
+        old_inventory, image.inventory = image.inventory, inventory
+        if old_inventory:
+            _unlist(self._part_of, map(content_key, old_inventory.parts), digest)
+            if not old_inventory.complete:
                 self._advertised.remove(incomplete_key(digest))
         if inventory:
             for part in inventory.parts:

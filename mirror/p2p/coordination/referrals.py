@@ -1,5 +1,8 @@
 """Decides which node a follower asks first in a large zone. There is no I/O.
 
+A node that wants a blob *claims* it at the coordinator. The answer may *refer* the node to another follower, which it
+then asks for the blob instead of the leader.
+
 If all nodes asked the leader, it would spend its CPU on refusing them, and would then look dead. So the coordinator
 sends the first `FAN_OUT` followers to the leader. It refers `FAN_OUT` later followers to each of those, and so on. A
 follower is only referred to one that claimed before it, so no two followers wait for each other.
@@ -30,8 +33,8 @@ class Referrals:
 
     def __init__(self) -> None:
         self._names: list[str] = []
-        self._later = 0
-        self._leaders: set[str] = set()
+        self._later = 0  # the number of claims by members that no longer fit into `_names`
+        self._leaders: set[str] = set()  # the followers in `_names` that have ever had the lease
 
     def refer(self, member: str, failed: Collection[str]) -> str | None:
         """Return the follower that a member should ask, or None if it should ask the leader.
@@ -48,7 +51,8 @@ class Referrals:
     def leads(self, member: str) -> None:
         """Record that a follower was granted the lease, so that no node is referred to it any more.
 
-        Even if it loses the lease, it keeps waiting for the registry and does not follow the new leader.
+        That stays so if it loses the lease. It then keeps waiting for the registry instead of following the new leader,
+        so it would have no bytes to pass on.
         """
         if member in self._names:
             self._leaders.add(member)
@@ -59,6 +63,7 @@ class Referrals:
         if len(self._names) < REMEMBERED_MAX:
             self._names.append(member)
             return len(self._names) - 1
-        # The list is full. Return a position beyond it, so that later members go in turn to the leaves of the tree.
+        # The list is full. Return a position beyond it, whose parent is one of the followers without children in the
+        # list. Each call picks the next of those, so that later members are spread evenly.
         self._later += 1
         return FAN_OUT * (REMEMBERED_MAX - self._later % (REMEMBERED_MAX - REMEMBERED_MAX // FAN_OUT))

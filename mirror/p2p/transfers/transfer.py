@@ -3,8 +3,8 @@
 A *reader* is one response, to a local client or to a peer. Readers join and leave at any time, and each has its own
 offset. Transfers are kept by registry and digest, so wrong bytes from one registry never reach the clients of another.
 
-Two limits bound what is downloaded for clients that have left. Neither applies while a blob that the store keeps is
-arriving.
+Two limits bound what is downloaded for clients that have left. Neither applies while the blob is being written into the
+store, because the store wants the whole blob even without a reader.
 
 - The writer waits while it is more than `AHEAD_BYTES_MAX` ahead of the reader that has got furthest. `run_ahead` lifts
   this limit.
@@ -13,8 +13,9 @@ arriving.
 The file of a large blob may be a window, which holds only the newest bytes (`mirror.p2p.transfers.spool_window`).
 
 If the file is hashed, its last `HELD_BACK_BYTES` are withheld until the hash has been verified, so that a response with
-a wrong blob never completes. Only a peer's request within one piece is exempt (`_PieceBody`), so that the last piece
-spreads like any other. The peer or its runtime verifies the whole blob.
+a wrong blob never completes. There is one exception: a peer that requests a range within one piece gets it without
+waiting for the hash (`_PieceBody`), so that the last piece spreads like any other. That peer or its runtime verifies
+the whole blob.
 
 A failed transfer must not make a pull fail. Its readers get an `UnavailableError` at the offset where it ended, and
 continue from another source (`mirror.core.content.resuming`). What happens to the transfer depends on the failure:
@@ -127,6 +128,9 @@ class Transfer:
     - `copy` is the file into which the runtime stores the same blob. Readers find bytes there that have left the
       window.
 
+    `verifies` is whether the file is hashed, and `is_backed` whether there is a `copy`. `failure` says why the writer
+    ended early, if it did.
+
     The attribute `descriptor` is the file descriptor from which readers send, or -1 before the first write. The OCI
     descriptor is `content.descriptor`.
     """
@@ -153,22 +157,23 @@ class Transfer:
         self._verified = not file.verifies
         self._begins_at = self._furthest_read = file.written
         self._readers: set[Reader] = set()
-        self._was_read = False
+        self._was_read = False  # whether a reader that has left got the last byte
         self.gaps = gaps
         self._waiting: dict[Callable[[], None], int] = {}  # what to call when the byte at a position can be read
         self._readers_changed = Notifier()  # a reader joined, advanced or left
         self._window: Window | None = None
         if isinstance(file, SpoolFile) and file.room < self.size:
-            parts = file, self._readers, self._readers_changed.wait
+            window_args = file, self._readers, self._readers_changed.wait
             if copy is None:
-                self._window = Window(*parts)
+                self._window = Window(*window_args)
             else:
                 self._window = BackedWindow(
-                    *parts, copy, descriptor=lambda: self.descriptor, has_client=self._has_client
+                    *window_args, copy, descriptor=lambda: self.descriptor, has_client=self._has_client
                 )
         self._copy = copy
         self.is_backed = copy is not None
-        # If all bytes stay available, the writer never has to wait for the slowest reader.
+        # Whether all bytes stay available, in the file or in the runtime's copy. If so, the writer never has to wait
+        # for the slowest reader. If not, the file is a window that waits for its readers.
         self._keeps_all = self.is_backed or self._window is None
         self._waited_at = float("-inf")
         assert gaps is None or self._window is None, "pieces come anywhere in the file"
@@ -192,7 +197,7 @@ class Transfer:
         content = self.content
         if not positions:
             return Content(content.descriptor, range(0), MemoryBody(b""), content.origin, content.holder)
-        # A `_PieceBody` does not wait for the hash, so a local client gets none while the hash is pending.
+        # A `_PieceBody` withholds no bytes. So while the hash is pending, a local client must get a `TransferBody`.
         waits_for_hash = verified and not self._verified
         if self.joinable and request.range is not None and request.range.last is not None and not waits_for_hash:
             in_piece = self._open_in_piece(positions)
@@ -233,6 +238,7 @@ class Transfer:
         Return None if the range spans several pieces, or if its first byte is not in the file.
         """
         gaps = self.gaps
+        # `gaps.has` returns an offset: that of the first missing byte from this position on.
         if gaps is None or not self._start <= positions.start < gaps.has(positions.start):
             return None
         piece = positions.start // gaps.pieces.piece_bytes
@@ -240,8 +246,8 @@ class Transfer:
             return None
         if self.descriptor < 0:
             self.descriptor = self._file.reader()
-        origins, body = list(gaps.givers.get(piece, self.content.givers)), _PieceBody(self, gaps, positions)
-        return replace(self.content, positions=positions, body=body, source="in_flight", givers=origins)
+        uploaders, body = list(gaps.givers.get(piece, self.content.givers)), _PieceBody(self, gaps, positions)
+        return replace(self.content, positions=positions, body=body, source="in_flight", givers=uploaders)
 
     async def _reach_start_in_time(self, position: int, *, is_open_ended: bool) -> None:
         """Wait for a new reader's first byte. Raises `TimeoutError` as `FIRST_BYTES_S` describes.
@@ -366,7 +372,7 @@ class Transfer:
                 wake()
 
     def unread(self) -> None:
-        """Make the metrics count the next request as the first one, because the first request did not read the blob.
+        """Make the metrics count the next request as the first one. Call this if the first one did not read the blob.
 
         The first request is counted under the blob's real source, and later ones as `in_flight`.
         """
@@ -405,6 +411,7 @@ class Transfer:
 
     @property
     def _start(self) -> int:
+        """The offset of the first byte that is still in the file."""
         return self._window.start if self._window else self._begins_at
 
     def check(self) -> None:
@@ -477,7 +484,7 @@ class Transfer:
             self._changed(self)
             self._wake_readers()
             if self.gaps is not None:
-                self.gaps.ring()
+                self.gaps.ring()  # wakes each `_PieceBody`
             if not self._readers:
                 self._linger()
         if isinstance(self._window, BackedWindow) and self.failure is None:
@@ -492,6 +499,7 @@ class Transfer:
             await self._window.make_room(self.written, length, self.written - self.readable)
 
     def _has_client(self) -> bool:
+        """Whether a local client is reading. In a file with a runtime's copy, those are the readers that gather."""
         return any(isinstance(reader, TransferBody) and reader.gathers for reader in self._readers)
 
     def gather_s(self) -> float:
@@ -538,8 +546,9 @@ class _ReaderBody:
 class TransferBody(_ReaderBody):
     """A response body that reads `positions` from a transfer, in order.
 
-    `gathers` is set for a local client, unless the file is a window that waits for its readers. After its first chunk,
-    such a reader waits up to `CLIENT_S` for `CLIENT_BYTES` to collect, and sends them together.
+    A reader with `gathers` sends fewer, larger chunks: after its first chunk, it waits up to `CLIENT_S` for
+    `CLIENT_BYTES` to collect. `gathers` is set for a local client, unless the file is a window that waits for its
+    readers.
     """
 
     def __init__(self, transfer: Transfer, positions: range, *, gathers: bool = False) -> None:
@@ -567,7 +576,8 @@ class TransferBody(_ReaderBody):
             yield piece
             self.position = piece.start + piece.sent
             transfer.progressed(self)
-            # A short send is no error if the window dropped the bytes meanwhile.
+            # If the window dropped the bytes during the send, the next `transfer.piece` looks for them in the runtime's
+            # copy, or raises `LeftBehindError`. Any other short send means that the file cannot be read.
             if piece.sent < piece.length and piece.is_kept():
                 raise UnavailableError(f"the spool cannot be read: {piece.failure}")
 

@@ -1,5 +1,8 @@
 """Repeats a pull's request and runs the probes, until there is an answer or enough evidence for a verdict.
 
+A *probe* is an anonymous request for a tag that does not exist. The *verdict* says whether the registry has an outage,
+so that the pull may get the tag's last known image.
+
 One failed request does not show that a registry is down. So `Outages.ask` collects evidence in these steps:
 
 1. It repeats the request for as long as a runtime might still succeed (`needs_retry`). The pull is *trying* meanwhile.
@@ -88,7 +91,10 @@ class Pull:
     """The progress of one pull's wait for a server.
 
     The caller of `Outages.ask` sets the first four fields. `authenticated` is whether the request has credentials.
-    `error` is the latest failure. `kept`, `failures` and `is_overdue` are as in `Evidence`.
+    `kept` is whether the operator's rule makes a refusal count as an outage (`refused = "keep"`).
+
+    `failures` has all failed requests, oldest first, and `error` is the latest one's error. `check` is the check that
+    the pull has started or joined. `is_overdue` is set when `waited_s` has used up the pull's wait.
     """
 
     repository: Repository
@@ -160,6 +166,7 @@ class Outages:
         """
         registry, server = pull.repository.registry, pull.server
         request: asyncio.Task[T] | None = first
+        # `request` is None between a failure and its repetition, which is due when `waited_s` reaches `repeat_at_s`.
         repeat_at_s, judged = 0.0, None
         while True:
             if request and request.done():
@@ -173,7 +180,8 @@ class Outages:
             # A short wait is extended up to `CHECK_S` while the runtime has not begun its probe.
             if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
                 raise self._time_out(pull, request, repeat)
-            # `is_settled` tries every result of the probes, so it runs only after a request or a probe has progressed.
+            # End early if there is nothing to wait for, or if no result of the probes could change the verdict. The
+            # second test is expensive, so it runs only if `progress` has changed since it was last `judged`.
             progress = len(pull.failures), pull.check is None, len(pull.probes)
             if not (is_trying or pull.check) or (progress != judged and is_settled(self._evidence(pull))):
                 raise self._conclude(pull)
@@ -184,7 +192,10 @@ class Outages:
             pull.waited_s += await wait_step([*pull.probes, *filter(None, [request])], wait_s, step_s)
 
     async def is_outage(self, repository: Repository, failure: UnavailableError) -> bool:
-        """Whether a direct request would fail too. For lists and authorizations, which the agent does not repeat."""
+        """Whether a request that ended in `failure` would fail too if the runtime sent it to the registry itself.
+
+        This is for requests that the agent does not repeat, such as listings and authorizations.
+        """
         pull = Pull(repository, is_overdue=True)
         pull.fail(failure)
         self._start_check(pull)
@@ -228,6 +239,7 @@ class Outages:
         probe = Probe(repository, mirror_status=self.condition.mirrors(registry).status)
         if (url := self._registries.probe_url(repository, probe.tag)) and len(self._tasks) < TASKS_MAX:
             agent, runtime = self._registries.probe(repository, probe.tag), self.probes.ask(probe, url)
+            # How long the symptom has lasted decides how long the new check may be reused.
             since = old.since if old and old.symptom == pull.symptom else now
             pull.check = Check(probe, now, self._start(agent), self._start(runtime), since)
             self._checks_of(registry)[pull.server] = pull.check
@@ -276,6 +288,8 @@ class Outages:
         evidence = self._evidence(pull)
         is_reached = pull.server is Server.REGISTRY and evidence.agent is Outcome.ANSWERED
         if decide(evidence) is Verdict.OUTAGE:
+            # The server hangs if it answered the probe, or if the pull has credentials and so may have been challenged.
+            # A hanging server needs a real answer to recover, whereas any answer ends a silence.
             contact = Contact.HANGING if is_reached or pull.authenticated else Contact.SILENT
             self.condition.timed_out(registry, pull.server, contact, pull.waited_s)
         elif is_reached or evidence.slow_mirror:
@@ -293,7 +307,7 @@ class Outages:
             state = State.RATE_LIMITED if evidence.last is Outcome.RATE_LIMIT else State.DOWN
             self.condition.report(registry, state, str(error))
         if check:
-            check.symptom = pull.symptom if is_outage or evidence.token else None
+            check.symptom = pull.symptom if is_outage or evidence.token else None  # lets later pulls reuse the check
             if not check.is_followed_up:
                 check.is_followed_up = True
                 self._start(self._follow_up(pull, check))
@@ -307,11 +321,12 @@ class Outages:
         agent_was_first = check.agent.done()
         failure = await check.agent
         if decide(replace(self._evidence(pull), is_overdue=True)) is Verdict.CUT_OFF:
-            if agent_was_first:  # the registry may have come back in between
+            if agent_was_first:  # probe again: the registry may have come back between the two probes
                 failure = await self._registries.probe(repository, check.probe.tag)
             if failure:
                 why = self.condition.mirrors(registry).untrusted or reason(failure.__cause__ or failure)
                 self.condition.report(registry, State.CUT_OFF, why)
+        # Rechecks run for a long time, so they leave half of the tasks for checks.
         if failure and len(self._tasks) < TASKS_MAX // 2:
             self.diagnose(("recheck", registry), lambda: self._recheck(repository))
 
@@ -341,7 +356,8 @@ class Outages:
             while isinstance(error := request.exception(), UnavailableError) and is_caused_by(error, TimeoutError):
                 await asyncio.sleep(CHECK_S)
                 await asyncio.wait([request := repeat()])
-        # A challenge is this request's real answer, unless it only shows that the client's token has expired.
+        # A challenge normally does not show that a slow server has recovered. But it is all that a request without
+        # credentials can get, so it counts here. With credentials, it may only mean that the token expired meanwhile.
         if isinstance(error, RefusedError) and not pull.authenticated:
             for server in (Server.REGISTRY, Server.MIRRORS):
                 self.condition.answered(pull.repository.registry, server)
@@ -352,7 +368,7 @@ def _awaits_runtime(check: Check | None) -> bool:
 
 
 def classify(error: UnavailableError | None) -> Failure:
-    """How and where a request failed."""
+    """How and where a request failed. The first kind that applies is used, and no error means `ANSWERED`."""
     if error is None:
         return Failure(Outcome.ANSWERED)
     kinds = (

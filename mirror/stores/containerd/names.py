@@ -56,7 +56,10 @@ TagRecords = dict[TagName, TagRecord]
 
 
 class ImageNames:
-    """The tags in some namespaces of a containerd. They are kept up to date while `changes` is iterated."""
+    """The tags in some namespaces of a containerd. They are kept up to date while `changes` is iterated.
+
+    All records are listed again every `reconcile_interval_s`. `absence` paces the reconnects while containerd is down.
+    """
 
     def __init__(
         self, socket: Path, namespaces: Sequence[str], reconcile_interval_s: float, absence: ReconnectBackoff
@@ -65,8 +68,8 @@ class ImageNames:
         self._namespaces = tuple(namespaces)
         self._reconcile_interval_s = reconcile_interval_s
         self._absence = absence
-        self._known: TagRecords = {}
-        # for each tag, by the record's name: `docker.io/...` and `index.docker.io/...` are the same tag
+        self._known: TagRecords = {}  # the newest record of each tag
+        # All records of each tag, by record name. A tag can have several: `docker.io/...` and `index.docker.io/...`.
         self._records: dict[TagName, dict[str, TagRecord]] = {}
         self._versions: dict[str, int] = {}  # for each record name, a hash of its records in all namespaces
         self.answering_since: float | None = None
@@ -103,7 +106,7 @@ class ImageNames:
         """Yield the changed tags: at once, after each group of events, and periodically. Raises `UnavailableError`."""
         changed, names = asyncio.Event(), set[str]()
         events = asyncio.create_task(self._collect_events(containerd, names, changed))
-        events.add_done_callback(lambda _: changed.set())
+        events.add_done_callback(lambda _: changed.set())  # wakes the loop below, which raises the task's error
         intervals_s = chain([SETTLE_S], repeat(self._reconcile_interval_s))
         list_at = 0.0
         try:
@@ -165,6 +168,7 @@ class ImageNames:
         return batch
 
     def _set(self, name: str, images: Sequence[Image]) -> list[StoreEvent]:
+        """Replace the records that have this name by `images`, and return the resulting change of the tag, if any."""
         tag = _parse(name)
         if tag is None:
             return []
