@@ -1,8 +1,12 @@
-"""Stores a node's keys when it leaves, so that it has to send only the changes after a restart.
+"""Stores the keys of a node's set when it leaves, so that it has to send only the changes after a restart.
 
-The key file is next to the epoch file. If the key file is missing, outdated or damaged, the node sends its whole set
-instead, unless its keys are unchanged. The file is valid only for the epoch that wrote it. If the node has since run
-again and crashed, the counters differ and the file is ignored. The format is:
+The key file is next to the file with the epoch counter (`Config.epoch_file`). It is valid only for the epoch that wrote
+it. If the node has since run again and crashed, the counters differ and the key file is ignored.
+
+Without a valid key file, the node sends its whole set. The exception is a set that has not changed at all, for which
+its hash is enough.
+
+The format is:
 
     magic, the epoch counter (8 bytes), a hash of the rest (16 bytes), then each key after its length (2 bytes)
 """

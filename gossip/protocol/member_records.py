@@ -88,7 +88,7 @@ class MemberRecords:
         self._detector = detector
         self._anti_entropy = exchange
         self._counters = state.counters
-        self._duplicate: Member | None = None
+        self._duplicate: Member | None = None  # a record with this node's name whose address is being pinged
         self._duplicate_due = inf
         self._superseded_at = -inf
         self._disputed: dict[str, None] = {}
@@ -123,9 +123,10 @@ class MemberRecords:
             return False
         if other.member.status is not Status.ALIVE:
             self._correct(other.member, other.member, now)
-        # Only publications have a sequence number. A neighbour counts as alive only by its publications and acks,
-        # because it may be able to send requests while no member can reach it. After a disconnect, this message may be
-        # an old one from the queue.
+        # A message usually shows that its sender is alive, with two exceptions. A neighbour counts as alive only by its
+        # publications (the messages with a sequence number) and acks, because it may be able to send requests while no
+        # member can reach it. And if the connection to the sender has broken, this message may be an old one from the
+        # queue.
         if (sender.sequence or other.linked_at is None) and not other.disconnected:
             self.hear(sender.name, now)
         if sender.sequence:
@@ -144,8 +145,8 @@ class MemberRecords:
     def learn(self, claim: Claim, now: float, *, source: str = "", witnessed: bool = False) -> None:
         """Merge a record, and gossip it if it is new.
 
-        `source` is the member that sent the record. `witnessed` is true if this replica's own failure detector produced
-        the record.
+        `source` is the member that sent the record. If the record is a false one of this node, `source` gets the
+        refutation directly. `witnessed` is true if this replica's own failure detector produced the record.
         """
         member = claim.member
         if member.name == self._membership.me.name:
@@ -185,7 +186,9 @@ class MemberRecords:
     def meet_namesake(self, sender: Sender, message: Message, now: float) -> list[Ack]:
         """Handle a message whose sender has this node's name, and return the replies.
 
-        The sender is either this node itself, because it is one of its own seeds, or another node with the same name.
+        With the same epoch, the sender is this node itself, because it is one of its own seeds. Otherwise it is another
+        node with the same name. Its ping is acknowledged, so that it notices the duplicate. Its ack to this node's own
+        ping proves the duplicate, and sets `rival`.
         """
         if sender.epoch == self._membership.me.epoch:
             return []
@@ -232,8 +235,8 @@ class MemberRecords:
     def forget(self, now: float) -> tuple[list[str], bool]:
         """Drop the keys of members that have been DOWN or LEFT for some time, and later their records.
 
-        A node that is `estranged` drops all members, also live ones. One call drops a limited number. Return the
-        dropped members that were neighbours, and whether more are due.
+        A node that is `estranged` drops all members, also live ones. One call drops the keys of up to `FORGOTTEN_MAX`
+        members, and as many records. Return the dropped members that were neighbours, and whether more are due.
         """
         stale = [name for name in self._membership.dropped(now) if self._owner_sets.holds(name)]
         for name in stale[:FORGOTTEN_MAX]:

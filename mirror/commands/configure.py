@@ -174,7 +174,7 @@ def _bypass_mirror(
 
     The registries of pushed images keep the mirror, because requests for those images must never reach a real registry.
     They are the entries of `registries` whose URL is the agent's. If there are any, the runtimes are configured again
-    as with `--only-named`, for those registries alone.
+    as with `--only-named`, for those registries alone. podman's configuration is not changed.
     """
     from mirror.config.runtimes.containerd import Mode
 
@@ -251,6 +251,7 @@ def _configure_containerd(
     """Write hosts.toml files into the directory from which containerd reads them.
 
     If containerd is not configured to read such files, `--enable` configures it. Without that flag, print instructions.
+    With `--certs-dir` and without `--enable`, containerd's configuration is not checked at all.
     """
     from mirror.config.runtimes.containerd import ConfigureOptions, configure
     from mirror.config.runtimes.containerd_advice import advise

@@ -83,8 +83,8 @@ def _load(options: argparse.Namespace) -> int:
     bytes_max = max(COPY_BYTES_MIN, COPY_FACTOR_MAX * view["bytes_max"])
     prefix, is_needed = _local_prefix(options.agent)
     name_prefix = prefix if is_needed else ""
-    origins: dict[Name, tuple[str, Digest]] = {}
-    runnable: dict[Name, Loaded] = {}
+    origins: dict[Name, tuple[str, Digest]] = {}  # each assigned name, with the name and digest in the archive
+    runnable: dict[Name, Loaded] = {}  # the loaded images that are not referrers
     for archive in archives:
         try:
             source = sys.stdin.buffer if archive == "-" else Path(archive)
@@ -123,7 +123,7 @@ def _local_prefix(agent: str) -> tuple[str, bool]:
 
     - If the store is containerd, the prefix is "".
     - If the agent has another store and was set up by `skvaller install`, the prefix is needed. That command would have
-      chosen containerd's store if it could.
+      chosen containerd as the store if the runtime had been containerd.
     - Otherwise the runtime is unknown. The prefix is returned as not needed, and the caller prints it as a hint.
     """
     if ask_agent(agent, "status")["store"] == "containerd":
@@ -176,6 +176,7 @@ def _names(
     - `origins` maps each cluster name assigned so far to the image's name and digest in its archive. It is updated
       here, and detects two images that would get the same name.
     """
+    # Referrers without a name are left out, unless the archive has nothing else.
     images = [each for each in images if each.names or each.subject is None] or images
     if not images:
         return []
@@ -316,16 +317,17 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
             "warning: Docker 29.1 and later cannot pull it, because the archive lacks the attestation for "
             f"{platforms_text(loaded.unattested)}. Pull and save it with Docker 29, or use `docker save --platform`"
         )
-    nodes = view.get("platforms", [])
+    nodes = view.get("platforms", [])  # the platforms of the cluster's nodes, not their names
 
     def nodes_unable_to_run(platforms: Sequence[str]) -> list[str]:
         return [node for node in nodes if all(preference(each, node) is None for each in platforms)]
 
+    # `unserved` has the node platforms that the tag now lacks, and `new` the platforms that were just loaded.
     unserved, new = (
         nodes_unable_to_run(loaded.platforms),
         [each for each in loaded.platforms if each not in loaded.kept],
     )
-    # No node can run the new platforms, but some node can run a platform that was kept from the earlier image.
+    # No node can run what was just loaded, but some node can run a platform that was kept from the earlier image.
     if new and nodes_unable_to_run(new) == nodes != unserved:
         yield (
             f"warning: no node can run this build: it is for {platforms_text(new)}, so nodes still pull the earlier "

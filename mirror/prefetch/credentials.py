@@ -83,6 +83,7 @@ def _read(file: Path, setting: str) -> dict[str, Any] | None:
         return None
     except (ValueError, RecursionError):  # not logged: the parser's message may quote the file
         document = None
+    # `auths` must be an object. It may be missing only if the file has `credHelpers`.
     if isinstance(document, dict) and isinstance(document.get("auths", {} if "credHelpers" in document else 0), dict):
         return document
     log.warning('%s: %s is not a Docker config.json: {"auths": {"REGISTRY": %s}}', setting, file, _ENTRY)

@@ -1,5 +1,7 @@
 """Detects a rollout from the image changes on this node. The agent knows nothing about Kubernetes workloads.
 
+A `Use` is an image's name with its digest. An image is *in use* on a node while a container there uses it.
+
 The result is an *update*, which says that a new image replaces an old one. There are two kinds:
 
 - *Unconfirmed*: the runtime pulls an image that no node uses, and an older version is in use. This is detected as soon
@@ -7,8 +9,9 @@ The result is an *update*, which says that a new image replaces an old one. Ther
 - *Confirmed*: an image has come into use here, and another version of it has gone out of use. This is detected on each
   node once its new pod runs.
 
-Two different images are *versions* of each other if they have the same repository and the same kind of tag (`kind_of`).
-Versions that run side by side cause no update: each is already in use, and none replaces another.
+Two different images are *versions* of each other if their names differ at most in version numbers and commit hashes,
+like `app:1.27-alpine` and `app:1.28-alpine` (`kind_of`). Versions that run side by side cause no update: each is
+already in use, and none replaces another.
 
 This module does no I/O: the time and the state of the cluster are arguments.
 """
@@ -43,7 +46,10 @@ class Detector:
         self._stopped: dict[Use, float] = {}
 
     def used(self, uses: frozenset[Use], now: float) -> list[Update]:
-        """Record the images that are in use here now. Returns the updates that the change confirms."""
+        """Record the images that are in use here now. Returns the updates that the change confirms.
+
+        The first call returns none, because there is no earlier state to compare with.
+        """
         before, self._in_use = uses if self._in_use is None else self._in_use, uses
         self._started = _recent(self._started, now) | dict.fromkeys(sorted(uses - before), now)
         self._stopped = _recent(self._stopped, now) | dict.fromkeys(sorted(before - uses), now)
@@ -59,14 +65,16 @@ class Detector:
     def pulls(self, new: Use, elsewhere: Mapping[Use, int], now: float) -> Update | None:
         """Return the unconfirmed update that a pull of `new` suggests, if any.
 
-        `elsewhere` has the number of other nodes that use each image of the same repository.
+        `elsewhere` has the number of other nodes that use each image of the same repository. If several older versions
+        are in use, the closest one counts as replaced. A tie goes to one that this node uses, and then to the most
+        widely used.
         """
-        own = {*(self._in_use or ()), *_recent(self._stopped, now)}
-        known = sorted({*own, *elsewhere})
-        older = [old for old in known if _are_versions(old, new) and _may_be_older(old, new)]
-        if not older or any(each.digest == new.digest for each in known):
+        used_here = {*(self._in_use or ()), *_recent(self._stopped, now)}
+        used_anywhere = sorted({*used_here, *elsewhere})
+        older = [old for old in used_anywhere if _are_versions(old, new) and _may_be_older(old, new)]
+        if not older or any(each.digest == new.digest for each in used_anywhere):
             return None
-        old = max(older, key=lambda old: (_closeness(old, new), old in own, elsewhere.get(old, 0)))
+        old = max(older, key=lambda old: (_closeness(old, new), old in used_here, elsewhere.get(old, 0)))
         return Update(old.digest, new, confirmed=False)
 
 

@@ -104,10 +104,10 @@ class RegistryPolicy:
     parallel_ranges: bool | None = None
 
     def mirrors(self, name: str, reference: Reference | None) -> bool:
-        """Whether an object of the repository `name` is mirrored. With a `reference` of None, whether its lists are.
+        """Whether an object of the repository `name` is mirrored. A `reference` of None stands for its list of tags.
 
-        A digest does not show its tag. So in `include`, a pattern with a tag matches all digests of its repositories,
-        and in `exclude` it matches none.
+        A request by digest does not show which tag it belongs to. So a pattern with a tag, such as `app:v1`, errs
+        towards mirroring: in `include` it matches all digests of `app`, and in `exclude` it matches none.
         """
         if self.include == ("*",) and not self.exclude:
             return self.mirror
@@ -157,7 +157,7 @@ class Policy:
         return self._of(registry)
 
     def mirrors(self, repository: Repository, reference: Reference | None) -> bool:
-        """Whether an object or a list of a repository is mirrored."""
+        """Whether an object is mirrored, or with a `reference` of None, the repository's list of tags."""
         return self.mirroring and self.of(repository.registry).mirrors(repository.name, reference)
 
     def is_protected(self, registry: str) -> bool:
@@ -170,7 +170,7 @@ class Policy:
 
     @property
     def protects(self) -> bool:
-        """Whether any registry is protected. Only then does an object's provenance matter."""
+        """Whether any registry is protected. Only then does it matter from which repository an object was pulled."""
         return bool(self.protection)
 
     def opens_unasked(self, registry: str) -> bool:
@@ -202,9 +202,10 @@ def _rules_of(registries: Mapping[str, RegistryPolicy], registry: str) -> Regist
 
 
 def _covers(pattern: str, name: str, tag: Tag | None, *, whole: bool) -> bool:
-    """Whether an image pattern matches a repository and a tag.
+    """Whether an image pattern matches the repository `name` and a tag.
 
-    If `tag` is None and the pattern has a tag, the pattern matches only if `whole` is False.
+    If `tag` is None, as for a request by digest, `whole` decides about a pattern that has a tag. With `whole`, the
+    pattern must match as a whole, so it does not match. Without it, the pattern's tag is ignored.
     """
     repositories, colon, tags = pattern.partition(":")
     if repositories != "*" and not fnmatchcase(name, repositories):

@@ -180,6 +180,13 @@ class PushApi:
     async def _check_before_push(self, http: Request) -> None:
         """Inspect a HEAD, which is the only request of a push if the manifest already exists.
 
+        Only HEADs for pushed repositories are affected, in two ways:
+
+        - A client that logs in only after a challenge gets a 401 (`_WAITS_FOR_CHALLENGE`). A request with the query
+          parameter `ns` is a runtime's pull through the mirror, and gets no challenge.
+        - A HEAD for a manifest with the push token counts as a push, and restarts the image's expiry. It gets a 404 if
+          the client has to upload the manifest (`Names.skip_push`).
+
         Raises `PushError`, or returns so that the wrapped app responds.
         """
         match, token, registry = _PATH.fullmatch(http.scope["path"]), _token(http), http.query_params.get("ns")
@@ -241,7 +248,10 @@ class PushApi:
         return JSONResponse({"token": ANONYMOUS if only_pulls else password or ANONYMOUS, "expires_in": 3600})
 
     def _target(self, http: Request, path: str, last: str) -> Repository:
-        """Return the repository that a request changes.
+        """Return the repository that a request changes. Raises `PushError` if it is not one that accepts pushes.
+
+        `path` is the repository as the URL has it. The registry is the query's `ns`, or else the first component of
+        `path`. `last` is the URL's last component, which is the tag or digest in a removal.
 
         Removing an image is allowed even if its registry is no longer in `push_registries`.
         """

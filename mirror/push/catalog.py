@@ -2,13 +2,15 @@
 
 A *record* maps a name to a digest. The record with the highest version is the name's *winner*. Every node remembers the
 winner even when no copy is left, so an older image is never served in place of a newer one. A removal or an expiry is a
-record without a digest (a *tombstone*). An image stays valid past its expiry date until its tombstone is written.
+record without a digest (a *tombstone*). An image stays valid past its expiry date until its tombstone is written. An
+*offer* is a record that has no version yet: it announces a push or a removal that is not committed.
 
 A version is a hybrid logical clock (Kulkarni et al., 2014). It is the time of the push in milliseconds, raised if
 necessary above the highest version that the node knows for the name. So a push beats every push that its node knows of,
 whatever the clocks say. Clocks only decide between pushes that did not know of each other, as in a partition.
 
-A node gossips *reports* about itself. It uses these keys:
+A node gossips *reports*: statements such as "this node holds this record" (see `State`). It also gossips which objects
+it has. It uses these keys:
 
 - A report is `H` followed by the JSON array `[state, member, reason, record]`. All reports are in one gossip group.
 - A blob that the node has is `h` followed by the digest, encoded as in `mirror.p2p.cluster.keys`.
@@ -280,7 +282,10 @@ class Catalog:
         return list(self._repositories.get(repository, {}).values())
 
     def replaced_in(self, repository: Repository) -> list[Record]:
-        """The images of a repository whose tag has moved within `REPLACED_S`, unless their digest was removed since."""
+        """The images of a repository whose tag has moved to another image, unless their digest was removed since.
+
+        An image is listed for `REPLACED_S` after the move, and also while a member reports `RETAINS` for it.
+        """
         recent = (each for each in self._replaced | self._retained if each.name.repository == repository)
         return [each for each in recent if not self.is_removed_by_digest(each)]
 
@@ -415,10 +420,14 @@ class Catalog:
         self._marks = {key: record for key, record in self._marks.items() if key[1:] in images}
         tombstones = [each for each in self.winners.values() if each.digest is None]
         dates = sorted((each.pushed_at for each in tombstones), reverse=True)
-        # Tombstones older than the horizon are forgotten. The slice is empty unless there are `TOMBSTONES_MAX` of them.
-        horizon, self._horizon = self._horizon, max([now - TOMBSTONE_S, *dates[TOMBSTONES_MAX - 1 : TOMBSTONES_MAX]])
+        # The horizon is `TOMBSTONE_S` ago, or the date of the `TOMBSTONES_MAX`-th newest tombstone if that is later.
+        # The slice is empty if there are fewer tombstones.
+        previous_horizon, self._horizon = (
+            self._horizon,
+            max([now - TOMBSTONE_S, *dates[TOMBSTONES_MAX - 1 : TOMBSTONES_MAX]]),
+        )
         for record in tombstones:
-            if record.pushed_at < max(horizon, self._horizon):
+            if record.pushed_at < max(previous_horizon, self._horizon):
                 self._changed[record.name] = None
             if self.is_forgotten(record) and record.name not in self._copies:
                 del self.winners[record.name]

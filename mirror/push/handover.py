@@ -1,4 +1,9 @@
-"""Decides whether this node keeps copies of pushed images, and hands them to other nodes on a drain or shutdown."""
+"""Decides whether this node keeps copies of pushed images, and hands them to other nodes on a drain or shutdown.
+
+A node *keeps copies* if it is willing to store pushed images. A *drain* (`skvaller drain`) empties a node: other nodes
+take over its copies, and it then deletes its own. At a shutdown other nodes take over too, but the node deletes
+nothing, because it may only be restarting.
+"""
 
 from __future__ import annotations
 
@@ -87,9 +92,10 @@ class Handover:
 
     @property
     def empties(self) -> bool:
-        """Whether this node has kept no copies for `emptying_s`, so that no other node relies on it.
+        """Whether this node should now delete its copies, because it stopped keeping copies at least `emptying_s` ago.
 
-        A shutdown does not count, because a node that only restarts keeps what it has.
+        The delay lets gossip spread that news, so that no other node still counts on these copies. A shutdown does not
+        count, because a node that only restarts keeps what it has.
         """
         return monotonic() - self._kept_copies_at >= self._timing.emptying_s
 
@@ -110,8 +116,10 @@ class Handover:
         while (waiting := self.left_behind()) and monotonic() < deadline:
             placement = self._reports.placement()
             is_last_copy = any(each.digest and placement.holders(each) == [me] for each in waiting)
+            # For the only copy of an image, keep waiting while any other member is up: it may yet accept copies.
             if placement.is_alone(me) and not (is_last_copy and self._node.members()):
                 break  # no node can take over: the whole cluster is stopping, or this is its only node
+            # Each check goes through all records, so it runs less often if there are many.
             await asyncio.sleep(self._timing.poll_s * (1 + len(self._directory.records) / 500))
         placement = self._reports.placement()
         for record in (each for each in waiting if each.digest):

@@ -1,4 +1,8 @@
-"""Compares this node's copies with the result of `mirror.push.placement`, makes missing copies and drops spare ones."""
+"""Compares this node's copies with the result of `mirror.push.placement`, makes missing copies and drops spare ones.
+
+To *review* a name is to make that comparison for it. A name's *winner* is its newest record, and an *offer* is a push
+or a removal that is not committed yet (`mirror.push.catalog`).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,10 @@ log = logging.getLogger(__name__)
 
 
 class Replicator:
-    """Reviews a name when its reports change, and all names when the members change. `now` returns Unix time."""
+    """Reviews a name when its reports change, and all names when the members change. `now` returns Unix time.
+
+    Some names are also reviewed at each periodic *sweep*: those that could not be deleted, and those without a holder.
+    """
 
     def __init__(
         self,
@@ -53,7 +60,7 @@ class Replicator:
 
     async def run(self) -> None:
         """Make and drop copies as the placement requires, until cancelled."""
-        seen: tuple[object, ...] = ()
+        reviewed_inputs: tuple[object, ...] = ()
         checked_at = swept_at = -math.inf
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -67,7 +74,7 @@ class Replicator:
                     checked_at, placement = now, self._reports.placement()
                     self._handover.observe(placement)
                     # If an input of all placements has changed, every name needs a review.
-                    if seen != (seen := (placement.basis, self._handover.empties)):
+                    if reviewed_inputs != (reviewed_inputs := (placement.basis, self._handover.empties)):
                         self._pending |= dict.fromkeys(catalog.names())
                     awaited = [name for name in changed if catalog.offers(name)]  # a client waits for these
                     for name in dict.fromkeys([*awaited, *islice(self._pending, NAMES_PER_STEP)]):
@@ -96,7 +103,7 @@ class Replicator:
         self._copier.copy_only(name, wanted, offers, tasks)
 
     async def _drop(self, name: Name, placement: Placement) -> None:
-        """Delete this node's copy of a name if the placement says so, or if the copy is broken and superseded."""
+        """Delete this node's copy of a name if the placement says so, or if the copy lacks a blob and is superseded."""
         winner, held = placement.catalog.winners.get(name), self._directory.records.get(name)
         if winner is None:
             return
@@ -110,8 +117,10 @@ class Replicator:
             self._postponed[name] = None
 
     def _publish(self, name: Name, placement: Placement) -> None:
-        """Publish the facts that new members cannot learn from `HOLDS` reports: an image's marks, and a record that has
-        no running holder.
+        """Publish the facts about a name that new members cannot learn from the reports of its holders.
+
+        If no running node holds the winner, every node reports that it `KNOWS` the record, so that an older image
+        cannot win instead. Otherwise the holders report the image's marks (`mirror.push.catalog.MARKS`).
         """
         catalog, reports = placement.catalog, []
         if (winner := catalog.winners.get(name)) is not None and not catalog.is_forgotten(winner):

@@ -1,9 +1,9 @@
 """Determines which manifests belong to a pushed repository.
 
 A pushing client skips a manifest that HEAD finds, so HEAD must not find the manifests of another repository. A
-repository has the manifests that its records name, and all manifests that those list, directly or not. For pulls in
-progress, it also has the manifest that a tag pointed to until recently. Each node derives all this from the catalog and
-the manifests, so nothing more is gossiped.
+repository has the manifests that its records name (`mirror.push.catalog`), and all manifests *below* those: the
+*children* that an index lists, their children, and so on. For pulls in progress, it also has the manifest that a tag
+pointed to until recently. Each node derives all this from the catalog and the manifests, so nothing more is gossiped.
 
 The images that 0.2.0 stored can be pulled by digest from every repository, because that release kept no record when an
 image was copied by digest.
@@ -53,7 +53,10 @@ class Repositories:
         return [record for each in _spellings(repository) for record in self._reports.catalog.in_repository(each)]
 
     def tagged(self, name: Name) -> list[Record]:
-        """The current record of a tag, once for each spelling of its repository that has one."""
+        """The current record of a tag. There can be two, because a repository may be recorded under two names.
+
+        For example, `docker.io/library/busybox` may also be recorded as `docker.io/busybox` (`_spellings`).
+        """
         found = (self._reports.catalog.find(Name(each, name.reference)) for each in _spellings(name.repository))
         return [record for record in found if record]
 
@@ -93,7 +96,7 @@ class Repositories:
                     below[root] = [root] if self._children.get(root) == () else await self.below(repository, root)
 
     def knows(self, digest: Digest) -> bool:
-        """Whether this node has read a manifest and still has its children cached."""
+        """Whether this node has read the manifest, and still remembers which manifests it lists."""
         return digest in self._children
 
     async def _is_below_any(self, repository: Repository, roots: list[Digest], digest: Digest) -> bool:

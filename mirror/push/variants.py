@@ -52,19 +52,20 @@ def variants(root: Digest, read: Callable[[Kind, Digest], bytes], has: Callable[
     `InvalidManifestError`.
     """
     data = read(Kind.MANIFEST, root)
-    first = Manifest.parse(data)
-    own = {"mediaType": first.media_type, "digest": str(root), "size": len(data)}
+    root_manifest = Manifest.parse(data)
+    root_descriptor = {"mediaType": root_manifest.media_type, "digest": str(root), "size": len(data)}
 
     def parse(digest: Digest) -> Manifest | None:
         if digest == root:
-            return first
+            return root_manifest
         return Manifest.parse(read(Kind.MANIFEST, digest)) if has(digest) else None
 
     found: dict[Digest, Variant] = {}
     for entry, manifest in walk_all_images(parse, root):
-        if entry.digest in found or (manifest and manifest.media_type in _INDEXES):  # an index that lists nothing
+        # The walk also yields an index that lists nothing, which is not a variant.
+        if entry.digest in found or (manifest and manifest.media_type in _INDEXES):
             continue
-        descriptor = dict(entry.descriptor or own)
+        descriptor = dict(entry.descriptor or root_descriptor)
         if manifest and not descriptor.get("platform"):
             descriptor |= _platform_field(manifest, read)
         found[entry.digest] = Variant(descriptor, manifest is not None)
@@ -87,13 +88,15 @@ def kept_variants(old: Sequence[Variant], new: Sequence[Variant]) -> list[Varian
     """Return the `old` variants of a tag that stay when the `new` ones are loaded under that tag.
 
     If the new image has only other platforms, it is assumed to be the same release from another archive, so the old
-    platforms stay. A different manifest for one of the same platforms indicates a new build. Then no old variant stays,
-    because otherwise some nodes would keep running the old build.
+    platforms stay. For example, loading arm64 onto a tag that has amd64 keeps amd64.
+
+    A different manifest for one of the same platforms indicates a new build. Then no old variant stays, because
+    otherwise some nodes would keep running the old build.
     """
-    digests, listed = {each.digest for each in new}, {each.platform for each in new} - {""}
-    kept = [each for each in old if each.is_present and each.digest not in digests]
-    others = set(platforms(kept))
-    return kept if listed and others and not others & listed else []
+    new_digests, new_platforms = {each.digest for each in new}, {each.platform for each in new} - {""}
+    kept = [each for each in old if each.is_present and each.digest not in new_digests]
+    kept_platforms = set(platforms(kept))
+    return kept if new_platforms and kept_platforms and not kept_platforms & new_platforms else []
 
 
 def index_of(image: Iterable[Variant]) -> bytes:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class LayoutIngest:
-    """The `mirror.stores.Ingest` of a layout store.
+    """The `mirror.stores.Ingest` of a layout store. That protocol describes the results and errors of the methods.
 
     `end` is the store's callback that keeps or discards the blob. It is called once, by `commit` or `abort`.
     """
@@ -33,7 +33,7 @@ class LayoutIngest:
         return self._blob.written
 
     async def write(self, chunks: Sequence[bytes]) -> bool:
-        """Hash and append bytes, in a thread."""
+        """Hash and append bytes, in a thread. Returns False if they were not written, as on a full disk."""
         try:
             return not self._ended and await in_thread(self._blob.write, chunks)
         except NoThreadError:
@@ -56,7 +56,7 @@ class LayoutIngest:
         return await in_thread(self._blob.put_from, connection, wanted, position)
 
     async def extend(self, stop: int) -> bool:
-        """Hash the bytes from `put` up to `stop`, in a thread, and advance `written`."""
+        """Advance `written` to `stop`, by hashing the bytes that `put` wrote, in a thread. Returns False on failure."""
         try:
             return not self._ended and await in_thread(self._blob.extend, stop)
         except NoThreadError:

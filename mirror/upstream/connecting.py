@@ -1,5 +1,7 @@
 """Connects to a registry: the DNS lookup, the address guard, a proxy's tunnel, and TLS.
 
+The *guard* refuses addresses of this machine and of cloud metadata services (`mirror.upstream.address_guard`).
+
 Source: RFC 8305 (several addresses); RFC 9110 section 9.3.6 (CONNECT).
 """
 
@@ -57,7 +59,7 @@ class Route(NamedTuple):
 
 
 class ConnectError(OSError):
-    """Connecting to a server or a proxy failed. `mirror.core.error_text` reads these attributes."""
+    """Connecting to a server or a proxy failed. `mirror.core.error_text` reads `host`, `port` and `os_error`."""
 
     def __init__(self, origin: Origin, cause: OSError) -> None:
         super().__init__(f"no connection to {origin.address}: {cause}")
@@ -149,7 +151,11 @@ def _connecting_to(origin: Origin) -> Iterator[None]:
 
 
 def _is_usable(reading: asyncio.Task[ssl.SSLContext]) -> bool:
-    """Whether the certificates were read. OpenSSL does not report a failure, such as a lack of file descriptors."""
+    """Whether the certificates were read.
+
+    OpenSSL does not report a failure, such as a lack of file descriptors. So a context that verifies servers and has no
+    certificates counts as a failure.
+    """
     if reading.cancelled() or reading.exception() is not None:
         return False
     context = reading.result()

@@ -24,11 +24,14 @@ SAMPLE_BYTES: Final = 512 * 1024
 TRIAL_SAMPLES: Final = 4
 """How many samples new connections get to show a gain. They first need a handshake and TCP's slow start."""
 GAIN_MIN: Final = 0.3
-"""The minimum gain for each new connection in a successful trial, as a share of an old connection's rate."""
+"""The gain that makes a trial succeed, as a share of the gain if each new connection were as fast as an old one.
+
+With 0.3, doubling the connections must raise the download's rate by 30%, and the node's rate by as many bytes.
+"""
 BLOCKED_SHARE_MAX: Final = 0.5
 """The share of the time that a download may spend waiting for its reader and still get more connections."""
 LEFT_S_MIN: Final = 1.5
-"""The minimum remaining duration of a stream that is split into ranges.
+"""The minimum time that a stream must still need at its current rate, for it to be split into ranges.
 
 Closing the stream loses one round trip's worth of bytes in flight, which a shorter remainder would not make up for.
 """
@@ -75,7 +78,7 @@ class Progress(NamedTuple):
     blocked_s: float
 
     def since(self, start: Progress) -> Progress:
-        """Return how much each total has grown since `start`."""
+        """Return how much each total has grown since `start`. In the result, `now` is the elapsed time."""
         return Progress(*(now - then for now, then in zip(self, start, strict=True)))  # type: ignore[arg-type]
 
 
@@ -113,7 +116,7 @@ class Ramp:
         return has_bytes and now - start.now >= max(SAMPLE_S, 2 * latency_s)
 
     def sample(self, progress: Progress, left_bytes: int) -> None:
-        """Measure the rate since the last sample, and start or end a trial."""
+        """Measure the rate since the last sample, and start or end a trial. `left_bytes` are still to download."""
         seconds, own_bytes, node_bytes, blocked_s = progress.since(self._sample_start)
         is_first = not self.rate  # the first sample is distorted by slow start or a rate limiter's burst
         self._sample_start, self.rate, node_rate = progress, own_bytes / seconds, node_bytes / seconds

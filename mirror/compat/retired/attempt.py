@@ -53,14 +53,17 @@ log = logging.getLogger("mirror.herd.source")
 class Attempt:
     """One request's search for a source.
 
-    - `object`, `known` and `absent` are passed to the coordinator (`mirror.p2p.coordination.messages.Claim`).
+    - `object` identifies the object to the coordinator (`mirror.p2p.coordination.messages.Claim`).
     - `offset` is the position in the object from which bytes are needed.
     - `begun_at` is the event loop's time when the request began.
+    - `known` is whether the client has credentials, or the registry has accepted it.
     - `lost` maps each member that broke off or did not respond to the time when that was last seen.
     - `slow` names the peers that were dropped for being slow. Such a peer is not used as a source for some seconds. It
       is still alive, and may be a good enough leader for other nodes.
     - `followed` names the members that the request was told to follow.
     - `out_of_reach` names the lost or followed members that were unreachable at the last `look_again`.
+    - `absent` names the members that neither have nor fetch the needed bytes.
+    - `leases` has the leases that this node holds for the object, by their scope.
     """
 
     object: str
@@ -96,9 +99,10 @@ class Attempt:
     def look_again(self, closed_s: Callable[[str], float]) -> None:
         """Keep members in `lost` for as long as they are unreachable, and remove those that are reachable again.
 
-        `closed_s` returns a non-zero time for a member that is unreachable. If this node forgot a lost leader before
-        the coordinator did, it would be told to follow that leader again. It would then fall back to the registry
-        without a lease.
+        `closed_s` returns a non-zero time for a member that is unreachable.
+
+        Such a member must stay in `lost` beyond `LOST_S`, because the coordinator may still consider it the leader.
+        This node would otherwise be told to follow it again, and would then fall back to the registry without a lease.
         """
         unreachable = {name for name in (*self.lost, *self.followed) if closed_s(name)}
         for name in self.out_of_reach - unreachable:

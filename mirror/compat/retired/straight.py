@@ -3,10 +3,10 @@
 Writing a copy to the spool costs two thirds of the throughput, and usually no other node needs the copy. If another
 node does request the object, there are two cases:
 
-- The node wants a stream. It needs the beginning, which this node has not kept. A transfer therefore fetches the object
-  again from its first byte, and the reader switches to that transfer. Otherwise the holder would send the whole object
-  twice.
-- The node wants pieces. It gets the beginning elsewhere, and the rest of the object becomes a transfer.
+- That node wants the bytes in order. It needs the beginning, which this node has not kept. A transfer therefore fetches
+  the object again from its first byte. This node's reader switches to that transfer, because the holder would otherwise
+  send the whole object to this node twice.
+- That node wants pieces, in any order. It gets the beginning elsewhere, and the rest of the object becomes a transfer.
 
 The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
@@ -85,7 +85,10 @@ class StraightBody:
         self._content.stream.leave()
 
     async def pieces(self) -> AsyncGenerator[Chunk, None]:
-        """Yield the bytes as they arrive. Raises `UnavailableError` if they end early."""
+        """Yield the bytes as they arrive: from the holder, and after a switch from the transfer.
+
+        Despite the name, these are chunks in order. Raises `UnavailableError` if they end early.
+        """
         position, stop = self._positions.start, self._positions.stop
         try:
             async with aclosing(self._body.pieces()) as pieces:

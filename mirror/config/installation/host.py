@@ -69,7 +69,11 @@ def hidden_by(path: Path) -> Path | None:
 
 
 def why_unusable(file: Path) -> str:
-    """Return why a service that runs as root cannot or should not run the program `file`, or "" if it can."""
+    """Return why a service that runs as root cannot or should not run the program `file`, or "" if it can.
+
+    The service must be able to see the program and its Python installation. Only root may be able to change them,
+    because another user could otherwise run code as root.
+    """
     if not file.exists():
         return f"{file} does not exist"
     for path in (file, Path(sys.executable), Path(sys.prefix), Path(sys.base_prefix)):

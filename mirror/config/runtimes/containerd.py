@@ -146,6 +146,7 @@ def _configure(roots: Sequence[Path], options: ConfigureOptions) -> list[Change]
         return [Change(options.root, Action.FAILED, reason(error))]
     mirrors: dict[Path, Mirror] = {}
     if not options.only_named:
+        # A `_default` in an earlier root would hide the later roots. It gets no mirror, and so is cleaned up below.
         early_defaults = {root / DEFAULT_DIRECTORY for root in roots[: roots.index(default_root)]}
         # A name that begins with an underscore is not a registry. For example, Spegel saves the files that it replaces
         # in `_backup`.
@@ -260,7 +261,7 @@ def _why_skip(file: Path, text: str, mode: Mode) -> str:
     Since 1.7.32 and 2.0, containerd uses implicit certificates only if hosts.toml is missing, empty or invalid. This
     function does not know containerd's version, so it assumes an older one.
     """
-    hosts = hosts_of(text)
+    hosts = hosts_of(text)  # None without a `host` table, which is when certificates may be used implicitly
     if hosts:
         return "it has hosts of its own, which are kept" if mode is Mode.KEEP else ""
     if hosts is not None or not _has_certificates(file.parent):

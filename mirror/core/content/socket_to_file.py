@@ -42,9 +42,7 @@ Each node of a chain delays the bytes by about this time, but less at the start 
 50 Mbit/s, a value of 0.03 s would cost three times the CPU.
 """
 GATHER_BYTES_MIN: Final = 64 * 1024
-"""The lowest value to which `worth_waking` reduces `GATHER_BYTES` near the start and end of a blob, unless fewer bytes
-are left.
-"""
+"""The lowest result of `worth_waking`, unless fewer bytes of the blob are left."""
 PAUSE_S: Final = 0.001
 """How long a thread sleeps when a fast connection has no more bytes ready."""
 PAUSE_BYTES_MIN: Final = 128 * 1024
@@ -73,8 +71,9 @@ class WriteError(OSError):
 def receive(connection: socket.socket, wanted: int, write: Callable[[memoryview], None]) -> int:
     """Pass up to `wanted` bytes to `write`, in parts. Returns their number, and 0 at the end of the stream.
 
-    `write` must not keep a part after it returns. Raises `BlockingIOError` if no bytes have arrived, another `OSError`
-    if the connection failed before any arrived, and what `write` raises.
+    The buffer is reused, so `write` must not keep a part after it returns. Raises `BlockingIOError` if no bytes have
+    arrived, and another `OSError` if the connection failed before any arrived. `write` should report a failure with
+    `WriteError`, which is always passed on: another `OSError` would be taken for a failure of the connection.
     """
     try:
         buffer = _local.buffer
@@ -213,16 +212,16 @@ def _take_all(wanted: int, take: Callable[[int], int]) -> int:
 
     If the connection fails after some bytes were moved, return normally. The next call then sees the broken connection.
     """
-    taken, worth_pause, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
+    taken, next_pause_bytes, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
     while taken < wanted:
         try:
             size = take(wanted - taken)
         except BlockingIOError:
             if not taken:
                 raise
-            if taken < worth_pause or time.monotonic() >= ends_at:
+            if taken < next_pause_bytes or time.monotonic() >= ends_at:
                 break
-            worth_pause = taken + PAUSE_BYTES_MIN
+            next_pause_bytes = taken + PAUSE_BYTES_MIN
             time.sleep(PAUSE_S)
             continue
         except WriteError:

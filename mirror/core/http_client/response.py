@@ -1,4 +1,7 @@
-"""Sends a request and reads its response, from a registry or from a peer."""
+"""Sends a request and reads its response, from a registry or from a peer.
+
+The *head* of a response is its status line and headers.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +83,7 @@ class Response:
         self.status, self.headers, self.length = head.status, head.headers, length
         self.parser = head
         self.silence_s: float | None = None
-        """How long the server may pause within the body."""
+        """The timeout for each read of the body, or None for no limit."""
         self.splices = False
         """Whether `pieces` leaves an unencrypted body in the socket for the consumer to splice. This needs a `length`
         and a `silence_s`.
@@ -98,6 +101,7 @@ class Response:
         self._pool = client
         self._connection = connection
         self._buffered = ahead
+        # `pieces` drops `_skip` bytes and then yields `_wanted`. It has to skip if the server ignored a range.
         self._skip, self._wanted = 0, length
         self._is_open = True
         received = None if head.is_complete else received_on(connection.socket)
@@ -125,7 +129,10 @@ class Response:
         return self.parser.is_complete or not self._is_open
 
     async def wait_for_body(self, size: int = GATHER_BYTES, silence_s: float | None = None) -> None:
-        """Wait until some of the body is buffered, about `size` bytes at most, or it has ended. Raises `OSError`."""
+        """Wait until some of the body is buffered, or it has ended. Raises `OSError`.
+
+        Each read takes about `size` bytes at most. `silence_s` overrides the response's own timeout for this call.
+        """
         while not (self._buffered or self.parser.is_complete):
             self.parser.check()
             async with asyncio.timeout(silence_s or self.silence_s):
@@ -154,8 +161,10 @@ class Response:
     async def open(self, request: Request, origin: str, silence_s: float) -> Content:
         """Return the content of a response to a GET by digest, once its first bytes have arrived.
 
-        Closing the content closes the response. From now on a large body may pause for `silence_s`. Raises
-        `UnavailableError`, and then the response is closed.
+        `origin` names the kind of source, for `Content.origin`. If the object is a large blob, `silence_s` becomes the
+        timeout for the remaining reads.
+
+        Closing the content closes the response. Raises `UnavailableError`, and then the response is closed.
         """
         try:
             descriptor, positions, self._skip = read_head(request, self)
@@ -167,14 +176,17 @@ class Response:
             if isinstance(error, OSError):
                 raise NoBodyError(f"reading the body: {reason(error)}") from error
             raise
-        # A small object keeps the earlier timeout. The runtime gets no status line until such an object is complete,
-        # and would not wait longer for one.
+        # A small object keeps the timeout that the response already has. The agent sends the runtime no status line
+        # until such an object is complete, and the runtime would give up during a longer wait.
         if request.kind is Kind.BLOB and (descriptor.size or inf) > IN_MEMORY_BYTES_MAX:
             self.silence_s = silence_s
         return Content(descriptor, positions, self, origin)
 
     async def pieces(self) -> AsyncGenerator[Chunk, None]:
-        """Yield the body, or the range of it that `open` selected. Raises `UnavailableError` if it ends early."""
+        """Yield the body in chunks, or the range of it that `open` selected.
+
+        Raises `UnavailableError` if it ends early.
+        """
         left = self._wanted
         while left != 0:
             if left and self.splices and self._connection.is_plain and not (self._buffered or self._skip):

@@ -242,7 +242,10 @@ class Metrics:
         self._outage_pulls += 1
 
     def totals(self) -> Totals:
-        """The agent's totals since it started."""
+        """The agent's totals since it started.
+
+        What was served twice because it was prefetched (`repeats`) is subtracted, so that each image counts once.
+        """
         served, pulls = sum(self.client_bytes().values()), self.client_pulls()
         failed = [
             sample
@@ -333,7 +336,7 @@ class ListenerObserver:
         """The responses in progress, and how many of their bytes have been counted."""
 
     def noted(self, step: Step) -> None:
-        """Count a step that was taken for a request."""
+        """Count a step that was taken for a request, such as a cache miss or a change of source."""
         metrics = self._metrics
         if step.what in MISSES:
             metrics.misses.labels(step.source, step.what.value).inc()
@@ -442,7 +445,7 @@ class PrefetchObserver:
         self._metrics = metrics
 
     def ended(self, result: str, size: int) -> None:
-        """Count an image, and its bytes if it was fetched."""
+        """Count a prefetch job by its `result` (one of `PREFETCH_RESULTS`), and add `size` to the prefetched bytes."""
         self._metrics.prefetches.labels(result).inc()
         self._metrics.prefetched_bytes.inc(size)
 

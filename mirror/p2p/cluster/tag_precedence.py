@@ -1,23 +1,28 @@
 """Decides which image a tag resolves to when its registry is unavailable, from the facts that the nodes know.
 
-An *answer* is the digest that the registry returned for the tag, or that a client pushed to the cluster. An *import* is
-an image that was loaded or built on a node.
+A *fact* says which digest the tag had at some time, and how a node learned that. There are three main kinds:
 
-1. The newest answer wins over any import.
-2. Without an answer, only images that can run on this node are considered. Those for the best matching platform come
-   first, and among them the image that got the tag most recently.
+- An *answer* is the digest that the registry returned to an agent, or that a client pushed to the cluster.
+- A *direct pull* is an image that a runtime pulled without an agent seeing the registry's answer, for example before
+  the agent was installed.
+- An *import* is an image that was loaded or built on a node.
+
+If the tag has an answer, the newest answer wins over any import. A direct pull that is newer still replaces an answer
+of the registry, but never a push.
+
+If the tag has no answer, only images that can run on this node are considered, and of those the ones for the best
+matching platform. The image that got the tag most recently wins.
+
+One exception applies to that last rule: an import wins over a direct pull only if the imported image first arrived
+after the pull. For example, a node imports v1, pulls v2, and imports the old archive of v1 again. Then v2 still wins. A
+direct pull does not win over every import, as an answer does, because an earlier agent may have served that pull from
+an import.
 
 The decision ignores whether any node holds the image. If none does, the pull fails: an older image is never served
 instead.
 
-A runtime can also pull without the agent, for example before the agent was installed. Such a *direct pull* replaces an
-older answer of the registry.
-
-If the tag has no answer at all, a direct pull is weaker evidence, because an earlier agent may have served that pull
-from an import. The pull then wins only over imports that first arrived before the pull. Importing the same archive
-again does not change the time of its first arrival.
-
-In all these comparisons, a fact that a wrong clock dated in the future counts as older than the other facts.
+In all these comparisons, a fact that a wrong clock dated in the future counts as older than the other facts. Pushes are
+exempt from that (`Fact.is_future`).
 """
 
 from __future__ import annotations
@@ -99,11 +104,11 @@ def decide(facts: Collection[Fact], platform: str, now_ms: int) -> Fact | None:
         return answer
 
     candidates = _for_best_platform([each for each in facts if each.digest], platform)
-    named, pull = newest(candidates), newest(each for each in candidates if each.origin is Origin.PULL)
-    if named is None or pull is None:
-        return named
+    last_named, pull = newest(candidates), newest(each for each in candidates if each.origin is Origin.PULL)
+    if last_named is None or pull is None:
+        return last_named
     # Against a direct pull, the most recently named image counts with its earliest fact: its first arrival.
-    return newest([pull, min((each for each in candidates if each.digest == named.digest), key=recency)])
+    return newest([pull, min((each for each in candidates if each.digest == last_named.digest), key=recency)])
 
 
 def last_invalidation(facts: Iterable[Fact], now_ms: int) -> Fact | None:
@@ -130,6 +135,7 @@ def _for_best_platform(facts: list[Fact], machine: str) -> list[Fact]:
     platforms: dict[Digest | None, list[str]] = {}
     for fact in facts:
         platforms.setdefault(fact.digest, []).extend(fact.platforms)
+    # Each image gets the rank of its best platform. Lower is better, and -1 means that it cannot run here.
     ranks = {
         digest: min(
             (rank for name in names or [machine] if (rank := preference(name, machine)) is not None), default=-1

@@ -1,6 +1,7 @@
 """Ties a leader's leases to its download: renewals report the download's progress, and the leases end when it does.
 
-A small object is sent to the coordinators with the release, and they serve it to other nodes themselves.
+A small object is sent to the coordinators in the message that releases the lease, and they serve it to other nodes
+themselves.
 """
 
 from __future__ import annotations
@@ -29,9 +30,11 @@ def led(
     hands_over: bool = True,
     measured: Callable[[float], None] = lambda _rate: None,
 ) -> Content:
-    """Tie `leases` to `content`, which starts at `offset`, and return `content`.
+    """Tie `leases` to `content`, which starts at `offset`, and return `content`. Without leases, it is not changed.
 
-    Without leases, nothing happens. Otherwise `measured` is called with the rate of a large body when it is closed.
+    If the whole object is already in memory, the leases end without waiting for a reader. Otherwise they end when the
+    body is closed. `measured` is then called with the download's rate in bytes per second, if enough bytes were read to
+    measure it.
 
     `hands_over` allows sending a small object to the coordinators. It has to be False for a private object, because a
     coordinator serves any member that asks.
@@ -47,7 +50,8 @@ def led(
         elif hands_over and size <= SMALL_BYTES_MAX:
             _end(leases, End.DONE, Small(content.descriptor.media_type, body.data))
         else:
-            # Deferred, so that the caller can first report through `unshared` that other nodes cannot read the object.
+            # End the leases in the event loop's next iteration. The caller may still find that other nodes cannot read
+            # the object. It then calls `content.unshared`, which ends the leases as LOST instead of DONE.
             asyncio.get_running_loop().call_soon(_end, leases, End.DONE)
     return content
 
@@ -68,7 +72,10 @@ class _LedBody(ObservedBody):
             lease.progress = self._progress
 
     async def hand_over(self, successor: Callable[[int], Awaitable[Content | None]], position: int) -> Content | None:
-        """Call `successor`, and move the leases to the content that it returns, so that this node keeps leading."""
+        """Continue the download from a better source at `position`, and keep leading.
+
+        `successor` returns that source's content, or None if there is none. The leases move to the new content.
+        """
         rest = await successor(position)
         if rest is None:
             return None

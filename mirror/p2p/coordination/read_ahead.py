@@ -29,7 +29,7 @@ class ReadAhead:
     """Watches a runtime's requests, and starts transfers ahead of them.
 
     - `start` opens the transfer of a blob.
-    - `is_shared` says whether other nodes may follow that transfer.
+    - `is_shared` says whether other nodes may read that transfer. A large layer is fetched ahead only if they may.
     - `holds` says whether this node already has a blob, which is then not fetched.
     - `check` raises if the client may not have a blob, which is then not fetched either.
     - `in_step` chooses the large layers. If it is None, only small objects are fetched ahead.
@@ -74,7 +74,10 @@ class ReadAhead:
                 self._in_step.expect(request.repository, large)
 
     async def _fetch_small(self, request: Request, digest: Digest) -> None:
-        """Start a small blob's transfer, and close the response at once. The transfer briefly outlives it."""
+        """Start a small blob's transfer, and close the response at once.
+
+        The blob stays available for a short time without a reader, so the runtime's own request finds it.
+        """
         if not self._holds(digest):
             wanted = await self._authorized(request, digest)
             if await self._transfers.can_keep(wanted):
@@ -103,6 +106,11 @@ class ReadAhead:
         return wanted
 
     async def _open(self, wanted: Request) -> Content:
+        """Start a blob's transfer, or join the one that is running (`in_flight`).
+
+        A new transfer is marked as unread. The metrics then count the runtime's later request under the blob's real
+        source.
+        """
         content = await self._start(wanted)
         if content.source != "in_flight":
             self._transfers.unread(wanted)

@@ -1,4 +1,8 @@
-"""A seed source that returns the holder of a Kubernetes Lease, and competes for that Lease."""
+"""Finds a seed through a Kubernetes Lease.
+
+The agents compete for one Lease. The winner writes its address into it as the holder, and the others join the cluster
+through that address.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class LeaseSeed:
-    """Polls a Lease, with this agent as one of the candidates."""
+    """Polls the Lease `name`, with this agent as one of the candidates. `me` is this agent's address as a seed.
+
+    `seeds` has the holder's address as of the last poll, and is empty if there was no valid one.
+    """
 
     def __init__(self, api: KubernetesApi, name: str, me: str) -> None:
         self.seeds: Sequence[str] = ()
@@ -27,7 +34,7 @@ class LeaseSeed:
 
     @property
     def must(self) -> bool:
-        """Whether this agent holds the Lease, and therefore has to renew it."""
+        """Whether `ask` must still be called, because this agent holds the Lease and has to renew it."""
         return self._election.mine
 
     async def ask(self, now: float) -> float:

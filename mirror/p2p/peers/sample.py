@@ -22,7 +22,10 @@ PATH: Final = "/-/sample"
 SAMPLE_BYTES: Final = Probe.SAMPLE.value
 SAMPLE_BYTES_MAX: Final = 1024 * 1024
 APART_HEADER: Final = "Skvaller-Body-Apart"
-"""Says that the peer sends a response's head and body in separate packets. Agents of 0.1.0 send them together."""
+"""Says that this agent sends a response's head and body in separate packets. Agents of 0.1.0 send them together.
+
+The node that tests the connection needs to know this to compute the size of the packet that arrived.
+"""
 
 _NUMBER = re.compile(r"\d{1,7}", re.ASCII)
 

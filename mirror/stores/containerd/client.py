@@ -300,7 +300,10 @@ class Containerd:
         await self.create_passing_lease(namespace, lease, flat, time.time() + LEASE_S if ends_at is None else ends_at)
 
     async def create_passing_lease(self, namespace: str, lease: str, labels: Mapping[str, str], ends_at: float) -> None:
-        """Create a lease with these labels that expires at `ends_at` (Unix time). An existing lease stays as it is."""
+        """Create a lease with these labels that expires at `ends_at` (Unix time). An existing lease stays as it is.
+
+        Unlike `create_lease`, this does not make the lease flat unless `labels` says so.
+        """
         until = datetime.fromtimestamp(int(ends_at), UTC).isoformat().replace("+00:00", "Z")
         request = CreateRequest(id=lease, labels={**labels, EXPIRES_LABEL: until})
         with _translating_errors(fine=grpc.StatusCode.ALREADY_EXISTS):

@@ -1,4 +1,6 @@
-"""Stores notes (`mirror.stores.notes`) as labels of a manifest in containerd, one label for each line.
+"""Stores notes as labels of a manifest in containerd, and reads how a tag's image arrived on this node.
+
+*Notes* are lines of text about an image's tags (`mirror.stores.notes`). Each line is one label.
 
 The labels are on the manifest and not on the image record, for two reasons. An import replaces the image record. And a
 node that pulled the image by digest has no image record for the tag. containerd deletes the labels together with the
@@ -24,9 +26,9 @@ if TYPE_CHECKING:
 NOTE_LABEL: Final = "io.skvaller.tags."
 """The prefix of the labels that hold notes. The number of the line, counted from 0, completes the name."""
 SAME_PULL_S: Final = 2
-"""The longest time by which a tag's image record may be newer than its digest's record if one pull wrote both.
+"""The longest time by which the image record `app:v1` may be newer than `app@sha256:...` if one pull wrote both.
 
-A pull by tag creates both records, and usually writes the tag's record first.
+A pull by tag creates both records, and usually writes the tag's record first. `read_arrival` compares their times.
 """
 
 
@@ -62,11 +64,18 @@ async def write_notes(containerd: Containerd, namespaces: Sequence[str], digest:
 
 
 async def read_arrival(containerd: Containerd, namespaces: Sequence[str], tag: TagSet) -> Arrival:
-    """Return when a tag's manifest first arrived, and whether the tag came from a pull from the tag's repository.
+    """Return when a tag's manifest first arrived, and whether the tag was pulled. Otherwise it counts as an import.
 
-    containerd's source label (`SOURCE_LABEL`) only shows that some pull fetched the manifest from that repository. If
-    the tag was written later than that pull, as after a pull by digest, then it comes from an import or from `ctr
-    images tag`. If no namespace has the manifest, the result has the tag's own time and counts as an import.
+    The tag counts as pulled if it passes two checks:
+
+    1. The manifest's source label (`SOURCE_LABEL`) lists the tag's repository. That only shows that some pull fetched
+       the manifest from there, which may have been a pull by digest.
+    2. The tag's image record is at most `SAME_PULL_S` newer than the record `<repository>@<digest>`, which dates that
+       pull. For example, a node pulls `app@sha256:...`, and an hour later an import or `ctr images tag` names it
+       `app:v1`. The registry never confirmed that tag. If there is no record for the digest, the label alone decides.
+
+    If several namespaces have the manifest, the earliest arrival is returned. If none has it, the result has the tag's
+    own time and counts as an import.
     """
     host = re.sub(r":\d+$", "", tag.repository.registry).strip("[]")  # the label has neither port nor brackets
     arrivals = []

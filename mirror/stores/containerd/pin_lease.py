@@ -42,10 +42,10 @@ RENEWAL_INTERVAL_S: Final = 6 * 3600.0
 """How often the lease is renewed. A renewal takes two calls to containerd for each pin."""
 
 CALLS_MAX: Final = 16
-"""The maximum number of pins that one `PinLease.step` adds.
+"""The maximum number of pins that one `PinLease.step` adds. The number that it releases is not limited.
 
-A step must be short: a new layer can only be pinned in the next step, and containerd discards the layer about 200 ms
-after the pull.
+Adding many pins, as in a renewal, must not delay the pin of a layer that was just pulled. That layer can only be pinned
+in the next step, and containerd discards it about 200 ms after the pull.
 """
 
 
@@ -79,10 +79,10 @@ class PinLease:
         return set(self._held)
 
     async def step(self, wanted: Sequence[Digest]) -> bool:
-        """Do a limited part of the work that makes the lease hold exactly `wanted`, and renew the lease if that is due.
+        """Bring the lease closer to holding exactly `wanted`, and renew the lease if that is due.
 
-        The digests at the end of `wanted` are added first. Returns True if nothing is left to do; otherwise call this
-        again.
+        One call adds up to `CALLS_MAX` pins, starting at the end of `wanted`. Once none is missing, it releases all
+        unwanted pins at once. Returns True if nothing is left to do; otherwise call this again.
         """
         missing = [digest for digest in reversed(wanted) if digest not in self._held]
         for digest in missing[:CALLS_MAX]:
@@ -113,5 +113,9 @@ class PinLease:
         await self._containerd.create_lease(self._namespace, name, self._expires_at)
 
     def _is_due(self) -> bool:
-        """Whether the lease must be renewed. That is also so if it expires too late, because the clock was set back."""
+        """Whether the lease must be renewed, because it is older than `RENEWAL_INTERVAL_S`.
+
+        Its age is derived from its expiry. If the clock was set back by more than that interval, the lease would expire
+        too late, and is renewed too.
+        """
         return abs(self._expires_at - time.time() - LIFETIME_S) > RENEWAL_INTERVAL_S

@@ -56,16 +56,17 @@ class ContainerdSettings:
     """
 
     pin_bytes_max: int | Share = 0
-    """The maximum size of the pinned layers (`mirror.stores.containerd.pins`).
+    """The maximum total size of the *pinned* layers: those that the agent makes containerd keep for other nodes.
 
-    containerd would otherwise discard these layers. A pinned layer stays on the disk even after its image is removed. 0
-    pins nothing, and releases earlier pins.
+    containerd would otherwise discard these layers (`mirror.stores.containerd.pins`). A pinned layer stays on the disk
+    even after its image is removed. 0 pins nothing, and releases earlier pins.
     """
 
     image_gc_percent: int = IMAGE_GC_PERCENT
     """The disk usage, in percent, at which the kubelet deletes unused images.
 
-    Pins that are no longer fresh are released as needed to keep the disk below that usage. 100 turns this limit off.
+    Pins are released as needed to keep the disk below that usage, except those of layers that were pulled in the last
+    `mirror.stores.containerd.pins.FRESH_S`. 100 turns this limit off.
     """
 
 
@@ -230,9 +231,11 @@ class ContainerdStore:
 
         `listed` is the size according to a manifest, or None.
 
-        - If the correct size is known, for example from containerd's record, a file of another size is withdrawn.
+        - If the correct size is known, for example from containerd's record, a file of another size is damaged. It is
+          no longer served or advertised (`withdraw`).
         - Otherwise the file is suspect if it differs from `listed`, or if it is empty and the digest says that it is
-          not. A manifest can be wrong, so such a file is only hashed in the background.
+          not. This request fails too. But a manifest can be wrong, so the file is withdrawn only if hashing it in the
+          background shows damage (`doubt`).
         """
         known = self._content.sizes.get(digest) or await self._committed_size(digest)
         if known is not None:
