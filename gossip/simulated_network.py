@@ -71,7 +71,8 @@ class Machine:
     - `replica`: the running process, or None.
     - `life`: a number that identifies the process. It changes whenever a process starts or ends.
     - `listens_to`: the publish port of each neighbour.
-    - `awaits`: the tracked changes that have not arrived here yet.
+    - `stalled_until`: the simulated time until which the process is paused.
+    - `awaits`: the tracked changes (`Change`) that have not arrived here yet, by owner, epoch and version.
     - `turn_s`: the length of one iteration of a busy event loop, which delays all work to the next iteration. It is 0
       for an idle loop.
     """
@@ -221,7 +222,8 @@ class Network(ABC):
         if receiver.life != life or receiver.replica is None:
             return
         if self.now < receiver.stalled_until:
-            # Deliver it just after the disconnects that also waited. On real sockets those arrive by another path.
+            # Deliver it just after the pause, so that the disconnects that also waited for its end come first. On real
+            # sockets, disconnects arrive by another path than messages.
             self.at(nextafter(receiver.stalled_until, inf), partial(self._deliver, in_flight, receiver, life))
             return
         receiver.messages_in += 1
@@ -237,6 +239,7 @@ class Network(ABC):
             self._arrive(receiver, receiver.replica)
 
     def _arrive(self, host: Machine, replica: Replica) -> None:
+        """Record the latency of each tracked change that has now reached this replica."""
         for key, change in list(host.awaits.items()):
             if replica.set.at(key[0]) >= key[1:]:
                 del host.awaits[key]

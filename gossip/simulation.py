@@ -56,7 +56,7 @@ CHECK_EVERY: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A copy of a machine's memory and disk, and the reading of its clock."""
+    """A copy of a machine's memory (`replica`) and epoch file (`counter`), and the reading of its clock."""
 
     replica: Replica
     counter: int
@@ -262,7 +262,8 @@ class Simulation(Network):
         host.stood = current
         self._history.setdefault((host.name, *current), replica.set.elements(host.name))
         if before is not None and before[0] != current[0]:
-            # An epoch that starts on a running node keeps the previous base, and other replicas may have only that.
+            # The running node has begun a new epoch, which starts with the same keys as the previous one (the *base*).
+            # Other replicas may hold just that base under the new epoch, so the history needs that version too.
             size = replica.set.head().base_count
             if (base := self._history.get((host.name, before[0], size))) is not None:
                 self._history.setdefault((host.name, current[0], size), base)
@@ -286,6 +287,7 @@ class Simulation(Network):
     def create(self, config: Config, counter: int, rng: random.Random) -> Replica:
         """Create the replica for a starting node."""
         ended, keys = self.hosts[config.name].saved
+        # The saved keys are valid only if they are from the end of the latest epoch, which a crash prevents.
         former = keys if ended == counter else ()
         replica = Replica(config, counter=counter, rng=rng, counters=Counters(), former=former)
         if former:  # the epoch starts with these keys, in a state that `_record_version` never sees
@@ -304,9 +306,9 @@ class Simulation(Network):
 
     def _reconnect_subscribers(self, host: Machine) -> None:
         """Schedule the reconnects of the subscribers to a machine's publish port."""
-        for (_, dialled), listener in self._listeners.get(host.port, {}).items():
+        for (_, expected_name), listener in self._listeners.get(host.port, {}).items():
             due = self.now + CONNECT_S + self.dice.uniform(0, RECONNECT_S_MAX)
-            self.at(due, partial(self._connected, listener, listener.life, dialled))
+            self.at(due, partial(self._connected, listener, listener.life, expected_name))
 
     def act(self, host: Machine, outputs: Sequence[Output], asker: tuple[Machine, int] | None = None) -> None:
         """Carry out a replica's outputs and set its timer. `asker` is the machine and process that replies go to."""
@@ -366,8 +368,8 @@ class Simulation(Network):
         if lose_epoch:
             host.counter = 0
         if not silently:
-            for (_, dialled), listener in self._listeners.get(host.port, {}).items():
-                self.at(self.now + CONNECT_S, partial(self._disconnected, listener, listener.life, dialled))
+            for (_, expected_name), listener in self._listeners.get(host.port, {}).items():
+                self.at(self.now + CONNECT_S, partial(self._disconnected, listener, listener.life, expected_name))
 
     def _link(self, host: Machine, to: Member) -> None:
         before = host.listens_to.get(to.name)
@@ -417,9 +419,9 @@ class Simulation(Network):
             self.dispatch(host, sender, message, reached)
 
     def _seek(self, host: Machine, life: int, *, first: bool = True) -> None:
-        """Contact all seeds while a node has no members, and one seed periodically afterwards.
+        """Send `Join` to all seeds if a node knows no other member, and otherwise to one. Schedule the next attempt.
 
-        If `first` is false, this call only schedules the next attempt.
+        If `first` is false, this call sends nothing and only schedules the next attempt.
         """
         if host.life != life or host.replica is None:
             return

@@ -3,9 +3,9 @@
 A channel can send, connect and close as soon as it is created. aiozmq needs one loop iteration to create its transport,
 and messages sent before that are queued here.
 
-A channel handles the queued messages in a batch, and starts no further message after `TURN_S`. It pauses aiozmq's
-reading during the batch. Otherwise the work per loop iteration would grow exponentially, because each reply makes
-aiozmq schedule two more reads.
+A channel handles the incoming messages that wait in its socket in a batch, and starts no further message after
+`TURN_S`. It pauses aiozmq's reading during the batch. Otherwise the work per loop iteration would grow exponentially,
+because each reply makes aiozmq schedule two more reads.
 
 Closing a channel discards the messages that libzmq has not accepted yet. Channels close with aiozmq's `abort`, because
 its `close` leaves the descriptor of a paused transport in the selector.
@@ -51,11 +51,12 @@ def _ignore(_frames: Frames) -> None:
 class Channel:
     """One ZeroMQ socket on the event loop. The channel is also the protocol object that aiozmq calls.
 
-    - `registry`: the transport's set of channels. A channel removes itself from the set when it has closed.
+    - `registry`: the set of all channels of the node. A channel removes itself from the set when it has closed.
     - `receive`: called with the frames of each incoming message.
-    - `used_at`: when the transport last used this channel, for closing idle ones.
+    - `used_at`: when this channel was last used for a request, so that idle ones can be closed.
     - `waiting`: the messages that were sent before the channel was open.
-    - `waiting_since`: when `stuck` first found messages in aiozmq's write buffer, or None.
+    - `waiting_since`: when `stuck` first found messages in aiozmq's write buffer, or None. It is not about `waiting`.
+    - `transport`: aiozmq's transport for the socket, or None until the channel is open.
     - `monitor`: the channel that receives this socket's connection events.
     """
 
@@ -108,7 +109,7 @@ class Channel:
         self.send(frames)
 
     def stuck(self, now: float) -> bool:
-        """Return whether buffered messages have waited for longer than `STUCK_S`."""
+        """Return whether aiozmq's write buffer has had messages at every call for longer than `STUCK_S`."""
         if self.transport is None or not self.transport.get_write_buffer_size():
             self.waiting_since = None
             return False

@@ -159,8 +159,10 @@ class Transport:
     """The sockets of one node.
 
     `curve_keys` has a key pair for each cluster secret, the current one first. An empty list turns security off. The
-    node listens with the current pair, and accepts clients that use any pair. As a client, the node uses the same pair
-    as the server, if it has that pair, because the server may know no other.
+    node listens with the current pair, and accepts clients that use any pair.
+
+    While the secret is rotated, another node may know only the pair with which it listens. So as a client, this node
+    uses the server's pair if it has that pair, and otherwise the current one.
     """
 
     def __init__(self, handler: Handler, curve_keys: Sequence[CurveKeys] = ()) -> None:
@@ -244,9 +246,9 @@ class Transport:
         kind, options = (zmq.SUB, _SUBSCRIBE) if publishes else (zmq.DEALER, _DEALER)
         channel = self._channel(self._client(kind, options, address.server_key))
         # A disconnect does not end the test, because libzmq reconnects and a later handshake may succeed.
-        found, accepted = [Knock.UNANSWERED], asyncio.Event()
+        outcomes, accepted = [Knock.UNANSWERED], asyncio.Event()
         handlers: dict[int, Event] = {
-            zmq.EVENT_DISCONNECTED: lambda _: found.append(Knock.REFUSED),
+            zmq.EVENT_DISCONNECTED: lambda _: outcomes.append(Knock.REFUSED),
             zmq.EVENT_HANDSHAKE_SUCCEEDED: lambda _: accepted.set(),
         }
         try:
@@ -256,7 +258,7 @@ class Transport:
                 channel.connect(address.host, address.port)
                 await accepted.wait()
         except TimeoutError:
-            return found[-1]
+            return outcomes[-1]
         finally:
             channel.close()
         return Knock.LET_IN

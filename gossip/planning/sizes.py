@@ -1,4 +1,8 @@
-"""Measures message sizes for the reduced model, by encoding an example of each message."""
+"""Measures message sizes, by encoding an example of each message.
+
+`gossip.planning.reduced`, the simplified model of large clusters, builds no messages, and counts their bytes with these
+sizes.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ class Sizes:
         self._version = self._of(Versions((), (version,))) - self._versions
 
     def news(self, additions: int, claims: int) -> int:
-        """Return the size of a publication with these numbers of additions and claims."""
+        """Return the size of a publication with these numbers of added keys and of claims."""
         size = self._deltas + additions * self._delta if additions else 0
         return size + (self._members + claims * self._claim if claims else 0)
 

@@ -58,7 +58,10 @@ class SaveEpoch:
 
 @dataclass(frozen=True, slots=True)
 class SaveKeys:
-    """Try to store the keys with which this node ends the epoch `counter`. The other replicas hold the same keys."""
+    """Try to store the keys with which this node ends the epoch `counter`.
+
+    The other replicas hold the same keys, so after a restart this node only has to send the changes.
+    """
 
     counter: int
     keys: tuple[bytes, ...]

@@ -1,11 +1,13 @@
 """Transfers the records, deltas and snapshots that a replica lacks, as a series of small `Part` messages.
 
+A *delta* has the changes to one owner's set since a version, and a *snapshot* has the whole set.
+
 Members mostly hold the same keys, so a transfer sends each key once and then refers to it by number. A million (key,
 holder) pairs over 20,000 keys take about 4 MB instead of 36 MB. Building or applying a part takes at most a few
 milliseconds, and the receiver requests each part with `More`, so neither event loop is blocked for longer.
 
-A snapshot is sent as one or more `Piece`s. The receiver collects them in a *staged* cell, which queries do not see
-until it is complete.
+A snapshot is cut into one or more `Piece`s, which the parts carry. The receiver collects them in a *staged* cell, which
+queries do not see until it is complete.
 
 The size of a part is measured in units of *work*. One unit is the time to process one key of a snapshot.
 """
@@ -42,7 +44,7 @@ DELTA_WORK: Final = 4
 PIECE_WORK: Final = 4
 """The work of one piece of a snapshot, without its keys."""
 LIVE_PER_WORK: Final = 8
-"""The number of a delta's live or removed sequence numbers that make one unit of work."""
+"""How many sequence numbers make one unit of work. A delta lists the numbers of its removed or remaining keys."""
 PIECE_PAIRS_MAX: Final = PART_WORK_MAX - PIECE_WORK
 """The maximum number of keys in one piece, so that the piece fits into one part."""
 KEYS_PER_TRANSFER_MAX: Final = 1 << 24
@@ -65,7 +67,10 @@ class _PartBuilder:
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """Consecutive elements of a snapshot. `head` is its owner, epoch and version."""
+    """Consecutive keys of a snapshot, with their sequence numbers. A run becomes one `Piece`.
+
+    `head` is the snapshot's owner, epoch and version. `last` marks the snapshot's final run.
+    """
 
     head: tuple[str, Epoch, int]
     last: bool
@@ -121,6 +126,7 @@ def _contents(
         cell = held.cells.get(owner)
         if cell is None or (epoch, after) >= (cell.epoch, cell.version):
             continue
+        # The receiver has an earlier version of this epoch, so a delta may do. Otherwise it gets a snapshot.
         if epoch == cell.epoch and after:
             delta = held.diff(owner, epoch, after)
             assert delta is not None
@@ -168,9 +174,10 @@ class Incoming:
         self._cell: Cell | None = None
 
     def take(self, part: Part) -> list[tuple[str, Cell]] | None:
-        """Apply a part, and return the cells that it completes. The caller must install or abandon them.
+        """Add a part's pieces to their staged cells. Return the cells that are now complete, each with its owner.
 
-        Return None if the part is out of sequence or inconsistent, which makes the rest of the transfer useless.
+        The caller must install or abandon those cells, and apply the part's records and deltas itself. Return None if
+        the part is out of sequence or inconsistent, which makes the rest of the transfer useless.
         """
         self._number += 1
         self._keys += part.keys
@@ -200,6 +207,7 @@ class Incoming:
         return self._cell if same else None
 
     def _fill(self, cell: Cell, piece: Piece) -> bool:
+        """Append a piece's keys to a staged cell. Return False if the piece is invalid or the set grows too large."""
         if cell.sequences and piece.sequences and piece.sequences[0] <= cell.sequences[-1]:
             return False
         if len(cell.sequences) + len(piece.sequences) > KEYS_PER_OWNER_MAX:

@@ -1,8 +1,10 @@
 """Turns changes of the membership into events for one consumer, in bounded memory.
 
 The queue keeps a *view*: the member list that the consumer will have after all queued events. An event is a difference
-between the view and the membership. When the queue is full, it only counts further changes. Once the consumer has
-emptied the queue, the consumer gets `Missed`, and then the differences for all members. The initial events are produced
+between the view and the membership.
+
+When the queue is full, it only counts further changes. Once the consumer has emptied the queue, it gets `Missed` with
+that count, and then one or two events for each member in which the view is out of date. The initial events are produced
 in the same way, from an empty view.
 
 Invariant: when `pop` returns None, applying all events so far gives exactly the visible members.
@@ -52,6 +54,7 @@ class EventQueue:
         """Queue the events for these changed members, or count the changes if the queue is full."""
         for name in names:
             if self._missed or len(self._events) - self._catching_up >= self._limit:
+                # A member that is hidden both in the view and now would cause no event, so it is not counted.
                 self._missed += name in self._view or self._is_visible(name)
             else:
                 self._compare(name)
@@ -78,18 +81,18 @@ class EventQueue:
 
     def _compare(self, name: str) -> None:
         """Queue the events that bring the consumer's view of one member up to date."""
-        other, before = self._membership.others.get(name), self._view.get(name)
+        other, in_view = self._membership.others.get(name), self._view.get(name)
         if other is None or other.visibility is Visibility.HIDDEN:
-            if before is not None:
+            if in_view is not None:
                 del self._view[name]
-                member = before[0] if other is None else other.member
+                member = in_view[0] if other is None else other.member
                 self._events.append(Left(member) if member.status is Status.LEFT else Failed(member))
             return
         member, visibility = self._view[name] = other.member, other.visibility
-        if before is None:
+        if in_view is None:
             self._events.append(Joined(member))
-            before = member, Visibility.NORMAL
-        if visibility is not before[1]:
+            in_view = member, Visibility.NORMAL
+        if visibility is not in_view[1]:
             self._events.append(Suspected(member) if visibility is Visibility.LAST else Recovered(member))
-        elif member != before[0]:
+        elif member != in_view[0]:
             self._events.append(Updated(member))

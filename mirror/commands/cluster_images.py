@@ -15,6 +15,7 @@ def cluster_image_lines(view: Mapping[str, Any]) -> Iterator[str]:
     if not view["images"]:
         yield "no node has pulled an image by tag yet"
         return
+    # A space after a heading aligns its column to the right.
     yield from table_lines(("NAME", "DIGEST", "SIZE ", "NODES ", "ZONES ", "HERE"), list(map(_row, view["images"])))
     if view["left_out"]:
         yield f"{view['left_out']:,} more images are not listed; `skvaller find` searches by a part of the name."

@@ -1,11 +1,14 @@
 """Checks an update before this node announces it, because other nodes will download and unpack its image.
 
+An *update* says that containers are changing from one image to another. It is *confirmed* once a node has replaced the
+old image. There are two checks of the new image:
+
 - **The runtime has stored the image's manifest.** containerd fetches the manifest only after its image verifiers have
   accepted the image. A confirmed update skips this check, because a container already runs the image.
-- **The registry has the image in that repository.** Nodes serve a digest under any name, so a pod could otherwise pass
-  off its own image as a new version of another one. A tag needs no check, because the registry has resolved it. A
-  digest is requested from the registry with the pod's own Authorization header, unless it was announced or checked
-  before.
+- **The registry has the image in the repository that the pod names.** Nodes serve a digest under any name, so a pod
+  could otherwise pass off its own image as a new version of another one. A tag needs no check, because the registry has
+  resolved it. A digest is requested from the registry with the pod's own Authorization header, unless it was announced
+  or checked before.
 """
 
 from __future__ import annotations

@@ -39,8 +39,8 @@ log = logging.getLogger("mirror.admission")
 class Admission:
     """Wraps a `Source` (`pull`) and a `Lists` (`lists`), and passes on only the requests that the policy allows.
 
-    After `resolve` has resolved a tag, `named` is called with a request for the resulting manifest. It is not called
-    for a protected registry.
+    `Lists` serves the lists of tags and referrers. `named` is an optional callback, which the agent does not use. After
+    `resolve` has resolved a tag of an unprotected registry, `named` gets a request for the resulting manifest.
     """
 
     def __init__(

@@ -75,10 +75,12 @@ log = logging.getLogger("mirror.pull")
 class Pull:
     """A `Source` that combines the `store`, the `peers`, the `herd` and `upstream`, as the module's table says.
 
+    - `quarantine` tracks which blobs are in doubt, and which nodes sent their bytes.
     - `verify_all` makes the agent also hash the blobs that the runtime verifies anyway.
-    - `relayed` is called for a blob in doubt. It asks the nodes that passed the blob on where they got its bytes.
+    - `relayed` is called for a blob in doubt. It asks the nodes that passed the blob on where they got its bytes, and
+      returns those *origins* and whether the list is complete.
     - `audit` is called for a blob in doubt, and starts to verify the copies from which those bytes came.
-    - `holds`, `check` and `in_step` are passed to `ReadAhead`.
+    - `holds`, `check` and `in_step` are passed to `ReadAhead`, which starts downloads before the runtime requests them.
     """
 
     def __init__(
@@ -106,6 +108,7 @@ class Pull:
         self._upstream = upstream
         self._herd = herd
         self._holders = Holders(herd, peers)
+        # `_alone` serves the responses that are not part of a transfer, so no other node can follow them.
         self._alone = Unshared(herd)
         self._shared = SharedSource(transfers, herd, self._alone)
         self._store_fallback = _StoreFallback(self._alone)
@@ -149,7 +152,8 @@ class Pull:
             return stored
         request = self._ahead.sizes.expected(request)
         self._ahead.asked(request)
-        # Clients such as podman keep their images elsewhere, so this node's store never shows their commits.
+        # Clients such as podman (`all_or_nothing`) keep their images outside this node's store. The agent cannot see
+        # whether they committed a blob, so their requests never put one in doubt.
         commit_is_visible = not request.all_or_nothing
         from_start = request.range is None or request.range.first == 0
         doubted = commit_is_visible and self._quarantine.doubted(request.digest, from_start=from_start)
@@ -178,9 +182,11 @@ class Pull:
     at_hand = released.Method("cached_objects.pull_at_hand")
 
     def _is_shared(self, request: Request) -> bool:
+        """Whether a transfer is needed whatever the object's size: the store saves it, or other nodes may follow."""
         return self._store.keeps or self._herd.has_few_holders(request)
 
     async def _transfer(self, request: Request) -> Content:
+        """Open a transfer. If enough nodes have the object and the store does not save it, try a holder first."""
         if self._is_shared(request):
             return await self._shared.open(request)
         holder, alone = FirstOf([self._holders, self._herd]), FirstOf([self._holders, self._alone])
@@ -250,7 +256,7 @@ class _StoreFallback:
 
 
 class _Delivery(ObservedBody):
-    """The body of a large blob. It reports to the quarantine what the runtime received, and from which origins."""
+    """The body of a large blob. It reports to the quarantine what the runtime received, and which nodes sent it."""
 
     def __init__(self, content: Content, quarantine: Quarantine, *, verified: bool) -> None:
         super().__init__(content.body)

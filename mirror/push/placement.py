@@ -1,21 +1,28 @@
 """Decides which nodes hold a pushed image, and when a push is confirmed. Nothing here does I/O.
 
-No node coordinates the others. Every node computes the same result from the gossiped reports, and does only its own
-part. Up to `COPIES` nodes are *chosen* for an image, one at a time, by these preferences in order:
+Nodes gossip *reports* about themselves, which `mirror.push.catalog` collects. These terms come from there:
+
+- A *record* maps an image's name to a digest. The newest record of a name is its *winner*.
+- An *offer* is the record of a push that is still in progress.
+- A node *keeps copies* if it reports that it accepts copies of pushed images. A drained node, for example, does not.
+- A node *declines* an image if it reports that it could not make a copy.
+
+No node coordinates the others. Every node computes the same result from the reports, and does only its own part. Up to
+`COPIES` of the nodes that keep copies are *chosen* for an image, one at a time, by these preferences in order:
 
 1. A node in a zone that has no chosen node yet.
 2. A node that already has the image. A holder that has requested a move (`mirror.push.balancer`) comes last instead.
-3. A node that is less full.
-4. The node with the highest rendezvous hash of node and repository.
+3. A node that is less full. This applies only to nodes that lack the image.
+4. The node with the highest *hash*, which is a rendezvous hash of node and repository.
 
 A node that has declined the image is skipped.
 
-Preference 2 leaves copies where they are. While its holder keeps copies, a copy moves only to reach a new zone or on
-the holder's request. Preference 3 compares fullness in coarse steps, so that preference 4 usually decides. The images
-of a repository, which share layers, are therefore mostly on the same nodes.
+Preference 2 leaves copies where they are. As long as a holder keeps copies, its copy moves only to reach a new zone or
+on its request. Preference 3 compares fullness in coarse steps, so that preference 4 usually decides. The images of a
+repository, which share layers, are therefore mostly on the same nodes.
 
 A copy on a node that is not chosen is *spare*. Gossip takes time, so two nodes can disagree about which copy is spare.
-Three rules keep the nodes from dropping all copies between them:
+Three rules keep them from both dropping theirs:
 
 - A node that keeps copies drops a spare one only when it sees three chosen nodes that have the image.
 - The holder with the highest hash always finds itself chosen, whichever other holders it sees. So it keeps its copy.
@@ -120,8 +127,8 @@ class Placement:
             return max(usable, key=preference, default=None)
 
         while len(chosen) < COPIES:
-            new = self._zones - {self._nodes[name] for name in chosen}
-            name = (best(staying, new) or best(self._nodes, new)) if new else None
+            new_zones = self._zones - {self._nodes[name] for name in chosen}
+            name = (best(staying, new_zones) or best(self._nodes, new_zones)) if new_zones else None
             name = name or best(staying, self._zones) or best(self._nodes, self._zones)
             if name is None:
                 break
@@ -140,8 +147,8 @@ class Placement:
         holders = self.keepers(record)
         if len(holders) < min(CONFIRMED_COPIES, self.copies_wanted):
             return False
-        possible = {self._nodes[name] for name in self.chosen(record)}
-        return len({self._nodes[name] for name in holders}) >= min(CONFIRMED_COPIES, len(possible))
+        chosen_zones = {self._nodes[name] for name in self.chosen(record)}
+        return len({self._nodes[name] for name in holders}) >= min(CONFIRMED_COPIES, len(chosen_zones))
 
     def is_stale_anywhere(self, name: Name) -> bool:
         """Whether a member that is up still holds a superseded record of the name."""
@@ -152,17 +159,19 @@ class Placement:
         return me in self._nodes and me in self.chosen(record, retrying=me)
 
     def is_offered_to(self, me: str, offer: Record) -> bool:
-        """Whether `me` should copy an offer, because another running member makes the offer and `me` is chosen
-        for it.
-        """
+        """Whether `me` should copy the blobs of an offer: another member that is up makes it, and `me` is chosen."""
         offering = self.catalog.copies(offer).offering
         return any(name != me and name in self._up for name in offering) and self.should_take(me, offer)
 
     def should_drop(self, me: str, record: Record, *, empties: bool) -> bool:
         """Whether the member `me` should delete its copy.
 
-        `empties` means that `me` has stopped keeping copies (`Handover.empties`). It then does not wait for `COPIES`
-        other copies. It is enough that all chosen members have the image, and that `is_confirmed` is true.
+        A copy of a replaced record is deleted once enough members have the winner. A spare copy of the winner is
+        deleted once `COPIES` chosen members have the image.
+
+        A member that no longer keeps copies deletes its spare ones only if `empties` is true (`Handover.empties`). It
+        does not wait for `COPIES` other copies. It is enough that all chosen members have the image, and that
+        `is_confirmed` is true.
         """
         winner = self.catalog.winners.get(record.name, record)
         if self.catalog.is_forgotten(winner):
@@ -173,6 +182,7 @@ class Placement:
         chosen = self.chosen(record)
         if me in chosen or not self.is_settled(record):
             return False
+        # Agents of 0.2.0 delete an image by their own clock when it expires, so do not rely on their copies.
         if record.expires_at and record.digest and not all(self._has(name, KEEPS_USED) for name in chosen):
             return False
         return len(chosen) == COPIES if me in self._nodes else empties and self.is_confirmed(record)
@@ -187,7 +197,8 @@ class Placement:
     def votes(self, me: str, record: Record) -> bool:
         """Whether `me` votes on the expiry of an image.
 
-        The holders vote. If fewer than two holders run a release with the `COLLECTS` feature, all members vote.
+        The holders vote. Older releases, which lack the `COLLECTS` feature, cannot be relied on to vote. So if fewer
+        than two holders have that feature, all members vote.
         """
         holders = self.holders(record)
         return me in holders or sum(self._has(name, COLLECTS) for name in holders) < CONFIRMED_COPIES

@@ -37,7 +37,9 @@ CONTAINERD_NAME: Final = "io.containerd.image.name"
 LEARNED_AT: Final = "io.skvaller.learned-at"
 """The annotation for when the agent learned a tag, in seconds of Unix time. It also marks the agent's own entries."""
 NOTES: Final = "io.skvaller.tags."
-"""The prefix of the annotations that hold notes (`mirror.stores.notes`). The image's digest completes the name."""
+"""The prefix of the annotations that hold *notes*: lines of text that the agent keeps with an image
+(`mirror.stores.notes`). The image's digest completes the annotation's name.
+"""
 
 
 class BrokenIndexError(ValueError):
@@ -75,7 +77,9 @@ class LayoutIndex:
 
     @cached_property
     def tags(self) -> Mapping[TagName, TagRecord]:
-        """The digest and time of each entry that has a full image name. Other entries are served only by digest."""
+        """The digest of each entry that has a full image name, and when the agent learned it (0 if another program
+        wrote the entry). Entries without such a name are served only by digest.
+        """
         found: dict[TagName, TagRecord] = {}
         for entry in self.document["manifests"]:
             name, digest = _name_of(entry), _digest_of(entry)
@@ -133,8 +137,10 @@ class LayoutIndex:
             "size": descriptor.size,
         }
         kept.append({**entry, **described, "annotations": annotations})
-        ours = [(learned, position) for position, old in enumerate(kept) if (learned := _learned_at(old)) is not None]
-        surplus = {position for _, position in sorted(ours)[: max(0, len(ours) - TAGS_MAX)]}
+        written_by_agent = [
+            (learned, position) for position, old in enumerate(kept) if (learned := _learned_at(old)) is not None
+        ]
+        surplus = {position for _, position in sorted(written_by_agent)[: max(0, len(written_by_agent) - TAGS_MAX)]}
         return self._of([old for position, old in enumerate(kept) if position not in surplus])
 
     def without(self, digests: Collection[Digest]) -> LayoutIndex:

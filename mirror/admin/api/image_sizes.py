@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Source
 
 IMAGES_ASKED_MAX: Final = 32
-"""The maximum number of digests in one request. The limit ensures that they fit into the HTTP request line."""
+"""The maximum number of digests in one request, so that they fit into the HTTP request line. Further ones are
+ignored.
+"""
 
 
 async def image_size(store: Source, digest: Digest) -> int | None:

@@ -1,4 +1,8 @@
-"""The doctor's checks of the cluster: members, secrets, ports, links, registries, zones and clocks."""
+"""The doctor's checks of the cluster: members, secrets, ports, links, registries, zones and clocks.
+
+Each check reads the `NodeFacts` that the doctor has collected. Their `agent` is the running agent's own report, or
+None.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ CLOCK_OFFSET_S_MAX: Final = 5.0
 Clocks matter because timestamps decide which digest of a tag is the newest.
 """
 REFUSAL_S: Final = 600
-"""How long a refusal by another node counts as a problem. Later it is a hint, as its cause may be gone."""
+"""How long a refusal by another node is reported as a problem. Later it is only a hint, as its cause may be gone."""
 NAMED_MAX: Final = 5
 """The maximum number of nodes or zones that a finding lists by name."""
 _OUTAGE_REMEDIES: Final = {

@@ -38,7 +38,9 @@ def check_disks(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_kept_layers(agent: Mapping[str, Any]) -> Iterator[Finding]:
-    """Warn if the agent reports that this node does not keep the layers that it pulls."""
+    """Warn if this node does not keep the layers that it pulls. The remedy depends on the setting that the reason
+    names.
+    """
     if reason := agent.get("layers_not_kept"):
         if "disk_free_min" in reason:
             remedy = "Free space on that disk, or lower disk_free_min (in the chart diskFreeMin) if the kubelet allows."
@@ -95,7 +97,7 @@ def check_push_capacity(facts: NodeFacts) -> Iterator[Finding]:
             "Pushes and removals are refused.",
             "Check push_nodes and push_bytes_max, or run `skvaller drain --undo` on a drained node.",
         )
-    # `check_push_here` reports that this node is drained, so the hint needs at least one other drained node.
+    # `drained` includes this node, which `check_push_here` reports. So give the hint only if another node is drained.
     if len(drained := pushed.get("drained", ())) > bool(pushed.get("draining")):
         yield Finding(
             "push",

@@ -27,7 +27,7 @@ REMOTE_SNAPSHOTTERS: Final = {
 """The snapshotters that download layers themselves. Maps a part of the snapshotter's name to its product name."""
 
 OPT_PROGRAMS: Final = "/opt/containerd/bin"
-"""A directory that containerd adds to its PATH after it has started, so its initial environment does not show it."""
+"""A directory that containerd adds to its PATH after it has started. The environment in /proc does not show it."""
 
 
 def has_igzip(runtime_socket: Path) -> bool | None:

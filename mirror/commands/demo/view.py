@@ -58,7 +58,7 @@ class View:
         self._console.print(table)
 
     def claims(self, claims: Sequence[Claim]) -> None:
-        """Print each claim, and whether it was true."""
+        """Print each statement that the demo has checked, and whether it was true."""
         for claim in claims:
             self.say(f"{'yes' if claim.held else 'NO ':3}  {claim.text}")
 

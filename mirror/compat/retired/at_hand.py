@@ -80,8 +80,8 @@ class AtHand:
 
     - `find` opens a cached object without blocking, or returns None (`PromptSource.at_hand`).
     - `source` supplies the rest of an object if its file cannot be read to the end.
-    - `admits` takes the partial ASGI scope and the URL. It returns whether the listener's middleware would accept the
-      request.
+    - `admits` takes the partial ASGI scope, which has only the headers and the client, and the URL. It returns whether
+      the listener's middleware would accept the request.
     - `tells` returns extra response headers.
     """
 

@@ -1,6 +1,7 @@
-"""Released methods of the containerd store that freed the space of pinned layers. The agent no longer calls them.
+"""Methods of earlier releases that freed the space of pinned layers. The agent no longer calls them.
 
-`mirror.compat.released.Method` attaches each function to the class of its `self`.
+A *pin* keeps containerd from deleting a layer. `mirror.compat.released.Method` attaches each function here to the class
+of its `self`.
 """
 
 from __future__ import annotations

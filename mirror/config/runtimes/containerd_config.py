@@ -136,17 +136,17 @@ def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effe
     disabled: list[str] = []
     for _, document in documents:
         disabled += document.get("disabled_plugins") or ()
-        own = _migrated(document, version) if is_containerd_2 else dict(document.get("plugins") or {})
-        plugins = _merged(plugins, own) if is_containerd_2 else plugins | own
+        file_plugins = _migrated(document, version) if is_containerd_2 else dict(document.get("plugins") or {})
+        plugins = _merged(plugins, file_plugins) if is_containerd_2 else plugins | file_plugins
     file_version = int(documents[0][1].get("version") or 1) if documents else 1
     table = IMAGES if is_containerd_2 else OLDER if file_version >= 2 else OLDEST
     cri = plugins.get(table) or {}
     containerd_table = cri if is_containerd_2 else cri.get("containerd") or {}
     registry = cri.get("registry") or {}
-    written = str(registry.get("config_path") or "")
+    configured_path = str(registry.get("config_path") or "")
     has_mirrors = bool(registry.get("mirrors"))
-    is_default = not written and version >= (2, 2) and not has_mirrors
-    paths = DEFAULT_CONFIG_PATH if is_default else written
+    is_default = not configured_path and version >= (2, 2) and not has_mirrors
+    paths = DEFAULT_CONFIG_PATH if is_default else configured_path
     return Effective(
         config_path=tuple(Path(path) for path in paths.split(":") if path),
         is_default=is_default,
@@ -201,6 +201,7 @@ def _migrated(document: Table, version: Version) -> dict[str, Any]:
     return plugins
 
 
+# The settings that a migration copies: always, and only if the older table has `runtimes`.
 _MOVED: Final = ("registry", "max_concurrent_downloads", "image_pull_with_sync_fs")
 _MOVED_WITH_RUNTIMES: Final = ("discard_unpacked_layers", "disable_snapshot_annotations", "snapshotter")
 
@@ -231,6 +232,7 @@ def _pulls_itself(images: Table) -> bool:
 
 
 def _snapshotters(images: Table, *with_runtimes: Table) -> tuple[str, ...]:
+    """The snapshotters that `images` sets, and those of the runtime handlers in the tables `with_runtimes`."""
     handlers = list((images.get("runtime_platforms") or {}).values())
     for plugin in with_runtimes:
         handlers += ((plugin.get("containerd") or {}).get("runtimes") or {}).values()

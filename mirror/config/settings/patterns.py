@@ -55,7 +55,11 @@ def hiding_image_pattern(pattern: str, earlier: Iterable[str]) -> str | None:
 
 
 def _includes(wide: str, narrow: str) -> bool:
-    """Whether `wide` certainly matches everything that `narrow` matches."""
+    """Whether `wide` certainly matches everything that `narrow` matches.
+
+    The test matches the text of `narrow` against `wide`. That is wrong for brackets, and where a `?` could match a `*`:
+    `a?` matches the text `a*`, but not all that `a*` matches. In those cases, only `*` and the same pattern count.
+    """
     if "[" in wide + narrow or ("?" in wide and "*" in narrow):
         return wide in {narrow, "*"}
     return fnmatchcase(narrow, wide)

@@ -1,5 +1,5 @@
 """Limits how many requests may wait on one listener, so that requests for a hanging registry do not use all its
-connections.
+connections. A request *waits* until its response begins.
 
 At the limit, one request is *evicted*: the oldest of those for the registry that has the most waiting requests. It gets
 a 503, and its runtime then contacts that registry directly.

@@ -53,9 +53,7 @@ def configure_logs(level: str, form: str) -> None:
 
 
 def _is_not_cancellation(record: logging.LogRecord) -> bool:
-    """Filter out the tracebacks of cancelled responses. When `grace_s` runs out, uvicorn logs their number and would
-    add a traceback for each.
-    """
+    """Filter out the tracebacks of responses that are cancelled at shutdown. uvicorn already logs their number."""
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
@@ -85,8 +83,9 @@ class BatchingHandler(logging.StreamHandler[TextIO]):
         self._records: list[logging.LogRecord] = []
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Handle a record. As a shortcut, add a response's record directly to a batch that has begun, without running
-        the filters.
+        """Handle a record. If a batch has begun and is not full, a response's record joins it directly.
+
+        That shortcut skips the filters.
         """
         if type(record) is ResponseLogRecord and self.lock is not None:
             with self.lock:
@@ -196,6 +195,8 @@ class RateLimit(logging.Filter):
 
 
 class _Kind:
+    """The number of warnings with one logger and format string, in the period that began at `since`."""
+
     def __init__(self, since: float) -> None:
         self.since = since
         self.count = 0

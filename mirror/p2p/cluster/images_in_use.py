@@ -42,11 +42,11 @@ class ClusterUses:
     def say(self, *words: UseFlag) -> None:
         """Set this node's flags to `words`, and withdraw the other flags. `UseFlag.TOLD` is left to `tell`."""
         flags = frozenset(words)
-        for word in UseFlag:
-            if word is not UseFlag.TOLD and word in flags - self._flags:
-                self._node.add(word.value)
-            elif word is not UseFlag.TOLD and word in self._flags - flags:
-                self._node.remove(word.value)
+        for flag in UseFlag:
+            if flag is not UseFlag.TOLD and flag in flags - self._flags:
+                self._node.add(flag.value)
+            elif flag is not UseFlag.TOLD and flag in self._flags - flags:
+                self._node.remove(flag.value)
         self._flags = flags
 
     def tell(self, uses: Collection[Use] | None) -> None:

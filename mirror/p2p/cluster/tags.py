@@ -1,9 +1,12 @@
 """Shares facts about tags, and the cluster-wide kill switch, through gossip.
 
-This module reads all facts about a tag and applies the rule in `mirror.p2p.cluster.tag_precedence`. It also publishes
-the facts that only a running agent knows. A *verification* says that the registry has just returned a digest for a tag.
-An *invalidation* says that earlier verifications of the tag must not be trusted. `mirror.p2p.cluster.tag_notes` saves
-these facts to disk.
+A *fact* says which digest a tag had at some time, and how a node learned that. Each fact is a gossip key, and the keys
+about one tag form a *group*, named `registry/repository:tag`. This module reads them, and
+`mirror.p2p.cluster.tag_precedence` picks the tag's *last known* digest from them.
+
+This module also publishes the facts that only a running agent knows. A *verification* says that the registry has just
+returned a digest for a tag. An *invalidation* says that earlier verifications of the tag must not be trusted.
+`mirror.p2p.cluster.tag_notes` saves these facts to disk.
 
 Every node advertises the latest state of the switch, so that the state outlives the node that set it.
 
@@ -61,6 +64,7 @@ class ClusterTags:
         self._platform = platform
         self._published: dict[tuple[TagFact, bytes], TagKey] = {}  # oldest first
         self._switch: SwitchKey | None = None
+        # The cached state of the switch, and the value of `Node.group_changes` at which it was read.
         self._mirroring, self._seen = True, -1
 
     def known(self, repository: Repository, tag: Tag, now: float) -> TagStatus:
@@ -83,10 +87,12 @@ class ClusterTags:
         return tags
 
     def pulled_directly(self, registry: str, failing_s: float | None, now: float) -> bool:
-        """Whether a runtime pulled directly from a registry while the agents got no answer from that registry.
+        """Whether a runtime pulled from a registry without its agent, while the agents got no answer from that
+        registry.
 
-        `failing_s` is how long this agent has had no answer, or None if it never had one. With None, any pull after the
-        last answer to any agent counts. At most `GROUPS_MAX` tags are examined.
+        `failing_s` is how long this agent has had no answer, and only pulls in that time count. It is None if this
+        agent never had an answer. The pulls since the registry last answered any agent count then. At most `GROUPS_MAX`
+        tags are examined.
         """
         prefix = f"{registry}/".encode()
         groups = islice((each for each in self._node.groups() if each.startswith(prefix)), GROUPS_MAX)
@@ -101,13 +107,13 @@ class ClusterTags:
         found: list[tuple[int, Verified]] = []
         for group in islice(self._node.groups(), GROUPS_MAX):
             for key in self._node.keys_in_group(group):
-                element = TagKey.parse(key)
-                if element is None or element.word is not TagFact.VERIFIED or element.digest is None:
+                tag_key = TagKey.parse(key)
+                if tag_key is None or tag_key.word is not TagFact.VERIFIED or tag_key.digest is None:
                     continue
                 with suppress(InvalidReferenceError, UnicodeDecodeError):
                     name = parse_image_name(group.decode())
                     found += [
-                        (element.at, Verified(member.name, name[0], name[1], element.digest))
+                        (tag_key.at, Verified(member.name, name[0], name[1], tag_key.digest))
                         for member in self._node.holders(key, 1)
                         if isinstance(name[1], Tag)
                     ]
@@ -128,6 +134,8 @@ class ClusterTags:
 
     def invalidate(self, repository: Repository, tag: Tag, now: float) -> None:
         """Invalidate all verifications of a tag so far on all nodes, including those from a clock that is ahead."""
+        # Date the invalidation no earlier than the tag's newest answer, which may come from a clock that is ahead.
+        # An answer that is too far ahead to be believed (`is_future`) does not move the date.
         answer = self.known(repository, tag, now).answer
         at = int(now) if answer is None or answer.is_future(int(now * 1000)) else max(int(now), _seconds(answer))
         self._publish(TagKey(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
@@ -160,11 +168,11 @@ class ClusterTags:
         latest_switch = self._latest_switch()
         if latest_switch is not None and latest_switch != self._switch:
             self._adopt_switch(latest_switch)
-        for element in list(self._published.values()):
-            latest = self._known(element.group, now)
-            outdated = element.word is TagFact.VERIFIED and latest.verified != element.digest
-            if outdated or element.at <= now - VERIFIED_S_MAX:
-                self._withdraw(element)
+        for tag_key in list(self._published.values()):
+            latest = self._known(tag_key.group, now)
+            outdated = tag_key.word is TagFact.VERIFIED and latest.verified != tag_key.digest
+            if outdated or tag_key.at <= now - VERIFIED_S_MAX:
+                self._withdraw(tag_key)
 
     def facts(self, group: bytes, now: float) -> list[Fact]:
         """Return the facts that all nodes state about the tag of a group."""
@@ -176,20 +184,21 @@ class ClusterTags:
         for key in self._node.keys_in_group(group):
             if parsed := parse_fact(key):
                 facts.append(parsed[1])
-            elif (element := TagKey.parse(key)) and (
-                element.word is TagFact.STORED or now - VERIFIED_S_MAX < element.at <= now + SKEW_S_MAX
+            elif (tag_key := TagKey.parse(key)) and (
+                tag_key.word is TagFact.STORED or now - VERIFIED_S_MAX < tag_key.at <= now + SKEW_S_MAX
             ):
-                facts.append(element.fact)
-                if element.word is TagFact.VERIFIED:
-                    verified.append((element.at, element.digest))
+                facts.append(tag_key.fact)
+                if tag_key.word is TagFact.VERIFIED:
+                    verified.append((tag_key.at, tag_key.digest))
         return facts, max(verified, default=(0, None))
 
     def _known(self, group: bytes, now: float) -> TagStatus:
         (facts, (verified_at, digest)), now_ms = self._read(group, now), int(now * 1000)
-        meaning, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
-        if meaning is None or meaning.digest != digest:
+        deciding, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
+        # The newest verification counts only if the deciding fact has the same digest.
+        if deciding is None or deciding.digest != digest:
             verified_at, digest = 0, None
-        stored = meaning
+        stored = deciding
         if digest is not None:
             stored = decide([each for each in facts if each.origin is Origin.NAME], self._platform, now_ms)
         return TagStatus(
@@ -197,9 +206,9 @@ class ClusterTags:
             verified_at,
             stored.digest if stored else None,
             _seconds(invalidation) if invalidation else 0,
-            meaning,
+            deciding,
             tuple(facts),
-            recalled=pending_invalidation(facts, meaning, now_ms) is not None,
+            recalled=pending_invalidation(facts, deciding, now_ms) is not None,
         )
 
     def _latest_switch(self) -> SwitchKey | None:

@@ -1,10 +1,16 @@
 """Keeps the nodes of a chain on the same layers at the same time, in whichever order their runtimes request them.
 
 containerd 2 downloads three layers at a time, and picks different ones on each node. A node that is late for a layer
-has to get it from a node whose link is busy with the next layer, and all nodes behind it in the chain wait. So an agent
-also downloads a layer that its runtime has skipped, if a neighbour in the chain is downloading that layer now. A node
-that pulls alone downloads nothing extra. Neither does a node whose runtime requests layers in order: that node is
-merely behind, and one more download would delay all its followers.
+has to get it from a node whose link is busy with the next layer, and all nodes behind it in the chain wait.
+
+So an agent downloads an *extra* layer, which its runtime has not requested yet, if both of these hold:
+
+- The runtime has *skipped* the layer, by requesting one that comes later in the manifest.
+- A *neighbour* is downloading the layer now. Here that is a member from which this node downloads another layer of the
+  image, or to which it uploads one.
+
+A node that pulls alone therefore downloads nothing extra. Neither does a node whose runtime requests layers in order:
+that node is merely behind, and one more download would delay all its followers.
 
 The agent fetches at most two extra layers of an image, and only if the spool can hold them. It drops an extra layer if
 the runtime does not request it. With `verify = "always"`, it fetches none.
@@ -75,8 +81,11 @@ class _Image:
 class LayerOrder:
     """Starts the extra downloads. It tracks the most recent image of each repository.
 
-    - `own_part` returns what this node is doing with a layer, and `part_of` what another member is doing.
-    - `slots` is the number of upload slots. An extra layer starts only while fewer layers than that are downloading.
+    - `own_part(registry, digest)` returns this node's `Part`: whether it is downloading the layer (`taking`), from
+      which member (`giver`), and which members read it from this node (`readers`).
+    - `part_of(member, registry, digest)` requests the same from another member.
+    - `slots` is the setting `upload_slots`. An extra layer starts only while this node downloads fewer layers of the
+      image than that.
     - `chains` says whether this zone uses chains. If it does not, nothing extra is downloaded.
     """
 

@@ -1,7 +1,13 @@
 """The source that downloads a blob together with the other nodes that want it.
 
 A `Plan` decides where the bytes come from, and this module carries out its actions. It also connects the download to
-the rules for slow peers (`overtaking`) and for an agent that is short of CPU (`direct_download`).
+two other rules:
+
+- `overtaking` replaces a slow peer with a faster source.
+- `direct_download` *leaves a blob to the runtime* if the agent is short of CPU. The agent stops serving the blob, and
+  the runtime downloads it from the registry itself.
+
+A *rival* is a second leader of the same blob. A leader that is told of one can follow it instead of the registry.
 """
 
 from __future__ import annotations
@@ -49,7 +55,9 @@ PROGRESS_S: Final = 0.1
 CPU_CHECK_S: Final = 1.0
 """How often a leader that is short of CPU considers leaving the download to its runtime."""
 OVERLOADED_S: Final = 10.0
-"""The wait for peers after which an overloaded agent leaves the fallback to its runtime (see `direct_download`)."""
+"""How long an overloaded agent must have waited for peers before it leaves a blob to its runtime, instead of going to
+the registry itself without a lease.
+"""
 AVOIDING_S: Final = 5.0
 """How long a request looks for another source before it uses a holder that is known to be slow."""
 
@@ -125,9 +133,10 @@ class Herd:
         )
 
     def has_few_holders(self, request: Request) -> bool:
-        """Whether so few nodes of this zone have the object that a node should serve it while it fetches it.
+        """Whether so few nodes have the object that this node should let others follow its download.
 
-        A manifest arrives before another node could follow, so one holder is enough.
+        For a blob, that means at most half of this zone. A manifest arrives before another node could follow, so one
+        holder in any zone is enough.
         """
         holders = self._index.holders(request.digest)
         if request.kind is Kind.MANIFEST:
@@ -148,7 +157,8 @@ class Herd:
         """Open the whole object, or its rest from an offset, through a plan.
 
         Any other range needs no lease, and comes from a holder or the registry. Holders that are known to be much
-        slower than the registry are skipped at first. Raises `NotFoundError` for a blob that is left to the runtime.
+        slower than the registry are skipped for up to `AVOIDING_S`. Raises `NotFoundError` for a blob that is left to
+        the runtime.
         """
         self._direct.check(request)
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
@@ -162,7 +172,7 @@ class Herd:
         return await self._open(request, self._upstream)
 
     async def open_at_holder(self, holders: Source, request: Request) -> Content:
-        """Open the object at one of the `holders`, without a coordinator, and leave that holder if it is slow.
+        """Open the object at one of the `holders`, without a coordinator. Switch to another source if that one is slow.
 
         Raises `NotFoundError` if the registry is known to be much faster than all of them, or for a blob that is left
         to the runtime (`direct_download`).
@@ -175,7 +185,9 @@ class Herd:
         return overtaking.watch(await holders.open(request))
 
     def _slow_holders(self, request: Request) -> set[str]:
-        """The holders that were recently left for being slow, if the registry is much faster and may be asked."""
+        """The holders to avoid: they were recently too slow, the registry is much faster, and it has no rate
+        limit now.
+        """
         registry, size, now = request.repository.registry, request.size or 0, _now()
         if not self._rates.has_slow_peers(now) or self._rate_limits.left_s(request) > 0:
             return set()
@@ -223,7 +235,9 @@ class Herd:
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
         if blob_plan.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
-            # If this stream resumed at an offset, a rival leader may lack those bytes. For a large blob, try anyway.
+            # The bytes come from the registry, and a peer may take over later (`successor`). A download that resumed at
+            # an offset does not switch to a rival, which may lack those bytes, unless the blob comes in pieces or is
+            # large.
             follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
             content.successor = partial(_switch, driver, overtaking, content.positions.stop, follows_rival)
         else:
@@ -332,7 +346,12 @@ class _Driver:
         return opened
 
     async def successor(self, stop: int, follows_rival: bool, position: int) -> Content | None:
-        """Return a peer's response that replaces the registry's from `position` on, or None if the plan wants none."""
+        """Return a peer's response that replaces the registry's from `position` to `stop`, or None to stay with the
+        registry.
+
+        `follows_rival` allows a rival leader to be that peer. Raises `NoSourceLeftError` if the rest is left to the
+        runtime.
+        """
         now = asyncio.get_running_loop().time()
         if now < self._progress_at or self._plan.state is not State.FETCHING:
             return None
@@ -345,10 +364,10 @@ class _Driver:
 
     async def _check_cpu(self, position: int, stop: int, now: float) -> None:
         """Raise `NoSourceLeftError` if the runtime is to download the rest itself."""
-        checked_at, before = self._checked = self._checked or (now, position)
-        if now - checked_at >= CPU_CHECK_S and self._pace.cpu.is_short and position > before:
+        checked_at, checked_position = self._checked = self._checked or (now, position)
+        if now - checked_at >= CPU_CHECK_S and self._pace.cpu.is_short and position > checked_position:
             self._checked = now, position
-            left_s = (stop - position) * (now - checked_at) / (position - before)
+            left_s = (stop - position) * (now - checked_at) / (position - checked_position)
             if not self._direct.is_possible(self._request, left_s):
                 return
             if not self.leases:
@@ -358,7 +377,7 @@ class _Driver:
             raise NoSourceLeftError(direct_download.REASON)
 
     def _check_overload(self) -> None:
-        """Raise `NotFoundError` if this agent is overloaded, and the runtime is to fall back in its place."""
+        """Raise `NotFoundError` if this agent is overloaded, and leaves the blob to the runtime (`OVERLOADED_S`)."""
         is_late = self._plan.state is State.FALLBACK and not self.leases and _now() - self._began_at >= OVERLOADED_S
         if is_late and self._pace.is_overloaded() and self._direct.is_possible(self._request):
             self._direct.leave(self._request)
@@ -422,7 +441,9 @@ class _Driver:
 
     async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
         size, crowd = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
-        # Waiting for a late coordinator costs less than a second copy of a large blob, or one per node of a large zone.
+        # A `patient` claim waits longer for a late coordinator, because giving up means an extra copy from the
+        # registry. That is worth it for a large blob. In a large zone (`crowd`) every node would take a copy, so it is
+        # worth it for all but small blobs.
         is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
         patient = self._plan.state is State.CLAIMING and is_costly
         is_limited = self._pace.cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN
@@ -463,6 +484,7 @@ def _now() -> float:
 
 
 def _gets_pieces(gaps: PieceMap, had: int) -> bool:
+    """Whether a piece is arriving, or one has arrived since the transfer had the pieces `had`."""
     return not gaps.in_order and (bool(gaps.pieces.coming) or gaps.pieces.here != had)
 
 

@@ -83,6 +83,7 @@ class Paths:
         self._fetch_sample = fetch_sample
         self._members = members
         self._paths: dict[str, _Path] = {}
+        # The waits for peers' responses, the waits for coordinators, and the recent response times.
         self._requests = Waits(self.health.reason)
         self._questions = Waits(self.health.reason)
         self._answers = HedgeDelay()
@@ -107,7 +108,8 @@ class Paths:
     def is_open(self, name: str) -> bool:
         """Whether a request may be sent to a peer now.
 
-        After several peers went down in a row (`Health.distrusts_all`), this returns False and probes the peer.
+        After several peers went down in a row (`Health.distrusts_all`), the other peers are not trusted either. This
+        method then returns False for them too, and starts a probe of the peer.
         """
         if self.health.reason(name):
             return False
@@ -195,17 +197,18 @@ class Paths:
             path.cuts.append(cut)
 
     async def _watch(self, path: _Path) -> None:
-        """Probe a peer until it passes."""
+        """Probe a peer until it passes. While the peer is down, the pauses between the probes double, up to a limit."""
         name, timing, health = path.name, self._timing, self.health
-        pause_s, size = timing.reprobe_s_min, -1
+        pause_s, probed_size = timing.reprobe_s_min, -1
         try:
-            while size < path.size and not health.reason(name):  # a larger sample may be requested meanwhile
-                size = path.size
-                within_s = None if size == Probe.COMPARE else timing.probe_factor * self.late_s
-                await self._probe(path, size, within_s, self.late_s)
+            while probed_size < path.size and not health.reason(name):  # a larger sample may be requested meanwhile
+                probed_size = path.size
+                within_s = None if probed_size == Probe.COMPARE else timing.probe_factor * self.late_s
+                await self._probe(path, probed_size, within_s, self.late_s)
             failed_at = _now()
-            # After a timeout, try again at once with more time. When a rollout starts, links are full and nodes are
-            # busy, and each moment in which such a peer is down can cost a copy from the registry.
+            # If the probe took a while to fail, the peer may only be busy, so try again at once with a new timeout.
+            # When a rollout starts, links are full and nodes are busy. While such a peer counts as down, this node may
+            # take an extra copy from the registry.
             if health.reason(name) and not health.trickles(name) and failed_at - path.probed_at > timing.late_s_min / 2:
                 await self._probe(path, path.size, timing.reprobe_s_min, counts=False)
             while health.reason(name):
@@ -231,7 +234,12 @@ class Paths:
     async def _run_probe(
         self, path: _Path, size: int, within_s: float | None, connect_s: float, *, counts: bool
     ) -> None:
-        """Download a sample within `within_s`, unless that is None. For `Probe.COMPARE`, then compare speeds."""
+        """Run one probe, and record its result in `health`.
+
+        It downloads a sample of at most `Probe.SAMPLE` bytes within `within_s`, or skips that step if `within_s` is
+        None. If `size` is `Probe.COMPARE`, it then compares the peer's speed with another's. `connect_s` is the timeout
+        for connecting. `counts` says whether a failure counts towards `is_dead`.
+        """
         name, health = path.name, self.health
         began = path.probed_at = _now()
         was_down = bool(health.reason(name))
@@ -259,7 +267,9 @@ class Paths:
         self._apply(path, was_down=was_down)
 
     def _apply(self, path: _Path, *, was_down: bool) -> None:
-        """Log a changed verdict, and end whatever waits for a peer that is down."""
+        """Log that a peer went down or recovered. If it is down, end the waits for its responses and its stalled
+        downloads.
+        """
         name = path.name
         if reason := self.health.reason(name):
             if not was_down and self.health.trickles(name):

@@ -1,15 +1,17 @@
 """Finds out whether this node's runtime reaches a registry, by having it pull a tag that does not exist.
 
-The pull fails, and its error shows whether the registry answered. The runtime asks its mirror, this agent, first. It
-then reports only one of the errors that it met, so the agent has to answer in a way that does not hide the registry's:
+That pull is the *probe*. It fails, and its error shows whether the registry answered. The runtime tries its mirrors
+first, including this agent, and then the registry. It reports only one of the errors that it met, so the agent has to
+answer in a way that does not hide the registry's:
 
 | runtime | reports | the agent answers |
 |---|---|---|
 | containerd 1.6 | the first error that is not a 404 | 404, or 307 if another mirror refuses |
 | Docker's classic image store | the last error | 404 |
-| later containerd, Docker's containerd store | another HTTP status, else a 404, else the first error | 307 |
+| later containerd, Docker's containerd store | a status other than 404, else a 404, else the first error | 307 |
 
-The 307 redirects to the registry. If following it fails, the runtime still tries the registry with its own settings.
+The 307 redirects to the registry, so the agent adds no error of its own. If following it fails, the runtime still tries
+the registry with its own settings.
 
 Source: containerd's core/remotes/docker/resolver.go (`Resolve`).
 """
@@ -41,7 +43,7 @@ PREFIX: Final = "skvaller-reach-"
 PULL_S_MAX: Final = 20.0
 """The timeout for the runtime's probe.
 
-A waiting pull may give up on the probe sooner, but a late result still helps the next pull.
+A real pull that waits for the result may give up sooner, but a late result still helps the next pull.
 """
 
 _REFUSALS: Final = frozenset({401, 403, 404})
@@ -122,8 +124,8 @@ class Probes:
         result = read_error(error, redirected=probe.redirect is not None and probe.has_begun)
         if error and result is Result.FAILED:
             log.info("the runtime does not reach %s: %s", probe.repository.registry, without_credentials(error.message))
-        # If the probe never reached the agent, this runtime does not use the mirror. The waiting pull then comes from
-        # another client, about which the runtime's failure says nothing.
+        # If the probe never reached the agent, this runtime does not use the mirror. The real pull that waits for the
+        # result must therefore come from another client, about which the runtime's failure says nothing.
         return Result.UNKNOWN if result is Result.FAILED and not probe.has_begun else result
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
@@ -149,8 +151,8 @@ class Probes:
 def read_error(error: PullFailure | None, *, redirected: bool) -> Result:
     """Interpret a runtime's error. An unknown message counts as a failure to reach the registry.
 
-    The message has to be matched because the status is often missing: the CRI reports only 404, and Docker often
-    reports 500 whatever the cause.
+    `redirected` says that the agent answered the probe with a 307. The message has to be matched because the status is
+    often missing: the CRI reports only 404, and Docker often reports 500 whatever the cause.
     """
     if error is None:
         return Result.ANSWERED

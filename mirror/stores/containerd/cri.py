@@ -118,9 +118,9 @@ class Cri:
     async def pull(self, image: str, login: tuple[str, str] | None, lease: str, timeout_s: float | None) -> None:
         """Pull and unpack an image. `login` is a user name and a password.
 
-        Raises `PullError` if the pull fails, or `UnavailableError` if the runtime stops or has no CRI plugin.
-        Cancelling the call cancels the pull. If `lease` names a containerd lease, the data that was already downloaded
-        then stays for as long as that lease exists.
+        Raises `PullError` if the pull fails or exceeds `timeout_s`, and `UnavailableError` if the runtime stops or has
+        no CRI plugin. Cancelling the call cancels the pull. If `lease` names a containerd lease, the data that a
+        cancelled pull has downloaded stays for as long as that lease exists.
         """
         request = PullImageRequest(image=ImageSpec(image=image))
         if login:
