@@ -48,9 +48,9 @@ SERVED_MAX: Final = 4
 ANSWER_S: Final = 2.0
 """The timeout for the response to a `Compare`. If the states are equal, there is no response."""
 AGAIN_S: Final = 0.1
-"""The minimum time between two rounds with the same member, unless the first round was incomplete. The first round's
-result may still be in transit. Without this pause, two replicas that are both behind would start rounds as fast as the
-network allows.
+"""The minimum time between two rounds with the same member, because the first round's result may still be in transit.
+Without this pause, two replicas that are both behind would start rounds as fast as the network allows. The pause is
+skipped if the end of a transfer calls for another round (`AntiEntropy.part`).
 """
 PART_S: Final = 5.0
 """How long the receiver of a transfer waits for the next part, and the sender for the next `More`."""
@@ -78,6 +78,7 @@ class AntiEntropy:
     def __init__(self, state: State, detector: FailureDetector) -> None:
         self.sends: list[tuple[Member, Message]] = []
         self.sync_at = 0.0
+        """The time at which `tick` next starts rounds."""
         self.slowdown = 1.0
         """The factor by which the time between rounds is stretched while the node is short of CPU."""
         self.incoming: Incoming | None = None
@@ -90,9 +91,11 @@ class AntiEntropy:
         self._detector = detector
         self._queue: dict[str, None] = {}
         self._asked: dict[str, float] = {}
+        """The members that were sent `Compare`, each with the time at which the wait for its `Buckets` ends."""
         self._not_before: dict[str, float] = {}
         """For each recently compared member, the earliest time for the next round."""
         self._served: dict[str, float] = {}
+        """The members that this replica serves, each with the time at which the wait for its next request ends."""
         self._outgoing: dict[str, Outgoing] = {}
 
     # The requesting side.
@@ -175,8 +178,9 @@ class AntiEntropy:
             incoming.expires = now + PART_S
             self._parts_since_wait += 1
             if now - self._last_part_at > IDLE_S:
-                # A wait in every round trip means high latency. Rarer waits mean a busy machine, where a larger window
-                # would not help.
+                # This part had to be waited for. If at most one window of parts has arrived since the previous wait,
+                # there is a wait in every round trip. That means high latency, so the window grows. Rarer waits mean a
+                # busy machine, where a larger window would not help.
                 if self._parts_since_wait <= self._credit < CREDIT_MAX:
                     self._credit += 1
                     more.append(More())
@@ -201,20 +205,22 @@ class AntiEntropy:
         selected = self._hash.portion(versions.buckets, comparison.ANSWERED_MAX)
         members, wanted = self._hash.members(selected), frozenset(selected)
         theirs = [version for version in versions.versions if comparison.bucket_of(version.owner) in wanted]
+        # `claims` are the records that the requester lacks, and `have` its versions of the sets in which it is behind.
+        # `behind` says whether this replica lacks something too.
         claims, have, behind = comparison.difference(
             self._membership, self._sets, members, theirs, accuser=self._detector.accuser, now=now
         )
         # Do not send the requester its own set. If this replica has a newer version of that set, the requester was
         # restored from a memory snapshot. A round in the other direction shows the requester that newer version.
-        others = [entry for entry in have if entry[0] != asker]
-        if behind or len(others) < len(have):
+        of_other_owners = [entry for entry in have if entry[0] != asker]
+        if behind or len(of_other_owners) < len(have):
             self.compare_with(asker, now)
-        have = others
+        have = of_other_owners
         # If the requester's copy of a set is from an earlier epoch, the copy may already have the right keys, so send
         # only the head. If five of 20 members with 1,000 keys restart during a partition, each node then receives 28 KB
         # instead of 71 KB.
-        former = [owner for owner, epoch, _ in have if epoch not in (BOTTOM, self._sets.at(owner)[0])]
-        heads = [head for owner in former if (head := self._sets.head(owner)).base_hash][:HEADS_PER_MESSAGE_MAX]
+        restarted = [owner for owner, epoch, _ in have if epoch not in (BOTTOM, self._sets.at(owner)[0])]
+        heads = [head for owner in restarted if (head := self._sets.head(owner)).base_hash][:HEADS_PER_MESSAGE_MAX]
         announced = {head.owner for head in heads}
         have = [entry for entry in have if entry[0] not in announced]
         return [*([Heads(tuple(heads))] if heads else []), *self._serve(asker, claims, have, now)]

@@ -7,13 +7,14 @@ A head carries a version but no keys. It matters in three cases:
 
 - If the owner restarted with the same keys, the head is enough to *rebase* the local copy, which means to move it to
   the new epoch.
-- Any other head that is ahead of the local copy reveals a gap, unless its version is 0, which means an empty set.
+- Any other head that is ahead of the local copy reveals a gap. The exception is version 0, which means that the set is
+  empty, so there is nothing to pull.
 - If the owner sends a head with the version of the local copy but another audit hash, the copy is dropped and pulled
   again.
 
-A set is never accepted for an epoch above that of its owner's record. The reason is that an owner that lost its epoch
-file chooses its next epoch from the records. If a replicated set could have a higher epoch than the records, the owner
-might choose a lower one, and its new set would be ignored as stale.
+A set is never accepted for an epoch above that of its owner's record. The reason is that an owner that has lost its
+stored epoch continues above the epoch in its record, as the other members have it. Suppose that they had its record at
+epoch 3 but its set at epoch 5. The owner would then choose epoch 4, and its new set would be ignored as stale.
 """
 
 from __future__ import annotations
@@ -137,9 +138,10 @@ class OwnerSets:
             return
         before = self._sets.at(owner)
         outcome = self._sets.apply(delta)
-        if self._sets.cells.get(owner) is not cell:
+        if self._sets.cells.get(owner) is not cell:  # the delta has created, replaced or dropped the cell
             self._lookup.outdated(owner)
         if outcome is Outcome.APPLIED:
+            # In a full mesh, every member gets the delta directly from its owner, so it need not be forwarded.
             heard_by_all = source == owner and overlay.mesh(len(self._membership.others) + 1)
             self._advanced(owner, before, delta, heard_by_all=heard_by_all)
         elif outcome is Outcome.GAP:
@@ -195,6 +197,7 @@ class OwnerSets:
     def _advanced(
         self, owner: str, before: tuple[Epoch, int], delta: Delta | None, *, heard_by_all: bool = False
     ) -> None:
+        """After a set has moved on from the version `before`, update the state's hash and queue the change."""
         self._hash.touch(owner)
         self.dissemination.change(owner, before, delta, heard_by_all=heard_by_all)
 

@@ -126,6 +126,8 @@ class Replica:
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
         self._links = Links(self.membership)
+        # `_flush_at` is the earliest time for the next publication. `_hold_s` is how much longer deltas wait while the
+        # node is short of CPU, and `_late_s` is the average delay of ticks (`LATE_S`).
         self._joining_until = self._flush_at = self._hold_s = self._heartbeat_at = self._visibility_at = (
             self._late_s
         ) = 0.0
@@ -218,7 +220,9 @@ class Replica:
         if not self._running:
             return []
         if self._records.estranged(now):
-            self._advance(now)  # after a long sleep, forget all members first; the sender will send again
+            # Nothing has arrived for so long that this node may know members that the others have forgotten. Running
+            # the timers forgets all members, in steps. Until that is done, drop messages; their senders send again.
+            self._advance(now)
             if self.membership.others:
                 return self._take(now)
         if sender.name == self.me.name:
@@ -334,7 +338,8 @@ class Replica:
             case Pull(have):
                 me = self.me.name  # looked up once, because the list can be long
                 for owner, epoch, version in have:
-                    # A member that pulls from this node's current version or a later one disputes the set.
+                    # A member that already has this node's current version has nothing to pull. Such a request reports
+                    # that the audit hash of its copy differs, or that it has a version that this node has lost.
                     if owner == me and (epoch, version) >= self.set.at(owner):
                         self._records.shown(sender.name, epoch, version, disputed=True)
                 self._reply(self._anti_entropy.pulled(sender.name, have, now))
@@ -385,6 +390,7 @@ class Replica:
         self._outputs.extend(self._links.tick(now))
         self._records.tick(now)
         self._detector.tick(now)
+        # If this tick is one of the regular ones, start a periodic round a little early, which saves a wake-up.
         self._anti_entropy.tick(now, now + REVISE_S / 2 if visibility_due else now)
         self._pull(now)
         self.set.sweep()
@@ -404,12 +410,14 @@ class Replica:
         )
 
     def _update_visibility(self, now: float) -> None:
+        """Re-evaluate the members' visibility, forget expired members, and subscribe to the current neighbours."""
         self._visibility_at = now
         if self.membership.revise(now + TICK_S_MIN):
             return  # more members are due, so continue in the next tick
         unlinked, more = self._records.forget(now)
-        # Revise next together with the detector's next check, which saves a wake-up. If that check is due in this tick,
-        # it has not been rescheduled yet, so wait `REVISE_S`.
+        # If there are `more` members to forget, run again at once. Otherwise run together with the detector's next
+        # check, which saves a wake-up. If that check is due in this tick, its next time is not known yet, so wait
+        # `REVISE_S`.
         check_at = self._detector.check_at
         self._visibility_at = now if more else check_at if check_at > now + TICK_S_MIN else now + REVISE_S
         self._outputs.extend(map(Unlink, unlinked))
@@ -480,11 +488,11 @@ class Replica:
         for claim in claims:
             self.counters.suspicions += claim.member.status is Status.SUSPECT
             self._records.learn(claim, now, witnessed=True)
-        if (epoch := self._records.successor) is not None:
+        if (epoch := self._records.successor) is not None:  # this node has to begin a new epoch
             self._records.successor = None
             self.membership.me = replace(self.me, epoch=epoch, refutation=0)
             self._enter_epoch(now)
-        if (rival := self._records.rival) is not None:
+        if (rival := self._records.rival) is not None:  # another node has this node's name
             self._running = False
             self._outputs.append(Conflict(rival))
             return
@@ -494,10 +502,11 @@ class Replica:
             self._report_changed_members()
         if now >= self._publish_at():
             self._flush(now)
-        moved, self._records.moved = self._records.moved, []
+        moved, self._records.moved = self._records.moved, []  # neighbours with a new epoch, address or key
         self._outputs.extend(map(Link, moved))
         disputes, self._owner_sets.disputes = self._owner_sets.disputes, []
-        for standing in disputes:  # a pull from the owner's current version reports the dispute
+        # Report each copy with a wrong audit hash to its owner. The report is a `Pull` from the owner's own version.
+        for standing in disputes:
             self._send(self.membership.others[standing[0]].member, Pull((standing,)))
         for part in (self._records, self._detector, self._anti_entropy):
             sends, part.sends = part.sends, []

@@ -9,9 +9,10 @@ never concurrent. An owner's states form a chain that is indexed by `(epoch, ver
 the higher one. `(epoch, version)` is therefore the owner's whole causal context. There are no tombstones and no sets of
 seen dots, so nothing grows with history.
 
-For each owner, a replica holds the result of an exact prefix of the owner's operations, called a *cell*. It merges only
-deltas that continue this prefix (the causal delta-merging condition). A delta that starts beyond the prefix reveals a
-gap, which is pulled. Replicas exchange four kinds of value:
+For each owner, a replica holds a *cell*: the result of the owner's operations from the first up to some version, with
+none left out. It merges only deltas that continue this prefix (the causal delta-merging condition). For example, a cell
+at version 5 can merge operations 4 to 8, but not 7 to 8. The latter reveals a gap, and the missing operations are
+pulled. Replicas exchange four kinds of value:
 
 - `Interval`: a delta interval, with the operations between two versions.
 - `LiveSet`: the surviving old dots and the new elements. It is sent when the sender does not know which dots were
@@ -89,7 +90,8 @@ class Interval:
     """A delta interval: the operations after version `after`, up to and including `version`.
 
     `removals` lists every dot removed in the interval, including dots added in it, because the receiver may be at any
-    version inside it.
+    version inside it. Each dot is given as its sequence number. `adds` has the elements that were added in the interval
+    and still exist.
     """
 
     owner: str
@@ -168,13 +170,14 @@ class ORSet:
         self.index = Index(group_of)
         self._own_cell = Cell(self.index, epoch)
         self.cells: dict[str, Cell] = {me: self._own_cell}
-        self._own: dict[bytes, int] = {}
+        self._own: dict[bytes, int] = {}  # this node's keys, each with the sequence number of its addition
         self._own_bytes = 0
-        # each operation's sequence number, and the dot that it removed or 0
+        # For each recent operation: its sequence number, and that of the element that it removed (0 for an addition).
         self._log: deque[tuple[int, int]] = deque(maxlen=LOG_OPERATIONS_MAX)
+        # For each owner: an epoch, and the number of keys and the hash of that epoch's base.
         self._bases: dict[str, tuple[Epoch, int, bytes]] = {me: (epoch, 0, base_hash().digest())}
-        self._staged: list[Cell] = []
-        self._retired: list[Cell] = []
+        self._staged: list[Cell] = []  # snapshots that are still arriving (`stage`)
+        self._retired: list[Cell] = []  # dropped cells whose elements are still in the index (`sweep`)
 
     # Mutators of this node's own set.
 
@@ -256,10 +259,10 @@ class ORSet:
                 yield
 
     def _begin(self, epoch: Epoch) -> Generator[None, None, None]:
-        """Make the current keys the base of `epoch`. If the set has not changed since its last base, that is kept."""
+        """Make the current keys the base of `epoch`. If they already are the base, only the epoch changes."""
         cell = self._own_cell
         version = cell.version
-        if version > self._bases[self.me][1]:
+        if version > self._bases[self.me][1]:  # there were operations after those that added the base
             base = yield from cell.in_order()
             for start in range(0, len(self._own), NUMBERED_KEYS):
                 keys = self.index.keys(base.identities[start : start + NUMBERED_KEYS])
@@ -313,10 +316,11 @@ class ORSet:
             return self.snapshot(owner)
         if owner == self.me and self._log and after >= self._log[0][0] - 1:
             return self.interval(owner, after, [dot for sequence, dot in self._log if dot and sequence > after])
-        later = bisect_right(cell.sequences, after)
-        if not later:
+        # No log says what was removed since `after`, so list what survives of the elements that were added until then.
+        survivors = bisect_right(cell.sequences, after)
+        if not survivors:
             return self.snapshot(owner)
-        return LiveSet(owner, epoch, after, cell.version, cell.elements(later), tuple(cell.sequences[:later]))
+        return LiveSet(owner, epoch, after, cell.version, cell.elements(survivors), tuple(cell.sequences[:survivors]))
 
     def interval(self, owner: str, after: int, removals: Iterable[int]) -> Interval:
         """Return the interval from `after` to this replica's version. `removals` must be all dots removed in it."""

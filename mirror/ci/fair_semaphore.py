@@ -27,13 +27,14 @@ class FairSemaphore:
         self._per_client_max = per_client_max
         self._turns: dict[Hashable, _Turn] = {}
         self._running: Counter[str] = Counter()
-        self._queues: dict[str, deque[_Turn]] = {}  # the client that has waited longest comes first
+        self._queues: dict[str, deque[_Turn]] = {}  # by client; one that gets a turn moves to the end
 
     @asynccontextmanager
     async def take(self, key: Hashable = None) -> AsyncIterator[None]:
         """Wait for a turn, and hold it until the context ends.
 
-        Callers with the same `key` share one turn. It starts as soon as any of them reaches the front of the queue.
+        Callers with the same `key` share one turn. It waits in the queue of each caller's client (`CLIENT`), and is
+        charged to the client from whose queue it starts. It ends when the last of the callers has left.
         """
         key = object() if key is None else key
         turn = self._turns.setdefault(key, _Turn())

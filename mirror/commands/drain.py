@@ -56,8 +56,9 @@ def _drain(options: argparse.Namespace) -> int:
         return 0
     deadline, reported_count = time.monotonic() + options.timeout, 0
     while not (state := _send(options.agent, "POST", token))["safe"]:
-        waiting = state["waiting"]
-        # With nothing left to copy, the agent only needs a few more seconds to confirm that. Let it finish.
+        waiting = state["waiting"]  # the pushed names that still have too few copies on other nodes
+        # With nothing left to copy, the agent only needs a few more seconds to confirm that. So the timeout applies
+        # only while names are waiting.
         if waiting and not time.monotonic() < deadline:
             for each in waiting[:LISTED_MAX]:
                 reasons = "".join(f"; {node}: {reason}" for node, reason in list(each["declined"].items())[:3])
@@ -76,6 +77,7 @@ def _drain(options: argparse.Namespace) -> int:
 
 
 def _send(agent: str, method: str, token: str) -> Any:
+    """Call the agent's drain endpoint. POST starts the drain or polls its state, and DELETE undoes it."""
     from urllib.error import HTTPError
     from urllib.request import ProxyHandler, Request, build_opener
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 LOADING_S_MAX: Final = 2.0
-"""The import time above which the agent is assumed to have very little CPU. Normally imports take about 0.2 s."""
+"""If the agent's imports take longer than this, it is assumed to have very little CPU. Normally they take 0.2 s."""
 
 ARENA_MAX: Final = -8
 """mallopt(3)'s M_ARENA_MAX: the parameter that limits the number of heaps."""

@@ -84,7 +84,7 @@ def _cluster_rows(status: Mapping[str, Any], images: Mapping[str, int] | None) -
     if images is not None:
         yield "images", f"{images['cluster']:,} pulled in the cluster, {images['here']:,} on this node"
     new = status.get("new_containers", {})
-    if any(new.values()):
+    if any(new.values()):  # the keys say whether a container's image was already `here` or was `pulled`
         yield "containers", f"{new['here']:,} of {sum(new.values()):,} new ones did not have to wait for a pull"
 
 

@@ -138,7 +138,7 @@ class Repository:
 
     @classmethod
     def parse(cls, registry: str, name: str) -> Repository:
-        """Check both parts; the registry is a host name or address with an optional port, in lower case."""
+        """Check both parts; the registry is a host name or address with an optional port, and is put in lower case."""
         return cls(parse_registry(registry), parse_name(name))
 
     def __str__(self) -> str:
@@ -282,6 +282,7 @@ def check_json_size(data: bytes) -> bytes:
     """Return `data` unchanged, or raise ValueError if it may have more than `JSON_VALUES_MAX` values. This does not
     parse it.
     """
+    # Each value in an array or object follows a comma or an opening bracket, so counting those gives an upper bound.
     if len(data) > JSON_VALUES_MAX and sum(map(data.count, b",[{")) > JSON_VALUES_MAX:
         raise ValueError(f"it has more than {JSON_VALUES_MAX:,} JSON values")
     return data

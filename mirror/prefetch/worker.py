@@ -1,6 +1,7 @@
 """Runs the prefetch jobs of this node, one at a time, and lets the pulls of pods go first.
 
-A job whose image is already present ends at once, unless a command names a pushed tag, which may have moved.
+A job whose image is already present ends at once. The exception is a command that prefetches the tag of a pushed image,
+because that tag may have been pushed again.
 
 A job starts when no pod is pulling. If a pod starts to pull another image, the job's downloads stop immediately and
 resume afterwards. A layer that is being unpacked is finished first (`mirror.prefetch.job_control`).
@@ -8,14 +9,20 @@ resume afterwards. A layer that is being unpacked is finished first (`mirror.pre
 A job fails if it would use too many of the disk's bytes or inodes. The space that it needs is estimated when the
 manifest arrives, and the disk is checked while it fills.
 
-An image is *pulled* if an operator requested it or if it is public. Other images are only *staged*: they get no name in
-the runtime (`mirror.prefetch.pullers.Stager`). An image that only a rollout requested is staged even if it is public.
-Staging needs a stager and the image's digest. Without them, a public image is pulled and the job for any other fails.
+A job either *pulls* its image or only *stages* it. A staged image has its content on the node but no name in the
+runtime, so a pod still needs its own credentials to use it (`mirror.prefetch.pullers.Stager`). The first rule that
+applies decides:
+
+1. An image that an operator requested, by a command or in the settings, is pulled.
+2. If there is no stager or the image's digest is unknown, a public image is pulled, and the job for any other fails.
+3. An image that only a rollout requested is staged.
+4. A public image is pulled, and any other is staged.
 
 A very slow download takes turns with the other jobs, so that it does not block the queue.
 
-If a pulled image disappears, most likely a kubelet deleted it. Jobs for configured images and for copies do not fetch
-it again within `DELETED_S`, because the kubelet would only delete it again, for a full disk or for `imageMaximumGCAge`.
+If a pulled image disappears, most likely a kubelet deleted it, for a full disk or for `imageMaximumGCAge`, and would do
+so again. Two kinds of job therefore do not fetch it again within `DELETED_S`: those for the images that the settings
+list, and those that add a *copy* of an image that too few nodes have.
 """
 
 from __future__ import annotations
@@ -189,9 +196,9 @@ class Worker:
         self._tries = Counter[str]()
         self._stager: Stager | None = None
         self._expire_at = 0.0
-        self._skipped_until: dict[str, float] = {}
-        self._fetched_at: dict[str, float] = {}
-        self._unfinished: set[str] = set()
+        self._skipped_until: dict[str, float] = {}  # by registry (`REGISTRY_BACKOFF_S`)
+        self._fetched_at: dict[str, float] = {}  # when each image was pulled (`DELETED_S`)
+        self._unfinished: set[str] = set()  # the images whose fetch has begun but not succeeded
         wishes.woken = self._woken.set
 
     async def run(self) -> None:
@@ -224,6 +231,7 @@ class Worker:
     async def _clean_up(self, puller: Puller) -> bool:
         """Free the data of unfinished pulls that no job or pod needs. Returns False if this must be repeated later."""
         pods = self._dependencies.pods
+        # Keep the data of an interrupted fetch while a pod is pulling that image, because its pull can use the data.
         self._unfinished = {name for name in self._unfinished if pods.taken_over_s(*parse_image_name(name))}
         waiting = [each for each in self._jobs.all() if not each.ended]
         wanted = [name for each in waiting for name in (each.image, _by_digest(each)) if name]
@@ -397,7 +405,7 @@ class Worker:
             pods.end()
             pulling.cancel()
             self._jobs.waits(image, "a pod pulls an image")
-            if not control.awaited.is_set():
+            if not control.awaited.is_set():  # a pod that wants this very image takes over the downloads
                 await self._stop_fetching(image)  # at once, while the pull still closes its connections
             return
         finally:
@@ -434,9 +442,12 @@ class Worker:
                     await guard
             if arrived := await self._dependencies.arrivals.look(*parse_image_name(name)):
                 self._jobs.progress(status.image, *arrived)
+                # Check the space once, when the image's size becomes known. Skip that if a pod wants the image anyway.
                 if not size and not pull.done() and not control.awaited.is_set():
                     self._check_space(await _measure(puller), int((arrived.total - arrived.done) * puller.disk_factor))
                 size = arrived.total
+            # `turns` counts how often a job was moved back for being slow. Do not make way for a job that would still
+            # rank lower by that count afterwards, or while a layer is being unpacked.
             waiting = self._jobs.next()
             may_stop = control.idle.is_set() and not pull.done()
             if time_slice.is_too_slow(arrived) and waiting and waiting.turns <= status.turns + 1 and may_stop:
@@ -445,7 +456,11 @@ class Worker:
         return size
 
     async def _yield_to_pods(self, image: str, control: JobControl) -> NoReturn:
-        """Pause the job while pods pull. Raises `_PreemptedError` as soon as the job can stop without losing work."""
+        """Pause the job while pods pull. Raises `_PreemptedError` as soon as the job can stop without losing work.
+
+        That is when the job is not unpacking a layer (`control.idle`). If the pods finish first, the job resumes. If a
+        pod wants the job's own image (`control.awaited`), the downloads continue and the job does not resume.
+        """
         pods, registry = self._dependencies.pods, parse_image_name(image)[0].registry
         while True:
             await pods.came.wait()
@@ -470,7 +485,7 @@ class Worker:
             before, disk = disk, await _measure(puller)
             if disk.device != before.device:  # another disk of the runtime has become the fuller one
                 before = disk
-            if not control.awaited.is_set():  # otherwise the pod would only write the same files again
+            if not control.awaited.is_set():  # if a pod wants the image, stopping would save no space
                 size, inodes = before.free.bytes - disk.free.bytes, before.free.inodes - disk.free.inodes
                 # Assume that the next two intervals each use as much space as the last one.
                 self._check_space(disk, 2 * max(0, size), 2 * max(0, inodes))

@@ -3,6 +3,9 @@
 The rest of the agent treats the holders of a pushed image as its registry. So nodes that pull it at the same time share
 one transfer, and a node that has pulled it serves it, as with any other image.
 
+The *catalog* is the gossiped list of pushed names with their digests (`mirror.push.catalog`). A node's *push directory*
+holds its copies of pushed images, separately from the store.
+
 A tag is resolved from the catalog, without a cache. An object is served under a pushed name only if some node has it in
 its push directory. So a pushed name never gives access to a blob of another registry, and a removed image cannot be
 pulled even if a runtime still has it. Clients get a manifest only in its own repository (`mirror.push.repositories`).
@@ -108,7 +111,7 @@ class PushedImages:
 
     async def open(self, request: Request) -> Content:
         """Open an object. Raises `SourceError`."""
-        return await self._copies.open(replace(await self.by_digest(request), gaps=None))  # as one stream
+        return await self._copies.open(replace(await self.by_digest(request), gaps=None))  # not in pieces
 
     async def by_digest(self, request: Request) -> Request:
         """Return the request with its tag resolved and its credentials removed. Raises `SourceError`."""
@@ -194,8 +197,9 @@ class PushedOrUpstream(Upstream):
 class ForClients:
     """The client port's `Source` and `Lists`.
 
-    A pushed image is read from this node's directory, or else through `pull`, and so bypasses the mirroring rules.
-    Requests for other registries go to `mirror`, which applies those rules, and to `lists`.
+    - `mirror` serves the objects of real registries, and applies the mirroring rules.
+    - `lists` serves the tag lists and referrers of real registries.
+    - `pull` fetches a pushed object that is not in this node's push directory. It bypasses the mirroring rules.
     """
 
     def __init__(self, images: PushedImages, pull: Source, mirror: Source, lists: Lists) -> None:
@@ -211,7 +215,8 @@ class ForClients:
             return await self._mirror.resolve(request)
         request = await self._images.in_repository(replace(request, repository=repository))
         descriptor = await self._images.resolve(request)
-        if request.kind is Kind.BLOB:  # a pushing client now skips this blob, and lists it in its manifest later
+        # A pushing client that finds the blob does not upload it. Keep the blob until the client's manifest arrives.
+        if request.kind is Kind.BLOB:
             self._images.directory.blobs.touch(descriptor.digest)
         return descriptor
 

@@ -6,8 +6,8 @@ it, and the agent serves images that are copied into it.
 Blobs are evicted, the least recently used first and no matter which program wrote them, for two reasons:
 
 - The cache exceeds its size limit. Blobs that are still being written do not count towards the limit.
-- A new blob would use the minimum of free space that the disk guard keeps (`mirror.core.disk`). If evicting all blobs
-  would not be enough, none is evicted, and the new blob is not kept.
+- A new blob would leave less free space on the disk than the disk guard requires (`mirror.core.disk`). If evicting all
+  blobs would not be enough, none is evicted, and the new blob is not kept.
 
 The store's state is in memory and changes only on the event loop. `layout_files` does the I/O, in threads. Changes to
 the directory run one at a time (`_change`). Each change finishes even if its caller is cancelled, so that the state in
@@ -103,7 +103,7 @@ class OciLayout:
         self._blobs: OrderedDict[Digest, int] = OrderedDict()  # sizes, least recently used first
         self._index = LayoutIndex.empty()
         self._tags: dict[TagName, TagRecord] = {}  # the tags in index.json whose manifests are in the store
-        self._awaited: dict[TagName, TagRecord] = {}
+        self._awaited: dict[TagName, TagRecord] = {}  # the tags to save once their manifests are in the store
         self._ingesting: dict[Digest, ExitStack] = {}  # each with its reservation of disk space
         self._being_checked: set[Digest] = set()
         self._changing = asyncio.Lock()
@@ -151,7 +151,7 @@ class OciLayout:
 
     @property
     def answering_since(self) -> float | None:
-        """Always None: this store verifies objects itself, and no runtime commits to it."""
+        """Always None, because no runtime is behind this store that could be up or down. It verifies objects itself."""
         return None
 
     async def ingest(self, request: Request, size: int) -> LayoutIngest | None:
@@ -208,7 +208,7 @@ class OciLayout:
         await self._change(self._write_tags())
 
     async def read_notes(self) -> dict[Digest, list[str]]:
-        """Return the notes in index.json."""
+        """Return the notes in index.json: lines of text that are kept with an image (`mirror.stores.notes`)."""
         return self._index.notes
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
@@ -327,7 +327,10 @@ class OciLayout:
             self._adopt(self._index)
 
     def _adopt(self, index: LayoutIndex) -> None:
-        """Switch to `index`, and report the changes among the tags whose manifests are in the store."""
+        """Switch to `index`, and report the changes among the tags whose manifests are in the store.
+
+        It is also called with the current index after a manifest has come or gone, to show or hide its tags.
+        """
         self._index = index
         tags = {name: record for name, record in index.tags.items() if record.digest in self._blobs}
         before, self._tags = self._tags, tags
@@ -363,7 +366,7 @@ class OciLayout:
 
     async def _evict_for(self, size: int) -> Disk:
         disk = await in_thread_or_here(Disk.of, self._files.path)  # another eviction may have made the space
-        bytes_max = self._bytes + self._guard.available(disk).bytes - size
+        bytes_max = self._bytes + self._guard.available(disk).bytes - size  # what can stay beside the new blob
         if bytes_max >= 0:
             await self._settle(self._evict_down_to(bytes_max))
         return await in_thread_or_here(Disk.of, self._files.path)
@@ -419,6 +422,7 @@ class OciLayout:
         present = {digest: lines for digest, lines in notes.items() if digest in self._blobs}
 
         def change(index: LayoutIndex) -> LayoutIndex:
+            # Also clear the notes of images whose manifests have left the store.
             return index.with_notes({each: () for each in index.notes if each not in self._blobs} | present)
 
         try:

@@ -1,7 +1,8 @@
 """The endpoints of each registry. The default is `https://<name>`.
 
-A registry has a list of endpoints: its other mirrors, which are asked first, and then the registry itself. They come
-from the configuration file (`mirror.config.settings.registry_table`), or else from the runtime's existing hosts.toml
+A registry has a list of endpoints: first its *mirrors* other than this agent, such as a company's pull-through cache,
+and then the registry itself. They come from the agent's *rules* in the configuration file
+(`mirror.config.settings.registry_table`), or else from the runtime's existing hosts.toml
 (`mirror.config.runtimes.existing_hosts`).
 
 A protected registry authorizes each client (`mirror.pull.authorization`). So an Authorization header in its hosts.toml
@@ -50,12 +51,14 @@ class Endpoint:
     rewrites: tuple[tuple[str, str], ...] = ()
     """Regular expressions for repository names, each with its replacement in Go's syntax (`$1`), as K3s writes them."""
     lets_log_in: bool = field(default=False, compare=False)
-    """Whether the agent relays this endpoint's challenges to the runtime.
+    """Whether the agent passes this endpoint's login challenges (401) on to the runtime.
 
     This is true if the runtime's own files name the endpoint, because the runtime would then log in there by itself.
     """
     is_proxy: bool = field(default=False, compare=False)
-    """Whether this endpoint replaces the registry from another host, so that requests must name the registry (`ns`)."""
+    """Whether this endpoint is on another host than the registry, and is used in its place. Requests must then name
+    the registry in the query parameter `ns`.
+    """
     tls_first: bool = False
     """Whether an http URL is tried with TLS first, as containerd does for a host that has TLS settings."""
     lacks_files: bool = field(default=False, compare=False)
@@ -290,7 +293,11 @@ class Registries:
         )
 
     def contexts(self, endpoint: Endpoint) -> tuple[ssl.SSLContext | bool, ...]:
-        """Return an endpoint's values for `connecting.Route.tls`, one for each client certificate. Raises `OSError`."""
+        """Return an endpoint's values for `connecting.Route.tls`. Raises `OSError`.
+
+        There is one context for each client certificate, or a single one if the endpoint has only CA files. If it has
+        neither, the only value is a bool that says whether to verify the server.
+        """
         ca_files, certificates, skip_verify = key = (
             endpoint.ca_files,
             endpoint.client_certificates,

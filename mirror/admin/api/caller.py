@@ -23,6 +23,7 @@ def read_caller(request: Request) -> str:
             with suppress(OSError, IndexError):
                 for line in table.read_text().splitlines()[1:]:
                     _, local, remote, _, _, _, _, user, *_ = line.split()
+                    # Find the client's end of the connection, because that socket belongs to the sender.
                     if (_port(local), _port(remote)) == (client[1], server[1]):
                         return f"user {user}"
     return "an unknown user"

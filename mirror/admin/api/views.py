@@ -76,7 +76,7 @@ class Views:
     """The current values of the settings that can change without a restart. They override those in `settings`."""
 
     def answers(self) -> dict[str, Answer]:
-        """The request handlers, by the last part of their path."""
+        """The request handlers, by the last part of their path, such as `status`."""
 
         def of(view: Callable[[], object]) -> Answer:
             async def answer(_: QueryParams) -> object:
@@ -163,7 +163,7 @@ class Views:
         - `images` lists the matching images.
         - `holders` lists the nodes that have the digest, or the image if exactly one matches.
         - `without_layers` lists the nodes that have the image's manifest but not its layers.
-        - `meant` suggests names at other registries, if only those have such a repository.
+        - `meant` suggests what the user may have meant, if the cluster knows the repository only at other registries.
 
         Raises `ApiRequestError` if `what` is empty or a malformed digest.
         """
@@ -220,6 +220,10 @@ class Views:
         return [*shown, {"name": "rules in force", "value": rules, "help": RULES_HELP}]
 
     def _search(self, what: str) -> tuple[Digest | None, list[tuple[str, Digest]]]:
+        """Return the one digest that `what` stands for, or None, and the name and digest of each matching image.
+
+        `what` is tried as a digest, then as an image's whole name, and then as a part of the names in the index.
+        """
         if what.startswith(("sha256:", "sha512:")):
             try:
                 return Digest.parse(what), []
@@ -249,8 +253,8 @@ class Views:
 
     def _last_known(self, name: bytes) -> Digest | None:
         """The last known digest of an image name from the index. None if it is unknown or the name is invalid."""
-        meant = tag_of(name)
-        return self.cluster.last_known(*meant) if meant else None
+        repository_and_tag = tag_of(name)
+        return self.cluster.last_known(*repository_and_tag) if repository_and_tag else None
 
     def _count(self, digest: Digest) -> int:
         return self.cluster.count_copies(digest)

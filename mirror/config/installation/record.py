@@ -7,6 +7,8 @@ is replaced only on request.
 
 The record also has *notes*: other data that a later run needs. Notes can contain passwords, so only root can read the
 record.
+
+In a dry run (`is_rehearsed`), the methods report their changes without making them.
 """
 
 from __future__ import annotations
@@ -90,10 +92,10 @@ class Record:
                     directory.rmdir()
 
     def _write(self, path: Path, data: bytes, mode: int, *, over_changes: bool) -> Change:
-        found, new = fingerprint(path), hashlib.sha256(data).hexdigest()
-        if found == new:
+        existing, new = fingerprint(path), hashlib.sha256(data).hexdigest()
+        if existing == new:
             return self._restrict_mode(path, mode)
-        ours = found is None or self.is_ours(path)
+        ours = existing is None or self.is_ours(path)
         if not ours and not over_changes:
             raise FileTextError("it exists, and `skvaller install` did not write it: move it away and try again")
         if ours:
@@ -103,7 +105,7 @@ class Record:
             replace(path, data)
         else:
             _write_with_parents(path, data, mode)
-        return Change(path, Action.CREATED if found is None else Action.CHANGED)
+        return Change(path, Action.CREATED if existing is None else Action.CHANGED)
 
     def _restrict_mode(self, path: Path, mode: int) -> Change:
         """Remove the permissions that `mode` lacks."""

@@ -147,6 +147,7 @@ def unit_texts(
         "@wants@": f"Wants={PUSHED}.path\n" if pushed else "",
         "@pushed@": str(pushed).replace("%", "%%"),
         "@flags@": flags,
+        # If `--registry` names registries, they stay configured after a stop. Otherwise hosts.toml is reverted.
         "@stop@": f"configure --only-named{flags}" if "--registry" in configure else "cleanup --only-hosts",
         "@proxy@": str(PROXY_FILE),
         "@program@": _quoted(program),

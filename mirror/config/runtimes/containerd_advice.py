@@ -78,6 +78,7 @@ def _works(documents: Sequence[tuple[Path, Table]], index: int, text: str, versi
     except TOML_ERRORS:
         return False
     before, after = effective(documents, version), effective(edited, version)
+    # `is_default` and `misplaced` describe where `config_path` is set, so the edit may change them too.
     expected = replace(before, config_path=after.config_path, is_default=False, misplaced=after.misplaced)
     return ":".join(map(str, after.config_path)) == str(config_path) and after == expected
 

@@ -8,8 +8,8 @@ consumer has taken, and requests the rest as a range.
 |---|---|
 | offers a better source (`Content.successor`) | continues from that source |
 | breaks off, or is a peer that is too slow | opens the rest elsewhere, at most `RESUMES_MAX` times |
-| starts later, because pieces arrived while it was opened | passes those pieces on first |
-| has no replacement | raises `NoSourceLeftError`; `retry` continues with another client's credentials |
+| starts further on, because peers sent pieces while it was being opened | passes those pieces on first |
+| fails, and no source can continue | raises `NoSourceLeftError`; the consumer may `retry` for another client |
 
 A source is *silent* if it has sent nothing for `SILENCE_S`. The cause may be a short loss of the uplink, which a pull
 without a mirror survives because its TCP connection stays open. If the agent ended its response, the runtime would have
@@ -17,7 +17,8 @@ to open a new connection during the outage, and its pull would fail. So the loop
 
 - If the registry is silent, the loop keeps that connection, and searches for a *replacement* in the background. It
   continues with whichever delivers bytes first. If the search gives up, the loop closes the silent connection too.
-- If a peer was silent because it waited for the registry, and its response ends, the loop searches in the same way.
+- A peer can be silent because it is itself waiting for the registry. The loop keeps reading from such a peer. If the
+  peer's response then breaks off, the loop searches for a replacement too.
 
 A search retries for about `REGISTRY_SILENCE_S`, but only while no source can be reached (`_reopen_patiently`).
 """
@@ -73,8 +74,10 @@ CHECK_S: Final = 1.0
 def resuming(source: Source, request: Request, content: Content, start: int | None = None) -> Content:
     """Wrap the body of `content` so that it continues from `source` after a failure, and return `content`.
 
-    A body that is in memory or of unknown length is not wrapped. `start` is the consumer's position. Pass it if it may
-    be before the content's first byte (`Request.behind_pieces`).
+    A body that is in memory or of unknown length is not wrapped.
+
+    `start` is the consumer's position. Pass it if the content may begin further on, because the bytes in between have
+    already arrived as pieces (`Request.behind_pieces`).
     """
     if content.positions and not isinstance(content.body, MemoryBody):
         positions = content.positions if start is None else range(start, content.positions.stop)
@@ -86,7 +89,8 @@ def resuming(source: Source, request: Request, content: Content, start: int | No
 class ResumingBody:
     """Yields the bytes of `content`, and after a failure those of the sources that replace it.
 
-    The origins and relays of each replacement are added to `content.givers` and `content.relays`.
+    `content` stays the description of the whole response. For each replacement, the sources from which its bytes
+    originate are added to `content.givers`, and the peers that only pass them on to `content.relays`.
     """
 
     def __init__(self, source: Source, request: Request, content: Content, positions: range) -> None:
@@ -99,28 +103,30 @@ class ResumingBody:
         self._piece: Chunk | None = None  # the chunk that the consumer is taking
         self._silence = (self._position, 0.0)  # the last position seen, and the seconds without progress
         self._checking: asyncio.TimerHandle | None = None
-        self._replacing: asyncio.Task[None] | None = None
-        self._replacement: Content | None = None
-        self._no_replacement = ""  # why the search for a replacement has ended
+        self._replacing: asyncio.Task[None] | None = None  # the background search while the registry is silent
+        self._replacement: Content | None = None  # what that search has found
+        self._no_replacement = ""  # why that search has failed
 
     async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be
         wrong.
         """
         while True:
-            current, rest = self._current, None
+            current, rest = self._current, None  # `rest` becomes the content that continues after `current`
+            # `Request.gaps` records the pieces that the consumer's file has. If the source starts after some of them,
+            # report those first.
             if self._request.gaps is not None and current.positions and self._position < current.positions.start:
                 yield PieceMapChunk(self._request.gaps, current.positions.start - self._position)
                 self._position = current.positions.start
-            # Only a peer is abandoned for being slow, because the registry has no alternative. A body that resumes by
-            # itself makes that decision itself.
+            # Only a peer, which has a `stream`, is abandoned for being slow, because the registry has no alternative.
+            # If the body is itself a resume loop (`resumes`), that loop decides.
             if current.stream is not None and self._resumes_left and not current.resumes:
                 current.stream.leave_if_slow()
             self._start_checking()
             try:
                 async with aclosing(current.body.pieces()) as pieces:
                     async for piece in pieces:
-                        if self._replacing is not None:
+                        if self._replacing is not None:  # the silent source delivers again
                             await self._stop_replacing()
                         # An empty chunk shows progress: the server ignored Range, and the unwanted bytes are being
                         # skipped.
@@ -148,7 +154,10 @@ class ResumingBody:
             await current.body.aclose()
 
     async def retry(self, source: Source, request: Request) -> None:
-        """After `NoSourceLeftError` and `aclose`, open the rest for another client. Raises as `source` does."""
+        """After `NoSourceLeftError` and `aclose`, open the rest with another client's request and its credentials.
+
+        Raises as `source` does.
+        """
         self._source, self._request = source, request
         self._resumes_left, self._no_replacement, self._piece = RESUMES_MAX, "", None
         self._continue_with(await self._open_rest())
@@ -247,11 +256,13 @@ class ResumingBody:
             await asyncio.sleep(CHECK_S)
 
     def _start_checking(self) -> None:
+        """Watch for silence if the source is the registry, or a peer that is still downloading the blob itself."""
         current = self._current
         if not current.resumes and (current.origin == "upstream" or current.source == "peer_in_flight"):
             self._check_progress()
 
     def _check_progress(self) -> None:
+        """Every `CHECK_S`, update the time without progress, and start the search if the registry is silent."""
         piece, (before, seconds) = self._piece, self._silence
         position = self._position + (0 if piece is None else moved(piece))
         # The first call only records the position. While the consumer holds a chunk of `bytes`, the wait is the

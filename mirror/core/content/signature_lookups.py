@@ -1,8 +1,9 @@
 """Recognizes the requests with which `docker pull` looks for the signatures of an image's attestation.
 
-From version 29.1, Docker with the containerd store requests the list of the attestation's referrers. If it gets no
-list, it requests the tag `sha256-HEX` instead. A 404 for that tag means that there are no signatures. Every other error
-fails the pull.
+An *attestation* is a manifest in an image's index that describes how the image was built. From version 29.1, Docker
+with the containerd store requests the list of the attestation's referrers. If it gets no list, it requests the tag
+`sha256-HEX` instead, where HEX is from the attestation's digest. A 404 for that tag means that there are no signatures.
+Every other error fails the pull.
 
 Source: moby, daemon/containerd/image_pull.go (`referrersForPull`); containerd, core/remotes/docker/referrers.go.
 """

@@ -36,8 +36,10 @@ HEAD_BYTES_MAX: Final = 64 * 1024
 """The limit for the request line and the headers together. Registry tokens can reach 16 KiB."""
 HEADERS_MAX: Final = 100
 BODY_BYTES_MAX: Final = 1024 * 1024
-"""The maximum size of a request body. Pulls send none, but this allowance lets a client that pushes something small
-read why it was refused.
+"""The maximum size of a request body. A GET or HEAD may have none at all.
+
+Pulls send no body. The allowance is for a client that tries to push something small: its connection stays open, so that
+it can read why the push was refused.
 """
 LARGE_BODY: Final = "skvaller.large_body"
 """The key that an app sets in the ASGI scope of an authorized upload. The app must then limit the body's size and
@@ -74,14 +76,14 @@ class LimitedProtocol(HttpToolsProtocol):
         super().__init__(*args, **kwargs)
         self._observer = observer
         self._refusal: tuple[HTTPStatus, str] | None = None
-        self._unparsed = 0
+        self._unparsed = 0  # the bytes received since the parser last delivered a head or a part of a body
         self._body_bytes = 0
         self._deadline: asyncio.TimerHandle | None = None
         self.quiet_since = 0.0
         """The event loop's time at the end of the last response, or else at the start of the connection."""
         self._only_probes = False
         self._has_received = False
-        self._unsent = 0
+        self._unsent = 0  # the size of the transport's write buffer at the last stall check
         self._progress_at = 0.0
         self._stall_timer: asyncio.TimerHandle | None = None
 
@@ -175,7 +177,7 @@ class LimitedProtocol(HttpToolsProtocol):
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
-        """Record the time from which the connection is idle, unless more requests are pipelined."""
+        """Record the time from which the connection counts as idle if no further request follows."""
         self.quiet_since = self.loop.time()
         super().on_response_complete()
 
@@ -192,7 +194,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self.transport.close()
 
     def _has_answered(self) -> bool:
-        """Whether the response to the current request has started. It can even end before the request does."""
+        """Whether a response is being sent, or has been sent for a request whose body is still arriving."""
         cycle: RequestResponseCycle | None = self.cycle
         return cycle is not None and cycle.response_started and (cycle.more_body or not cycle.response_complete)
 

@@ -60,8 +60,10 @@ class Entry:
     | `source_s` | the time spent waiting for the source after the first byte; the rest was spent on the client |
     | `source`, `holder` | where the content came from, and the peer's name if it came from one |
     | `message` | why there was no content |
+    | `id` | the request's ID, with which its log line ends |
     | `number` | grows by one with each finished response that had content |
     | `face` | the listener: `client`, `peer`, or `piece` for a piece sent to a peer |
+    | `kind` | `manifests` or `blobs` |
     | `reader` | the member that sent the request |
     | `size`, `bytes` | the size of the object, and how many bytes were sent |
     | `steps` | messages about the sources that were tried |
@@ -157,6 +159,7 @@ class Journal:
         _write(logging.INFO, entry)
 
     def _remember_tag(self, entry: Entry, digest: str) -> None:
+        """Record that a HEAD for a tag returned `digest`. A HEAD for the digest itself clears an earlier tag."""
         self._tags.pop((entry.repository, digest), None)
         if entry.tag:
             entry.resolved = digest
@@ -233,8 +236,8 @@ def _write(level: int, entry: Entry) -> None:
 def _level(entry: Entry) -> int:
     """The log level of a response without content.
 
-    Resolved tags and fallbacks to the registry are logged by default. A HEAD for a digest and the registry's own
-    challenge are part of every pull, and are logged only for debugging.
+    Resolved tags and fallbacks to the registry (the source `aside`) are logged by default. A HEAD for a digest and the
+    registry's own challenge are part of every pull, and are logged only for debugging.
     """
     return logging.INFO if entry.resolved or entry.source == "aside" else logging.DEBUG
 

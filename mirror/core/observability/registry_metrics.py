@@ -33,7 +33,10 @@ class RegistryCollector(Collector):
         self._label = label
 
     def collect(self) -> Iterable[Metric]:
-        """Return each registry's current state, and the time at which that state began."""
+        """Return each registry's current state, and the time at which that state began.
+
+        If registries with the same label are in the same state, the earliest time is reported.
+        """
         lasted_s: dict[tuple[str, str], float] = {}
         for registry, status in self._states().items():
             if not is_test_pull(registry):

@@ -54,6 +54,7 @@ class ProtectionExchange:
         return self._others
 
     def _warn_of_difference(self, key: bytes) -> None:
+        """Log a warning if the rules in another member's key protect registries that this node's own rules do not."""
         names = [name for rules in _read(key).lists for name, protects in rules if protects]
         if missing := [name for name in names if not self._own.covers(name)]:
             log.warning(

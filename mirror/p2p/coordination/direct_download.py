@@ -1,7 +1,8 @@
 """Leaves a blob to the runtime when the agent is too short of CPU to download it at full speed.
 
-The agent ends its response, and answers containerd's requests for the blob with 404. containerd then continues at the
-registry, at the same offset. Each refused request extends the refusal, which ends after `REFUSED_S` without a request.
+To *leave* a blob, the agent ends its response, and answers containerd's requests for the blob with 404. containerd then
+continues at the registry, at the same offset. Each refused request extends this *refusal*, which ends after `REFUSED_S`
+without a request.
 
 The runtime's download costs another copy from the registry, and no node can follow it. So an agent that has a lease, or
 that is downloading from a peer, first asks the blob's coordinator. The coordinator decides as follows:
@@ -60,8 +61,8 @@ log = logging.getLogger("mirror.herd")
 class DirectDownloads:
     """The blobs that this agent has left to its runtime.
 
-    A blob is not left a second time while it is remembered (`BLOBS_MAX`). So if the runtime cannot reach the registry,
-    an attempt after the refusal has ended goes through the agent.
+    The last `BLOBS_MAX` of them are remembered, and are not left a second time. So if the runtime cannot reach the
+    registry itself, and tries again after the refusal has ended, the agent serves the blob.
 
     `has_registry` says whether the runtime could pull directly from the registry of that name. For images that were
     pushed to the cluster it cannot.
@@ -88,7 +89,8 @@ class DirectDownloads:
     async def leave_if_allowed(self, request: Request) -> bool:
         """Ask the coordinators, and `leave` the blob if they agree. The caller must then end its download."""
         name, roster = object_name(request.repository.registry, request.digest), self._claims.roster()
-        for scope in Scope if roster.zoned else [Scope.CLUSTER]:
+        for scope in Scope if roster.zoned else [Scope.CLUSTER]:  # with zones, the zone's coordinator must agree too
+            # A trial that names its own sender as `slow` asks for permission for a download by the runtime.
             claim = Claim(scope, name, slow=roster.me.name, trial=True, limited=True)
             # Only a plain `Lead()` is a permission. `Lead(escape=True)` means that no coordinator answered.
             if await self._claims.claim(claim) != Lead():

@@ -53,7 +53,8 @@ class HedgeDelay:
 class Race(Generic[Asked, Given]):
     """Runs competing requests, as an async context manager.
 
-    The caller should `start` a request when none is running, or when `next` returns None. At most two then run.
+    The caller should `start` a request when none is running, or when `next` returns None. If it does so, at most two
+    run at a time. `Asked` is the type of a request's target, such as a peer, and `Given` the type of a response.
 
     `ask` sends one request, `let_go` releases an unused response, and `patience` computes the hedge delay. On exit,
     unfinished requests are cancelled, and responses that `next` did not return are passed to `let_go`. If the caller is

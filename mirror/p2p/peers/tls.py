@@ -40,6 +40,7 @@ class PeerTls:
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
+        # The state of the files that are in use, and that of the unusable files for which a warning was last logged.
         self._in_use = self._reported = self._state()
         try:
             self._server, self._client = self._read()

@@ -116,6 +116,7 @@ class ContentResponse(Response):
         self._observer.ended(answer)
 
     def _progress(self) -> int:
+        """Return the bytes sent so far, including those of a splice that is still running."""
         moving: int = self._extensions[SPLICE]["moved"]() if SPLICE in self._extensions else 0
         return self._sent + moving
 
@@ -128,6 +129,11 @@ class ContentResponse(Response):
         return item
 
     async def _send_zero_copy(self, piece: FileChunk | SocketChunk, send: Send) -> None:
+        """Have the server send a chunk with sendfile or splice, and record in the chunk how many bytes were sent.
+
+        If the chunk's file or socket ends early, that is recorded in the chunk too, and is not raised here. The body
+        that yielded the chunk can then continue from another source.
+        """
         message = {"type": _message_type(piece), "count": piece.length, "more_body": True}
         if isinstance(piece, FileChunk):
             message |= {"file": piece.descriptor, "offset": piece.start, "is_kept": piece.is_kept}
@@ -147,9 +153,10 @@ class ContentResponse(Response):
                 self._answer.source_s += self._extensions[SPLICE]["source_s"]()
 
     async def _send_copy(self, piece: Chunk, receive: Receive, send: Send) -> None:
-        """Send a chunk through ASGI's plain `send`.
+        """Read a chunk into memory, in one or more parts, and send it through ASGI's plain `send`.
 
-        `send` does not report that the client has disconnected, so from the second chunk on a task watches for that.
+        `send` does not report that the client has disconnected, so a task watches for that. The task starts only after
+        the first bytes were sent, so a response that needs a single `send` does without it.
         """
         async with aclosing(read_piece(piece)) as chunks:
             while (chunk := await self._next(chunks)) is not None:
@@ -203,9 +210,11 @@ def describe(descriptor: Descriptor, length: int | None) -> list[tuple[bytes, by
 
 
 def _is_part(content: Content, asked: ByteRange | None) -> bool:
-    """Whether the response gets status 206 for the requested range, which may cover the whole object.
+    """Whether the response gets status 206.
 
-    A 200 would also be a correct answer to `bytes=0-`, but containerd would then not download ranges in parallel.
+    It does if the content is less than the whole object, and also if the client requested a range that covers the whole
+    object, such as `bytes=0-`. A 200 would be correct for such a range too, but containerd would then not download
+    ranges in parallel.
     """
     size = content.descriptor.size
     if content.partial or asked is None or not size:

@@ -1,5 +1,9 @@
 """A *check* is one probe of a registry by the agent and one by the runtime (`mirror.pull.outages.verdict`).
 
+When a request to a registry fails, a check finds out whether the registry is down or only the agent cannot reach it.
+The agent probes with a request of its own, and the runtime by pulling a tag that does not exist. A pull's *symptom* is
+the way in which its request failed, such as a timeout.
+
 The runtime counts every probe as a failed pull, so pulls share checks, in two ways:
 
 - A pull can join a check that has just begun, or whose runtime probe is still running.
@@ -41,12 +45,13 @@ class Check:
     """The agent's and the runtime's probe of one registry.
 
     - `agent` is the agent's probe. Its result is the failure, or None if the registry answered.
-    - `runtime` is the runtime's probe.
+    - `runtime` is the runtime's probe, and `probe` describes the pull that the runtime makes for it.
     - `since` is the time at which the current symptom was first seen.
     - `symptom` is set once a pull has found an outage or a failing token server. Pulls with that symptom reuse the
       check.
     - `is_followed_up` is whether a task has been started to evaluate both probes when they end.
-    - `pulled_directly` caches `Evidence.pulled_directly`, and is None until that is needed.
+    - `pulled_directly` is whether a runtime has pulled from the registry while agents got no answer. Finding that out
+      is slow, so it is None until it is needed.
     """
 
     probe: Probe
@@ -63,8 +68,9 @@ class Check:
         age_s = now - self.begun_at
         if symptom == self.symptom and age_s < min(max(self.begun_at - self.since, TAG_MOMENT_S), REUSE_S_MAX):
             return True
-        # A finished probe of the agent is of no use in two cases. If it was answered, the agent may have been cut off
-        # since. If it failed, that says nothing about a later timeout.
+        # The check cannot be reused, so see whether the pull can join it. If the agent's probe has finished, it cannot
+        # in two cases. The registry answered the probe, but the agent may have been cut off since. Or the pull timed
+        # out, and an earlier failure of the probe says nothing about that.
         if self.agent.done() and (self.agent.result() is None or symptom[0] is Outcome.TIMEOUT):
             return False
         return age_s < TAG_MOMENT_S or not self.runtime.done()

@@ -15,7 +15,7 @@ T = TypeVar("T")
 STEP_S: Final = 0.1
 """The default duration of one step of a wait."""
 STEPS_MIN: Final = 10
-"""A late step counts as at most this fraction (one in `STEPS_MIN`) of the whole wait, or as two normal steps."""
+"""Limits how much of a wait one late step uses up: the whole wait divided by this, or `2 * STEP_S` if that is more."""
 
 
 def loop_time() -> float:
@@ -24,10 +24,12 @@ def loop_time() -> float:
 
 
 async def wait_step(tasks: Collection[asyncio.Task[Any]], wait_s: float, step_s: float = STEP_S) -> float:
-    """Wait for `step_s`, or until one of the tasks ends. Return how much of the whole wait, `wait_s`, this used up.
+    """Run one step of a longer wait: wait for `step_s`, or until one of the tasks ends.
 
-    That is normally the elapsed time. But an agent that is short of CPU cannot receive an answer, and must not mistake
-    its own delay for an outage. So a step that ends late counts only up to a limit.
+    `wait_s` is the length of the whole wait. Return the seconds that the caller should count against it, which are
+    normally the elapsed time. But an agent that is short of CPU cannot receive an answer, and must not mistake its own
+    delay for an outage. So a step that ends late counts only up to a limit. For example, in a wait of 5 s, a step that
+    took 3 s counts as 0.5 s.
     """
     before = loop_time()
     await (asyncio.wait(tasks, timeout=step_s, return_when=asyncio.FIRST_COMPLETED) if tasks else asyncio.sleep(step_s))

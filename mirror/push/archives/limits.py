@@ -37,8 +37,8 @@ JSON_BYTES_MAX: Final = 64_000_000
 twice.
 """
 LAYER_BYTES_FREE: Final = 2_000_000_000
-"""The total number of bytes that the layers in Docker's older format may unpack to, in addition to what
-`LAYER_RATIO_MAX` allows.
+"""A fixed allowance for the layers in Docker's older format, which are unpacked for verification. Together they may
+unpack to this many bytes more than `LAYER_RATIO_MAX` allows.
 """
 LAYER_RATIO_MAX: Final = 1100
 """The factor by which compressed layers may grow when they are unpacked for verification. gzip reaches 1,032."""

@@ -118,7 +118,8 @@ class Unpacker:
         """Make the snapshot of one layer, unless it exists. Raises `BadLayerError` or another `UnavailableError`.
 
         `parent` is the chain ID of the layer below, or empty for the lowest layer. `lease` names the containerd lease
-        that holds the snapshot, even if the snapshot already existed.
+        that keeps the snapshot from being garbage collected, even if the snapshot already existed. This is not the
+        lease of a herd.
         """
         # The key is random. With a fixed key, an agent that is being replaced could commit a snapshot that the new
         # agent has only begun to fill.
@@ -126,14 +127,16 @@ class Unpacker:
         labels = {"containerd.io/snapshot.ref": layer.chain_id}
         prepare = api.PrepareRequest(snapshotter=snapshotter, key=key, parent=parent, labels=labels)
         prepared = await self._call("snapshots.v1.Snapshots/Prepare", prepare, api.PrepareResponse, lease, fine=_EXISTS)
-        if not prepared.mounts:
+        if not prepared.mounts:  # the snapshot exists already
             return
         self._active = api.UsageRequest(snapshotter=snapshotter, key=key)
         try:
             await self._apply(layer, prepared.mounts, lease)
             commit = api.CommitRequest(snapshotter=snapshotter, name=layer.chain_id, key=key, labels=labels)
             await self._call("snapshots.v1.Snapshots/Commit", commit, Empty, lease, fine=_EXISTS)
-        finally:  # the key is gone after a commit, unless a pull has made the same snapshot meanwhile
+        finally:
+            # Remove the unfinished snapshot. It is left after a failure, and also if a pull has committed the same
+            # layer meanwhile. After a successful commit there is nothing to remove.
             self._active = None
             with suppress(UnavailableError, TimeoutError):
                 async with asyncio.timeout(ABORT_S_MAX):
