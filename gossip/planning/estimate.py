@@ -1,5 +1,8 @@
 """Estimates the CPU time that each simulated second of a scenario takes.
 
+A scenario runs in the *full* model, which simulates the real protocol, or in the simpler *reduced* model for large
+clusters (`gossip.planning.reduced`). Each has its own formula.
+
 The costs are seconds, measured on one core of a small cloud machine. On other machines the total is off, but the
 estimates still show which share of a run is done.
 """
@@ -52,6 +55,10 @@ def estimate(scenario: Scenario) -> list[float]:
 
 
 def _full(scenario: Scenario, second: int) -> float:
+    """Return the cost of one simulated second in the full model.
+
+    The work for a failure or for the start of a partition is spread over 10 seconds, and that for healing over 5.
+    """
     nodes, links = scenario.nodes, _links(scenario)
     work = _idle(scenario) + scenario.adds_per_s * links * EVENT_S
     if _in_rollout(scenario, second):
@@ -68,10 +75,12 @@ def _full(scenario: Scenario, second: int) -> float:
 
 
 def _idle(scenario: Scenario) -> float:
+    """Return the cost of a second in which nothing changes: the timers, and one message on each link."""
     return (scenario.nodes * DUE_PER_S + _links(scenario)) * EVENT_S
 
 
 def _reduced(scenario: Scenario, second: int) -> float:
+    """Return the cost of one simulated second in the reduced model. A failure's messages are spread over 10 seconds."""
     messages = min(scenario.adds_per_s, BATCHES_PER_S) * _links(scenario)
     if _in_rollout(scenario, second):
         messages = BATCHES_PER_S * _links(scenario)
@@ -85,5 +94,6 @@ def _in_rollout(scenario: Scenario, second: int) -> bool:
 
 
 def _links(scenario: Scenario) -> float:
+    """Return the number of subscriptions in the cluster. Two neighbours have two, one in each direction."""
     nodes = scenario.nodes
     return nodes * (nodes - 1 if overlay.mesh(nodes) else 2 * overlay.rings(nodes))

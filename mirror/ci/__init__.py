@@ -1,7 +1,7 @@
 """Job agents: agents in ordinary pods, which serve builds and CI jobs in other pods (`docs/guides/ci-jobs.md`).
 
-A job agent is an ordinary member, and uses the layout store. Its clients are not trusted, so they get two listeners of
-their own, without the local API (`listeners`):
+A job agent is an ordinary member. Its store is a cache directory (`mirror.stores.oci_layout`), and not a runtime's. Its
+clients are not trusted, so they get two listeners of their own, without the local API (`listeners`):
 
 - The *mirror port* serves public images to any client (`rules`, `public`, `proofs`).
 - The *push port* serves and accepts pushed images, and requires the push token.

@@ -111,6 +111,7 @@ class LimitMiddleware:
             await self._app(scope, receive, send)
             return
         address, parsed_path = (scope.get("client") or [""])[0], read_path(scope["path"])
+        # A reference without a colon is a tag.
         share = self._tags_share if parsed_path and ":" not in parsed_path.reference else 1.0
         if self._requests[address] >= share * REQUESTS_PER_CLIENT_MAX or self._requests.total() >= share * REQUESTS_MAX:
             self._refusals.refused("busy")
@@ -139,6 +140,7 @@ class DockerHubMiddleware:
         """Pass the request on, with the registry in its path."""
         rest = scope["path"].removeprefix("/v2/")
         is_named = "ns" in parse_qs(scope["query_string"].decode("latin-1")) or is_registry(rest.partition("/")[0])
+        # Leave `/v2/` itself alone, and every path outside it.
         if rest not in {"", scope["path"]} and not is_named:
             scope = {**scope, "path": f"/v2/docker.io/{rest}"}
         await self._app(scope, receive, send)

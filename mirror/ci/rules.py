@@ -20,6 +20,7 @@ class JobRules:
 
     - `listed` is the setting `job_registries`.
     - `pushed` has the registries that accept pushes.
+    - `registries` has the endpoints of each registry: its mirrors, and last the registry itself.
     - `policy` returns the current mirroring rules.
     """
 

@@ -134,7 +134,10 @@ def _remove_all(client: RegistryClient, names: Sequence[Name], affected: Mapping
 def _skipped(
     view: Mapping[str, Any], words: Sequence[str], names: Sequence[Name], older_than_s: int | None
 ) -> Iterator[str]:
-    """Yield messages about the images that a pattern skips only because the pattern does not name their registry."""
+    """Yield messages about the images that a pattern skips only because the pattern does not name their registry.
+
+    `names` are the selected names. The first of the view's `registries` needs no naming, because it is the default.
+    """
     for registry in sorted({each["name"].partition("/")[0] for each in view["images"]} - {view["registries"][0]}):
         for pattern in (f"{registry}/{each}" for each in words if _WILDCARD.search(each)):
             if count := len(set(select_names(view, [pattern], [], older_than_s)).difference(names)):
@@ -144,7 +147,7 @@ def _skipped(
 def select_names(
     view: Mapping[str, Any], words: Sequence[str], repositories: Sequence[str], older_than_s: int | None
 ) -> list[Name]:
-    """Select pushed images from `view`, the agent's list.
+    """Select pushed images from `view`, the agent's list of them.
 
     - `words` has image names and wildcard patterns. A plain name is returned even if it is not in the list, unless
       `older_than_s` is set.
@@ -160,7 +163,7 @@ def select_names(
     for text in repositories:
         if "@" in text or ":" in text.rpartition("/")[2] or _WILDCARD.search(text):
             raise AgentError(f"--repository takes a name without a tag, a digest or a wildcard, not {text}")
-    chosen = [
+    matched = [
         name
         for name in listed
         if any(text in _repository_texts(name, view["registries"]) for text in repositories)
@@ -169,15 +172,15 @@ def select_names(
     if older_than_s is not None:
         # A referrer is not selected by its own age, because it is removed together with the image that it refers to.
         # The exception is an orphan, whose image is already gone.
-        before = view["now"] - older_than_s
-        kept = {n for n, e in listed.items() if e.get("in_use") or (subject_of(e) and not e.get("orphan"))}
-        old = {name for name, each in listed.items() if each["pushed_at"] <= before} - kept
-        named, chosen = [], [name for name in (*named, *chosen) if name in old]
+        pushed_by = view["now"] - older_than_s
+        exempt = {n for n, e in listed.items() if e.get("in_use") or (subject_of(e) and not e.get("orphan"))}
+        old = {name for name, each in listed.items() if each["pushed_at"] <= pushed_by} - exempt
+        named, matched = [], [name for name in (*named, *matched) if name in old]
     # Removing an image by its digest also removes all its tags. So if one of those tags is to stay, drop the digest
     # from the selection. A digest that the user named explicitly is still selected, unless `older_than_s` is set.
-    staying = {(name.repository, listed[name]["digest"]) for name in listed.keys() - {*named, *chosen}}
-    chosen = [name for name in chosen if (name.repository, str(name.reference)) not in staying]
-    return list(dict.fromkeys([*named, *chosen]))
+    staying = {(name.repository, listed[name]["digest"]) for name in listed.keys() - {*named, *matched}}
+    matched = [name for name in matched if (name.repository, str(name.reference)) not in staying]
+    return list(dict.fromkeys([*named, *matched]))
 
 
 def _matches(name: Name, pattern: str, registries: Sequence[str]) -> bool:

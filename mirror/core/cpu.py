@@ -4,6 +4,9 @@ The container runtime runs outside the pods' control groups. So when pods use up
 its share, while the agent gets only what it requested. A machine that is simply overloaded slows both alike, and does
 not count as a shortage here.
 
+A control group has a *quota*, which is the most cores that it may use, and a *weight*, which decides its share of a
+busy machine. In Kubernetes, they come from the pod's CPU limit and CPU request.
+
 The agent is *limited* if its control group would slow a download. It is limited in two cases:
 
 - Its quota is below `CORES_MIN`.

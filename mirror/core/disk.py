@@ -101,6 +101,7 @@ class DiskGuard:
                 self._reserved.remove(reservation)
 
     def _kept(self, disk: Disk, free_share: float) -> Space:
+        """Return how much space and how many inodes must stay free on a disk."""
         size, inodes = int(disk.total.bytes * free_share), int(disk.total.inodes * FREE_INODE_SHARE_MIN)
         if not self.has_kubelet:
             size, inodes = min(size, FREE_BYTES_WITHOUT_KUBELET), min(inodes, FREE_INODES_WITHOUT_KUBELET)
@@ -162,7 +163,8 @@ class Disk:
     def of(cls, directory: Path) -> Disk:
         """The file system of a directory, or of its nearest parent that exists. Raises `OSError`.
 
-        In a pod, that parent is the container's root file system, which is on the disk of containerd's snapshots.
+        In a pod, the parent of a directory that is not mounted is on the container's root file system. That file system
+        is on the disk of containerd's snapshots.
         """
         path = next(each for each in (directory, *directory.parents) if os.path.exists(each))  # noqa: PTH110
         found = os.statvfs(path)

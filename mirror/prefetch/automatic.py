@@ -3,6 +3,9 @@
 `mirror.prefetch.new_node` and `mirror.prefetch.copies` make the decisions. This module passes them the state of the
 cluster and turns their results into jobs. The jobs for rollouts are created by `mirror.prefetch.following`, which this
 module starts.
+
+An image is *in use* if a container runs it. An image is *staged* if a job has put its content on this node without
+giving it a name in the runtime.
 """
 
 from __future__ import annotations
@@ -54,9 +57,10 @@ JOIN_IMAGES_MAX: Final = 100
 
 
 class Automatic:
-    """Adds prefetch jobs while the agent runs.
+    """Adds prefetch jobs to the queue `wishes` while the agent runs.
 
-    - `guessed` is called with the outcome of each rollout prediction.
+    - `uses` exchanges the images in use with the other members.
+    - `guessed` is called with the outcome of each prediction that this node will need a rollout's new image.
     - `needs_images_in_use` makes all nodes advertise the images of their containers, even if prefetching is off.
     """
 
@@ -129,7 +133,7 @@ class Automatic:
             await asyncio.sleep(to_tick(POLL_INTERVAL_S))
 
     def _advertise(self) -> None:
-        """Advertise this node's prefetching flags. Also advertise its images in use, if any member needs them.
+        """Advertise this node's flags (`UseFlag`). Also advertise its images in use, if any member needs them.
 
         Each image adds a key of 60 to 150 bytes, which the index stores once for all nodes. That is little, but most
         clusters do not need these keys at all.
@@ -173,10 +177,10 @@ class Automatic:
                 behind=bool(self._node.gauges().owners_behind),
             )
         )
-        among = similar_members(self._node.me, self._uses.who(UseFlag.TOLD), self._uses.who(UseFlag.NEW))
+        similar = similar_members(self._node.me, self._uses.who(UseFlag.TOLD), self._uses.who(UseFlag.NEW))
         used = self._uses.used()
-        images = list(filter(self._is_allowed, most_used(used, among, percent)))[:JOIN_IMAGES_MAX]
-        digests = usual_digests(used, among)
+        images = list(filter(self._is_allowed, most_used(used, similar, percent)))[:JOIN_IMAGES_MAX]
+        digests = usual_digests(used, similar)
         log.info("most nodes use %d images: those that are missing here are fetched", len(images))
         for image in images:
             await _until(partial(self._wishes.add, JobRequest(image, Source.JOIN, digests[image])))
@@ -187,30 +191,31 @@ class Automatic:
         copies = self._settings().prefetch_copies
         images: dict[Digest, str] = {}
         if copies:
-            here = self._node.me.attributes.get(PLATFORM)
+            platform = self._node.me.attributes.get(PLATFORM)
             for use, users in self._uses.used().items():
-                if self._is_allowed(use.image) and any(each.attributes.get(PLATFORM) == here for each in users):
+                if self._is_allowed(use.image) and any(each.attributes.get(PLATFORM) == platform for each in users):
                     images.setdefault(use.digest, use.image)
-            own = {use.digest: use.image for use in self._in_use or () if self._is_allowed(use.image)}
-            self._keeps_layers = self._copies.keeps_layers(await self._objects(own))
+            used_here = {use.digest: use.image for use in self._in_use or () if self._is_allowed(use.image)}
+            self._keeps_layers = self._copies.keeps_layers(await self._objects(used_here))
         now = self._clock()
-        names: dict[str, Digest] = {}
-        by_digest = {digest: f"{parse_image_name(image)[0]}@{digest}" for digest, image in images.items()}
+        to_fetch: dict[str, Digest] = {}
+        # Jobs name their image by digest, because its tag may have moved on.
+        digest_names = {digest: f"{parse_image_name(image)[0]}@{digest}" for digest, image in images.items()}
         if self._keeps_layers:
             for digest in self._copies.look(await self._objects(images), copies, now):
                 if digest is not None:
-                    names[by_digest[digest]] = digest
+                    to_fetch[digest_names[digest]] = digest
                 await asyncio.sleep(0)
-        self._needed = {by_digest[digest] for digest in self._copies.needed if digest in by_digest}
+        self._needed = {digest_names[digest] for digest in self._copies.needed if digest in digest_names}
         for status in self._wishes.all():
             if Source.COPIES not in status.sources:
                 continue
             has_arrived = status.state in {State.PRESENT, State.DONE}
-            if status.image in names and has_arrived:  # the job succeeded, but left no complete copy
-                self._copies.leave(names.pop(status.image), now)
-            elif status.image not in names and not has_arrived:
+            if status.image in to_fetch and has_arrived:  # the job succeeded, but left no complete copy
+                self._copies.leave(to_fetch.pop(status.image), now)
+            elif status.image not in to_fetch and not has_arrived:
                 self._wishes.withdraw(JobRequest(status.image, Source.COPIES))
-        for name in names:
+        for name in to_fetch:
             self._wishes.add(JobRequest(name, Source.COPIES))
 
     def _is_allowed(self, image: str) -> bool:

@@ -1,5 +1,9 @@
 """Decides whether this node should fetch an image so that the cluster has enough copies of it.
 
+A node has a *copy* if it holds all objects of the image. A copy is missing if there are fewer than the wanted number.
+One is also missing if several are wanted, all are in one zone, and a node in another zone could store one. No node acts
+before the shortage has lasted `SHORTAGE_DELAY_S`.
+
 Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first those whose zone
 has the fewest copies, then by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N
 nodes fetch the image. Those nodes may fail, for example with full disks. So after each *round* of `TURN_S` without a
@@ -62,9 +66,10 @@ class Copies:
         self.needed: set[Digest] = set()
         """The images on this node that it should keep, as of the last `look`.
 
-        Other nodes have too few copies of them. Or several copies are wanted and the other copies are all in one zone.
-        A cluster with a single zone therefore keeps surplus copies for as long as the image is in use. That costs disk
-        space, but the holders cannot all give up an image at the same moment.
+        An image is needed if the other nodes have too few copies of it. It is also needed if several copies are wanted
+        and the other copies are all in one zone. A cluster with a single zone therefore keeps surplus copies for as
+        long as the image is in use. That costs disk space, but the holders cannot all give up an image at the same
+        moment.
         """
 
     def look(
@@ -84,8 +89,8 @@ class Copies:
         for image, objects in images.items():
             if image in self._here and self._is_short(self._holders(objects, max(MANY_HOLDERS, 2 * copies)), copies):
                 self.needed.add(image)
-            here = not objects or image in self._here or now < self._not_before.get(image, now)
-            yield image if not here and self._is_turn(image, objects, copies, candidates, now) else None
+            skip = not objects or image in self._here or now < self._not_before.get(image, now)
+            yield image if not skip and self._is_turn(image, objects, copies, candidates, now) else None
 
     def _is_turn(
         self, image: Digest, objects: Collection[Digest], copies: int, candidates: Collection[LiveMember], now: float
@@ -109,6 +114,7 @@ class Copies:
         self._not_before[image] = now + AGAIN_S
 
     def _record_deletions(self, images: Mapping[Digest, Collection[Digest]], now: float) -> None:
+        """Note which images are complete on this node, and `leave` those that are in use but have disappeared."""
         here = {image for image, objects in images.items() if objects and self._has([image, *objects])}
         self._not_before = {image: at for image, at in self._not_before.items() if at > now}
         for image in self._here - here:
@@ -128,13 +134,15 @@ class Copies:
 
         If every object has at least `many` holders, this returns the holders of one object as an approximation.
         """
-        some = {each: self._node.holders(content_key(each), many) for each in objects}
-        rarest = min(objects, key=lambda each: len(some[each]))
-        found = {each.name: LiveMember(each.name, each.zone) for each in self._all_holders(rarest)}
-        if len(some[rarest]) < many:
-            for each in some.keys() - {rarest}:
-                found = {name: found[name] for name in found.keys() & {one.name for one in self._all_holders(each)}}
-        return found
+        first_holders = {each: self._node.holders(content_key(each), many) for each in objects}
+        rarest = min(objects, key=lambda each: len(first_holders[each]))
+        complete = {each.name: LiveMember(each.name, each.zone) for each in self._all_holders(rarest)}
+        if len(first_holders[rarest]) < many:
+            for each in first_holders.keys() - {rarest}:
+                complete = {
+                    name: complete[name] for name in complete.keys() & {one.name for one in self._all_holders(each)}
+                }
+        return complete
 
     def _all_holders(self, digest: Digest) -> list[Member]:
         holders = self._node.holders(content_key(digest), MEMBERS_MAX)
@@ -173,6 +181,7 @@ class Spread:
         """Return the names of `others`, in the order in which they should make a copy."""
         zones = {each.name: each.zone for each in self.others}
         copies = Counter(each.zone for each in self.holders)
+        # A node's rank is the number of copies that its zone would have before the node's own. So the zones take turns.
         ranks: dict[str, int] = {}
         for name in by_weight(zones, self.image):
             ranks[name] = copies[zones[name]]

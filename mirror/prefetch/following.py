@@ -1,5 +1,10 @@
 """Follows rollouts: when other nodes move to a new image, this node stages it before its own pod is replaced.
 
+To *stage* an image is to fetch its content without giving it a name in the runtime. An *update* is a node's
+announcement that containers are moving from an old image to a new one. If this node uses the old image, it makes a
+*prediction* that it will need the new one. The prediction is a *hit* if this node then pulls or uses the new image, and
+a *miss* if it expires or is replaced first.
+
 `mirror.prefetch.detection` and `mirror.prefetch.predictions` make the decisions. This module connects them to the
 cluster, the settings and the job queue.
 """
@@ -92,7 +97,8 @@ class RolloutFollower:
         self._updates = ClusterUpdates(node)
         self._detector = Detector()
         self._predictions = Predictions()
-        self._states: dict[str, State] = {}  # of open predictions; the queue forgets jobs that ended long ago
+        # The last job state of each open prediction. It is kept here because the queue forgets old jobs.
+        self._states: dict[str, State] = {}
 
     async def run(self) -> NoReturn:
         """Follow rollouts until cancelled."""
@@ -158,16 +164,16 @@ class RolloutFollower:
         `HOLDER_S_MAX` limits the wait.
         """
         key, repository = content_key(request.digest), request.repository
-        ask_at, pause_s, until = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX
+        ask_at, pause_s, give_up_at = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX
         while not (self._node.holds(key) or self._node.holders(key, 1)):
-            if self._clock() >= until or not self._predictions.may_be_arriving(repository, self._clock()):
+            if self._clock() >= give_up_at or not self._predictions.may_be_arriving(repository, self._clock()):
                 return
             if leaders and request.kind is Kind.BLOB and self._clock() >= ask_at:
                 download = await leaders.download(repository.registry, request.digest)
                 if download is Download.SHARED:
                     return
                 if download is Download.TOO_LARGE:
-                    until = self._clock() + HOLDER_S_MAX
+                    give_up_at = self._clock() + HOLDER_S_MAX
                 ask_at, pause_s = self._clock() + pause_s, min(2 * pause_s, ASK_S_MAX)
             try:
                 await self._node.wait_for_holder(key, HOLDER_POLL_S)

@@ -1,8 +1,10 @@
 """The endpoint behind `skvaller drain`, on the client port. It needs the push token.
 
-`POST` makes the node stop keeping copies, and may be repeated. `DELETE` makes it keep copies again. Both respond with:
+A drain moves this node's copies of pushed images to other nodes. `POST` makes the node stop keeping copies, and may be
+repeated. `DELETE` makes it keep copies again. Both respond with:
 
-- `waiting`: the names that still have too few copies on other nodes.
+- `waiting`: the names that still have too few copies on other nodes. Each entry has the number of `copies` on nodes
+  that keep copies, the number of `copies_wanted`, and the nodes that `declined` to make one, with their reasons.
 - `safe`: whether this node can be deleted. Even if no name is waiting, that takes `Timing.emptying_s` after the first
   `POST`, because the other nodes have to learn of the drain.
 """

@@ -50,18 +50,18 @@ def staying(images: Iterable[Image]) -> set[Record]:
     """Return the records of those images of one repository that must be kept."""
     # First apply rules 1 and 2. An image that neither rule keeps is filed under its subject, because only rule 3 can
     # still keep it. Images without a subject end up under None, which is never looked up.
-    found: list[Image] = []
+    kept_images: list[Image] = []
     referrers: dict[Digest | None, list[Image]] = {}
     for image in images:
         if image.is_used or (image.is_named and not (image.is_attached and follows_subject(image.record))):
-            found.append(image)
+            kept_images.append(image)
         else:
             referrers.setdefault(subject_of(image.record), []).append(image)
     # Rule 3. The loop extends its own list, so that it also reaches the referrers of referrers.
-    for image in found:
+    for image in kept_images:
         for digest in image.manifests if referrers else ():
-            found += referrers.pop(digest, ())
-    return {image.record for image in found}
+            kept_images += referrers.pop(digest, ())
+    return {image.record for image in kept_images}
 
 
 def subject_of(record: Record) -> Digest | None:

@@ -1,8 +1,14 @@
 """Pushes the manifests of an image from an archive, after its blobs have been uploaded.
 
+An image's *root* is its top manifest or index. A *variant* is one image manifest of the image, such as that of one
+platform. An image is *partial* if its index lists variants that are not present.
+
 The image normally keeps its digest, because charts pin that digest and signatures cover it. A new index, with a new
-digest, is built in two cases: to keep the other platforms of the tag's earlier image
-(`mirror.push.variants.kept_variants`), or if the cluster refuses an index whose platforms are not all in the archive.
+digest, is built in two cases:
+
+- To keep the other platforms of the tag's earlier image. For example, loading arm64 onto a tag that has amd64 keeps
+  amd64 (`mirror.push.variants.kept_variants`).
+- If the cluster refuses a partial image.
 """
 
 from __future__ import annotations
@@ -26,7 +32,8 @@ if TYPE_CHECKING:
 class Loaded:
     """The result of loading an image under a name.
 
-    `kept` lists the platforms that remain from the name's earlier image.
+    `digest` is what the name points to now, and `platforms` are that image's platforms. `kept` lists those of them that
+    remain from the name's earlier image.
     """
 
     name: Name
@@ -94,11 +101,10 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
             unattested=lacking_attestations(present_variants),
         )
 
-    # Keep the new image and the earlier one available by digest. An earlier image that is a single manifest needs no
-    # name for that, because the combined index lists it.
+    # Keep the new image available by digest. If a combined index takes the tag, the earlier image is pushed under its
+    # digest too. An earlier image that already has all the new variants simply keeps the tag.
     _push(client, Name(repository, image.root), image)
     data, is_partial = client.read(repository, Kind.MANIFEST, earlier), not all(each.is_present for each in old)
-    # If the earlier image already has all the new variants, it stays the image of the tag.
     if not {each.digest for each in image.variants if each.is_present} <= {each.digest for each in old}:
         client.push_manifest(Name(repository, earlier), data, is_partial=is_partial)
         data, is_partial = index_of([*kept, *image.variants]), False

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class PlatformReports:
-    """Publishes the platforms of an image whenever its name changes on this node.
+    """Publishes the platforms of an image whenever this node's record of its name changes.
 
     For an image without such a report, `skvaller images` reads the manifests itself.
     """

@@ -77,12 +77,12 @@ class Replica:
 
     async def load(self) -> None:
         """Read the directory, and report this node's copies."""
-        before, found = self.directory.files.problem, await self.directory.load()
-        for record in found.known:
+        earlier_problem, saved = self.directory.files.problem, await self.directory.load()
+        for record in saved.known:
             self.catalog.remember(record)
-        for mark, record in found.marks:
+        for mark, record in saved.marks:
             self.catalog.mark(mark, record)
-        if (problem := self.directory.files.problem) and problem != before:
+        if (problem := self.directory.files.problem) and problem != earlier_problem:
             log.warning("this node cannot store pushed images: %s", problem)
         self.handover.announce()
 
@@ -90,7 +90,7 @@ class Replica:
         """Run replication until cancelled.
 
         `has_seeds` is whether seeds are configured, and `has_met` whether the node knew other members before its start.
-        If either is true, the node first waits for the other members' records.
+        If either is true, the node first waits up to `Timing.joining_s` for the other members' records.
         """
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._platforms.run())
@@ -107,8 +107,10 @@ class Replica:
         await asyncio.gather(self.handover.hand_over(within_s), self._save_names())
 
     async def _join(self, within_s: float) -> None:
-        """Wait up to `within_s` for another node that keeps copies and for all known members' keys, then set
-        `joined`.
+        """Wait up to `within_s` until this node knows the cluster's state, and then set `Reports.joined`.
+
+        The state is known once another node reports that it keeps copies, and the keys of all known members have
+        arrived.
         """
         deadline = monotonic() + within_s
         while monotonic() < deadline:
@@ -118,6 +120,7 @@ class Replica:
         self.reports.joined.set()
 
     async def _save_names(self) -> None:
+        """Save the newest record of each name and the marks to disk, if they have changed."""
         catalog = self.catalog
         if (revision := catalog.revision) != self._saved_revision:
             with suppress(NoSpaceError):  # it is tried again, and the other nodes remember the names too

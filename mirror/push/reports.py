@@ -1,5 +1,8 @@
 """Connects the catalog to gossip: reads all members' reports, and publishes those of this node.
 
+A *report* is a statement such as "this node holds this record", encoded as one gossip key. The *catalog* is all
+members' reports together (`mirror.push.catalog`).
+
 Only keys that have changed are parsed or published. So making one copy takes the same number of gossip updates, however
 many names the cluster has.
 """
@@ -38,7 +41,7 @@ class Reports:
         self._node = node
         self._directory = directory
         self._catalog = Catalog()
-        self._changes = -1
+        self._changes = -1  # the value of `Node.group_changes` that the catalog is up to date with
         self._received: dict[bytes, Report | None] = {}
         self._published: dict[tuple[Name | None, str], set[bytes]] = {}
         directory.watch(self._publish_held)
@@ -86,9 +89,10 @@ class Reports:
 
     @contextmanager
     def marking(self, mark: State, offer: Record) -> Iterator[None]:
-        """Report a mark until the context ends.
+        """Report a mark until the context ends. A *mark* is a lasting fact about an image, such as that it is pinned.
 
-        Use this during a push; afterwards the image's holders report the mark.
+        Use this during a push. `offer` is the record that is being pushed. Afterwards the image's holders report the
+        mark.
         """
         self.publish(offer.name, mark.value, [Report(mark, "", offer)])
         try:
@@ -121,18 +125,19 @@ class Reports:
         keys = {Report(State.RETAINS, "", each).key for each in replaced if each not in self._directory.removed}
         if (held := self._directory.records.get(name)) is not None:
             keys.add(Report(State.HOLDS, self.me, held).key)
-            if isinstance(name.reference, Tag):  # the rest of the agent knows tags as facts
+            # The rest of the agent does not read reports, so publish the tag in its format too.
+            if isinstance(name.reference, Tag):
                 fact = Fact(Origin.PUSH, held.version, held.digest)
                 keys.add(fact_key(tag_group(name.repository, name.reference), fact))
         self._replace(name, "held", keys)
         self._catalog.touch(name)
 
     def _replace(self, name: Name | None, topic: str, keys: set[bytes]) -> None:
-        before = self._published.pop((name, topic), set())
+        old_keys = self._published.pop((name, topic), set())
         if keys:
             self._published[name, topic] = keys
-        self._add(keys - before)  # first: others must never see a moment in which a replaced tag has no record
-        for key in sorted(before - keys):
+        self._add(keys - old_keys)  # first: others must never see a moment in which a replaced tag has no record
+        for key in sorted(old_keys - keys):
             self._change(key, self._node.remove, self._forget)
 
     def _add(self, keys: Iterable[bytes]) -> None:
@@ -145,9 +150,9 @@ class Reports:
 
         If it is the only key that has changed, apply it directly to the catalog, which saves comparing all keys.
         """
-        before = self._node.group_changes
+        changes_before = self._node.group_changes
         in_gossip(key)
-        if self._changes == before == self._node.group_changes - 1:
+        if self._changes == changes_before == self._node.group_changes - 1:
             self._changes += 1
             if key.startswith(PUSH_GROUP):
                 in_catalog(key)

@@ -10,7 +10,7 @@ replaces the realm with a URL on the agent. The agent then sees the credentials 
     other credentials in a form (POST)  redirects it
     other credentials in a header       fetches the token with them, since clients drop headers on a redirect
 
-The agent fetches a token only for a GET. It answers such a POST with 404, after which clients send a GET.
+The agent fetches a token only for a GET. A POST that it cannot redirect gets 404, after which clients send a GET.
 
 The agent's URL contains the registry's realm and a MAC of it. So a client cannot make the agent contact a server of the
 client's choice, and the agent keeps no state that a restart could lose.
@@ -97,7 +97,7 @@ class TokenGuard:
             return others
         sealed = base64.urlsafe_b64encode(target.encode()).decode().rstrip("=")
         realm = f"http://{Headers(scope=scope).get('host')}{REALM_PATH}{_mac(self._keys[0], sealed)}/{sealed}"
-        error = _ERROR.search(b",".join(bearers))  # clients renew their token only if it is named
+        error = _ERROR.search(b",".join(bearers))  # clients renew their token only if the error is named
         fields = {"realm": realm, "service": challenge.service, "scope": challenge.scope}
         fields["error"] = error[1].decode() if error else ""
         text = ",".join(f'{name}="{_NOT_QUOTABLE.sub("", value)}"' for name, value in fields.items() if value)

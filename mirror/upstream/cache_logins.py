@@ -50,6 +50,14 @@ If the cache has served nothing by then, the agent concludes that the runtime wi
 
 @dataclass(slots=True)
 class _Cache:
+    """What is known about one cache.
+
+    - `has_served`: it has served a request at any time.
+    - `refuses`: it counts as refusing the agent now.
+    - `is_logged`: the warning about that has been logged.
+    - `timer`: marks the cache as refusing after `LOGIN_S`, unless the cache serves first.
+    """
+
     has_served: bool = False
     refuses: bool = False
     is_logged: bool = False
@@ -143,8 +151,12 @@ class CacheLogins:
         return response
 
     async def _log_in(self, repository: Repository, endpoint: Endpoint, challenge: Challenge | None) -> str | None:
-        """Return the Authorization header that answers a cache's challenge, or None if the agent cannot log in."""
+        """Return the Authorization header that answers a cache's 401, or None if the agent cannot log in.
+
+        `challenge` is the cache's bearer challenge. Without one, the result is the Basic header itself.
+        """
         assert self._find_login is not None
+        # Look the login up under the repository's name at the cache, which may have a prefix there.
         path = urlsplit(endpoint.address(f"/v2/{repository.name}/manifests/")).path
         name = path.removeprefix("/v2/").removesuffix("/manifests/").strip("/")
         host = read_host(endpoint.url)
@@ -161,8 +173,8 @@ class CacheLogins:
         else:
             try:
                 return f"Bearer {await self._get_token(repository.registry, challenge, password)}"
-            # the runtime gets the challenge, and may be able to reach the token server
             except UnavailableError as error:
+                # Do not raise: the runtime then gets the challenge, and may be able to reach the token server.
                 if isinstance(refusal := error.__cause__, RefusedError) and refusal.status == 401:
                     self._pause(endpoint, password, str(error))
         return None

@@ -1,8 +1,9 @@
-"""Classifies a registry's answers without content: a refusal, a rate limit, an error or no answer.
+"""Classifies the failures of requests to a registry: a refusal, a rate limit, an error or no answer.
 
 `OutageError` means that one request got no answer: no connection, a timeout, or a gateway that reports one of these
 (502, 503 or 504 without Retry-After). Any other status comes from a registry that answers, and so does a redirect to
-another server, even if that server fails. The rule `unreachable = "open"` applies only after an `OutageError`.
+another server, even if that server fails. The distinction matters for the rule `unreachable = "open"`, which serves a
+protected registry's images to all clients during an outage. That rule applies only after an `OutageError`.
 
 Whether a registry is down, so that a tag gets its last known image, is decided in `mirror.pull.outages`.
 

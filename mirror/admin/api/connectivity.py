@@ -66,7 +66,8 @@ REFUSED: Final = "it does not accept this node as a member"
 class Port:
     """The result of probing one port of the member `name`.
 
-    `use` is "peer", "publish" or "router". `error` is empty if the port works.
+    `use` is "peer" for the peer listener, or "publish" or "router" for gossip's two ports. `error` is empty if the port
+    works.
     """
 
     name: str
@@ -104,7 +105,15 @@ class Connectivity:
     async def answer(self, _: QueryParams) -> object:
         """Probe a sample of members in both directions. If no member is known, probe the seeds instead.
 
-        In the result, `packet_bytes` maps each member whose large packets are lost to the largest size that arrives.
+        The result has these keys:
+
+        - `ports`: a `Port` for each port of the probed members.
+        - `ports_here`: a `Port` for each port of this node, named after the member that probed it.
+        - `packet_bytes`: for each member whose large packets do not arrive here, the largest size that does.
+        - `loses_large_from_here`: the members that do not receive this node's large packets.
+        - `slow`, `slow_from_here`: the members whose link is slow towards this node, and from this node.
+        - `clock_offsets_s`: how far each member's clock is ahead of this node's.
+        - `seeds`: a `Port` for each seed through which this node cannot join.
         """
         members = self._node.members()
         members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)

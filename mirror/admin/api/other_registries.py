@@ -24,21 +24,22 @@ _OFFICIAL: Final = "library/"
 def same_elsewhere(
     groups: Iterable[bytes], repository: Repository, tag: Tag, last_known: Callable[[Repository, Tag], Digest | None]
 ) -> list[str]:
-    """Return the image's name at other registries for which the cluster has a repository of the same name.
+    """Return up to `OTHERS_MAX` image names that differ from `repository:tag` in their registry.
 
-    Repositories that also have the tag come first. `groups` lists the image names in the index. The result is empty if
-    the cluster has any image of `repository` itself.
+    `groups` lists the image names in the index, and `last_known` returns the digest that the cluster knows for a tag,
+    if any. A repository is suggested if it has any tag with a known digest, but those that have `tag` come first. The
+    result is empty if `repository` itself has such a tag.
     """
     name = repository.name.removeprefix(_OFFICIAL)
     endings = (f"/{name}".encode(), f"/{_OFFICIAL}{name}".encode())
-    found: dict[Repository, bool] = {}
+    has_tag: dict[Repository, bool] = {}
     for group in groups:
         if not group.rpartition(b":")[0].endswith(endings) or (parsed := tag_of(group)) is None:
             continue
         other, other_tag = parsed
         if other.name.removeprefix(_OFFICIAL) == name and last_known(other, other_tag) is not None:
-            found[other] = found.get(other, False) or other_tag == tag
-    if repository in found:
+            has_tag[other] = has_tag.get(other, False) or other_tag == tag
+    if repository in has_tag:
         return []
-    in_order = sorted(found, key=lambda each: (not found[each], each.registry != DOCKER_HUB, each))
+    in_order = sorted(has_tag, key=lambda each: (not has_tag[each], each.registry != DOCKER_HUB, each))
     return [f"{each}:{tag}" for each in in_order[:OTHERS_MAX]]

@@ -73,9 +73,9 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     """All findings about an agent. `refused` has the reasons for which it recently refused members."""
     # Zero the counters of what this agent refused or dropped, because they include events from long ago. Its current
     # refusals are reported from `refused` below.
-    now = {**agent, "refused_connections": 0, "refused_peers": 0, "dropped_messages": {}}
+    current = {**agent, "refused_connections": 0, "refused_peers": 0, "dropped_messages": {}}
     runtime = Runtime(Path(agent["containerd_socket"]))
-    facts = NodeFacts("", now, "", foreign=False, runtime=runtime, config=None, config_error="", certs_dir=Path(),
+    facts = NodeFacts("", current, "", foreign=False, runtime=runtime, config=None, config_error="", certs_dir=Path(),
                   hosts=None, probe=Probe(None))  # fmt: skip
     yield from check_switches(agent["mirroring"])
     yield from check_settings(agent)

@@ -8,14 +8,15 @@ first *translated*: written into the registry's hosts.toml in containerd's forma
 The agent reads the translated files too (`mirror.config.runtimes.existing_hosts`), even if Docker is too old to read
 them. It therefore reaches each registry as Docker would.
 
-`insecure-registries` can also list a network, which hosts.toml cannot express. In that case no `_default` is written,
-and only the registries that are known by name use the mirror. The loopback network can have the same effect without
-being listed, if /etc/hosts has a name such as `registry.localhost`. `DockerConfig.insecure_networks` has the exact
-conditions.
+Registries without a directory of their own normally get the mirror from `_default/hosts.toml`. But
+`insecure-registries` can list a whole network, such as 10.0.0.0/8, which hosts.toml cannot express. With `_default`,
+Docker would stop treating the registries in that network as insecure. So in that case no `_default` is written, and
+only the registries that are known by name use the mirror. The loopback network can count as insecure without being
+listed (`DockerConfig.insecure_networks`).
 
-Docker 29.1 and later ask for referrers during a pull (`mirror.core.content.signature_lookups`), but they ask only hosts
-that have the capability `referrers`. Older programs ignore a file that names this capability. So mirrors get it only if
-all programs that may read these files support it (`knows_referrers`).
+Docker 29.1 and later ask for an image's referrers during a pull (`mirror.core.content.signature_lookups`). They ask
+only the hosts whose `capabilities` in hosts.toml include `referrers`. Older programs ignore the whole file if it has
+that word. So a mirror gets this capability only if all programs that may read the files support it (`knows_referrers`).
 
 Source: moby, daemon/hosts.go (`mergeLegacyConfig`).
 """
@@ -89,6 +90,7 @@ def configure(
     others = [Mirror(each, referrers=referrers) for each in config.mirrors if each not in ours]
     names = sorted(filter(is_registry, {DOCKER_HUB, *config.insecure_names, *registries_in(root)}))
     registries = registries or {}
+    # Translate only for the registries that get a mirror. For the others, an earlier translation is removed.
     wanted = [name for name in names if registries.get(name) != mirror and (name in registries or not only_named)]
     texts = {root / name / FILE_NAME: _text(root, name, config, others) if name in wanted else "" for name in names}
     translated = [guarded(file, partial(_translate, file, text)) for file, text in texts.items()]
@@ -151,6 +153,8 @@ def _translate(file: Path, wanted: str) -> Change:
     """
     old = read(file)
     base, block = without_block(old or "")
+    # `base` is the file without the agent's mirror `block`. The file is ours if `base` is a translation, or if the
+    # agent creates or has created the file. `directories` counts those created for it, which are removed with it.
     if found := _MADE.match(base):
         directories = int(found[1])
     elif wanted and (old is None or (block is not None and block.file and not base)):
@@ -181,8 +185,9 @@ def _text(root: Path, name: str, config: DockerConfig, hub_mirrors: Collection[M
         each.url: {"capabilities": each.capabilities} | _tls(root, urlsplit(each.url).netloc, config)
         for each in mirrors
     }
-    # If the mirrors lack `referrers`, remove it from the registry too. Docker 29 then asks the mirrors for a tag
-    # instead of asking the registry for referrers. That matters because the registry may be unreachable.
+    # `mirrors` are Docker's `registry-mirrors`. If they lack the capability `referrers`, remove it from the registry
+    # too. Otherwise Docker 29 would ask only the registry for referrers, and the registry may be unreachable. Without
+    # the capability, Docker asks the mirrors for the tag `sha256-HEX`, which lists the same referrers.
     limits = {} if all(each.referrers for each in mirrors) else {"capabilities": [*CAPABILITIES, "push"]}
     if not hosts and tls.keys() & {"ca", "client"}:  # `containerd.configure` skips certificates without a host table
         hosts[server] = tls

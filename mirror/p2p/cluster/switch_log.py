@@ -1,4 +1,4 @@
-"""Logs on every node who switched mirroring on or off for the whole cluster.
+"""Makes every node log who turned mirroring on or off for the whole cluster (the kill switch).
 
 Every member advertises the key with the switch's state (`mirror.p2p.cluster.tags`), so the holders of that key do not
 show who requested the change. The requester's name is in a separate key, which agents of the first release ignore.

@@ -1,6 +1,9 @@
 """The questions to coordinators and uploaders, and their answers, all encoded as JSON.
 
-They travel over gossip's connections. The exception is `Part`, which is requested over HTTP.
+A node that wants an object sends a `Claim` to the coordinator. If it gets the lease, it sends a `Renewal` regularly and
+a `Release` at the end. A downloader sends a `Look` to its uploader. Each answer is a *verdict*.
+
+The messages travel over gossip's connections. The exception is `Part`, which is requested over HTTP.
 
 The names of the classes and their fields are part of the wire format. A received message is parsed into these types, or
 rejected with a ValueError.

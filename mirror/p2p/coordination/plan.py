@@ -12,7 +12,12 @@ In a cluster with zones, a round stays within this node's zone at first. The rou
 its zone, or has searched there for too long.
 
 A plan ends when a peer serves the blob. While the registry serves it, the plan stays in FETCHING, because a peer may
-still take over. The terms are explained in `mirror.p2p.coordination`.
+still take over.
+
+A node asks the coordinator for the lease with a *claim*, and the answer is a *verdict*. In a large zone the verdict may
+*refer* the node to an earlier follower instead of the leader. An *escape* is a download from the registry without a
+lease. A leader is *barren* if it responds but has no bytes yet. A peer serves only a few nodes at a time, one in each
+*upload slot*, and grants extra slots to nodes that have waited long. `mirror.p2p.coordination` has the whole protocol.
 """
 
 from __future__ import annotations
@@ -228,7 +233,8 @@ class Progress:
     rival: str = ""
 
 
-# Actions. A `Release` is one too. The first five end a list, and are answered by an event.
+# Actions. A `Release` is one too. The first five (`Sleep` to `ProbeRegistry`) come only at the end of a list of
+# actions, and their result is the next event.
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,7 +334,8 @@ class Plan:
         self._begun_at = now
         # From here on, points in time are kept as seconds since the plan began.
         self._waited_s = 0.0
-        self._idle_s = 0.0  # the part of `_waited_s` that earns no extra upload slots and no search in other zones
+        # The part of `_waited_s` that does not count towards extra upload slots or a search in other zones.
+        self._idle_s = 0.0
         self._peers = _Peers(dict.fromkeys(sorted(wanted.lost), 0.0), set(wanted.slow))
         self._leases: list[Scope] = []
         self._renewed_s = 0.0  # when this node last heard that it leads its zone
@@ -341,9 +348,9 @@ class Plan:
         self._asked_s = 0.0  # when peers were last asked
         self._hold_s = timing.hold_s
         self._accepted: list[Action] = []  # what to do if the zone's coordinator confirms
-        self._old_holders: frozenset[str] = frozenset()
+        self._old_holders: frozenset[str] = frozenset()  # the holders at the time when the registry was opened
         self._switch_tries = SWITCH_TRIES_MAX
-        self._switch_after_s = 0.0
+        self._switch_after_s = 0.0  # when the next attempt to leave the registry may start
         self._switching_to: Sequence[Holder] = ()
 
     def handle(self, event: Event, now: float) -> list[Action]:  # noqa: C901, PLR0911, PLR0912, PLR0915 - the table
@@ -460,8 +467,9 @@ class Plan:
             case State.SWITCHING, PeersAnswered(holder=str() as holder):
                 released = self._release([Scope.CLUSTER], End.LOST)
                 return self._enter(State.DONE, *released, Note(StepKind.FOLLOWED, "peer", holder))
-            # If another node overtook this node, its followers still have this node in their lineage, and answer 404.
-            # So ask again as an overtaking node, which earns an extra upload slot.
+            # Another node may have overtaken this one. Its followers then still list this node as a source of their
+            # bytes, and answer 404 to avoid a cycle. So ask again as an overtaking node, which earns an extra upload
+            # slot.
             case State.SWITCHING, PeersAnswered(search, error=FullError()) if search.absent and self._may_switch():
                 return self._switch(self._switching_to, OVERTAKING_WAIT_S)
             case State.SWITCHING, PeersAnswered(search):
@@ -487,6 +495,7 @@ class Plan:
                 peers.record(search, error, self._waited_s, self._timing.lost_s)
                 if error is not None:  # a plain error, so that the client is not told to come back in a moment
                     self._failure = UnavailableError(str(error))
+                # In a large zone, search for longer if the blob is spreading and this node only has to wait its turn.
                 has_bytes = self._verdict.progress if self.state is State.FOLLOWING else isinstance(error, FullError)
                 if (has_bytes or search.in_pieces) and peers.soon and self._is_crowd():
                     self._hold_s = self._timing.progress_hold_s
@@ -542,7 +551,8 @@ class Plan:
     def _claim(self, state: State, scope: Scope) -> list[Action]:
         peers = self._peers
         # A slow peer is not reported as lost, because it may lead others well. For a small object, only lost leaders
-        # are reported: any report starts a contest, which is pointless if no node can have a part of the object.
+        # are reported. Any report makes the coordinator look for the follower with the most bytes, which is pointless
+        # if no node can have a part of the object.
         lost = [name for name in peers.lost if name not in peers.slow]
         lost = [name for name in lost if name in peers.followed or not self._wanted.is_small]
         waits_for_zones = scope is Scope.CLUSTER and self._view.roster().zoned
@@ -624,6 +634,7 @@ class Plan:
         return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
 
     def _gets_pieces(self) -> bool:
+        """Whether pieces have begun to arrive, and this node may keep following the node of the last verdict."""
         name = self._verdict.leader
         can_follow = bool(name) and name not in self._peers.lost and not (self._leads_zone() or self._wanted.starved)
         return can_follow and self._view.gets_pieces()
@@ -662,8 +673,11 @@ class _Peers:
     lost: dict[str, float]
     """The peers that broke off or did not answer, and when."""
     slow: set[str]
+    """The peers that this request left only because they were too slow."""
     followed: set[str] = field(default_factory=set)
+    """The nodes that a coordinator has told this plan to follow."""
     unreachable: set[str] = field(default_factory=set)
+    """The lost or followed peers that were unreachable at the last `refresh`."""
     absent: set[str] = field(default_factory=set)
     """The peers that have neither the blob nor a transfer of it; reported with the next claim."""
     barren: str = ""

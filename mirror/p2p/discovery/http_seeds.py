@@ -32,7 +32,9 @@ class HttpSeeds:
     """Polls a URL that serves a list of seeds."""
 
     must = False
-    """Always false: no particular agent has to poll a URL, unlike the holder of a Lease."""
+    """Whether this agent must keep polling even if other members poll too. That is needed only to renew a Kubernetes
+    Lease.
+    """
 
     def __init__(self, url: str) -> None:
         self.seeds: Sequence[str] = ()

@@ -378,7 +378,8 @@ class Health:
     def progressed(self, download: Download, came: int, now: float) -> Probe | None:
         """Record that `came` bytes have arrived in total. Return the probe to send if the download trickles or stalls.
 
-        The caller sends the probe only if the peer has the whole blob.
+        A download trickles if it has less than a `Probe.COMPARE` sample at the first check. It stalls if no bytes
+        arrive for `Timing.stall_s`. The caller sends the probe only if the peer has the whole blob.
         """
         is_first = download.moved_at == NEVER
         if is_first or came != download.came:
@@ -438,6 +439,9 @@ class Health:
 
         `rate` is the download's rate, and `their_pace` the downloader's `pace`. `ahead` is the number of bytes that
         this node has and the downloader has not received.
+
+        If the result is True and no downloader was served fast enough within `Timing.fair_s`, this node also marks
+        itself as slow (`is_slow_itself`).
         """
         timing, pace = self.timing, max(self.pace, their_pace)
         if rate >= (pace / timing.pace_factor if pace else timing.floor_bytes_s):
@@ -449,7 +453,10 @@ class Health:
         return holds_back
 
     def holds_back(self, ahead: float, rate: float) -> bool:
-        """Whether an uploader is too far `ahead` of what it sends at `rate` for its own source to be the bottleneck."""
+        """Whether the uploader, and not its own source, is the bottleneck.
+
+        That is so if it has more unsent bytes (`ahead`) than it sends at `rate` in `Timing.rate_s`, plus the buffers.
+        """
         return ahead > rate * self.timing.rate_s + self.timing.buffered_bytes
 
     def is_slow_itself(self, now: float) -> bool:

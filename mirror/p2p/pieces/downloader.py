@@ -7,8 +7,8 @@ once other nodes ask this node for pieces of it.
 Pieces are written straight into the transfer's file. The *piece map* (`Request.gaps`) records which of them are there.
 If a body ends early, `mirror.core.content.resuming` looks for another source, and pieces keep arriving meanwhile.
 
-The *entry* of a download is the member that is asked first, usually the leader. The *origins* of a piece are the
-holders or the registry that its bytes first came from.
+A *participant* is a member that serves pieces. The *entry* of a download is the participant that is asked first,
+usually the leader. The *origins* of a piece are the members that its bytes first came from, before any forwarding.
 
 In a large rollout a blob may wait long for its first piece, because the uploaders are busy with other pieces. Such a
 blob is *queued*: `open_from` returns its content although no piece has started, so that the request does not fall back
@@ -87,7 +87,7 @@ log = logging.getLogger("mirror.peers")
 class PieceDownloader:
     """Wraps `Peers` for `mirror.p2p.coordination.source`, and adds downloads in pieces.
 
-    `own` lists the participants in this node's `zone`, and `pace` measures this node's download rate.
+    `own` lists the known participants in this node's `zone`, and `pace` measures this node's download rate.
     """
 
     def __init__(
@@ -119,6 +119,7 @@ class PieceDownloader:
         if (gaps := request.gaps) is None:
             return await self._peers.open_from(holders, request, search)
         participants = [holder for holder in holders if holder.pieces and self._peers.paths.is_open(holder.target.name)]
+        # Start in pieces if the blob is known to be in demand. Otherwise try a stream first.
         if participants and (gaps.wanted or search.referred):
             entry, gaps.wanted = self._rng.choice(participants), True
         else:
@@ -137,11 +138,13 @@ class PieceDownloader:
                 while not (gaps.pieces.coming or gaps.reached > start or download.rest.failure):
                     await gaps.changed()
         except TimeoutError:
+            # No piece has started. Accept the blob as queued, or let the caller ask the coordinator again.
             is_queued = download.is_queued or any(other.pieces.coming for other in self._downloads)
             if not is_queued:
                 search.barren.add(name)
             if not (search.progress or (is_queued and search.waited_s >= CROWDED_OUT_S)):
                 raise NotYetError("no node has a piece of it yet") from None
+        # The download in pieces failed at its start, so try a stream.
         if download.rest.failure:
             self._downloads.pop(gaps, None)
             return await self._peers.open_from(holders, replace(request, gaps=None), search)
@@ -160,7 +163,10 @@ class PieceDownloader:
         )
 
     def _until_wanted(self, content: Content, request: Request, gaps: PieceMap) -> Content:
-        """Make a stream end when other nodes request pieces of the blob. The content then continues in pieces."""
+        """Return `content`, changed so that its stream ends once other nodes request pieces of the blob.
+
+        The download then continues in pieces. A stream whose peer does not serve pieces is returned unchanged.
+        """
         stream = content.body
         if not (content.positions and isinstance(stream, PeerBody) and self._participants([content.holder])):
             return content
@@ -210,6 +216,7 @@ class PieceDownloader:
             downloader.contacts.hear(entry for entry in entries if not paths.health.reason(entry))
             wanted = ((each, self._pace.wanted(each.gaps.pieces, clock())) for each in downloads)
             requested = [(each, pieces) for each, pieces in wanted if pieces.bits][:OBJECTS_MAX]
+            # Either the member to ask now, or the time until which to wait.
             member_or_time: str | float = clock() + 1.0
             if requested and len(self._requests) < DOWNLOADS_MAX:
                 member_or_time = downloader.whom(clock(), [(each.request.digest, pieces) for each, pieces in requested])
@@ -245,8 +252,9 @@ class PieceDownloader:
         return sorted(downloads, key=lambda each: (len(each.gaps.pieces.coming), each.active_at))
 
     def _ask(self, name: str, downloader: Downloader, requested: _Requested) -> asyncio.Event:
-        """Fetch a piece from a member in the background. The returned event is set once the member has answered, or the
-        request has failed.
+        """Fetch a piece from a member in the background.
+
+        The returned event is set once the member has answered, or the request has failed.
         """
         answered = self._unanswered[name] = asyncio.Event()
 
@@ -270,6 +278,10 @@ class PieceDownloader:
     async def _fetch(
         self, name: str, downloader: Downloader, requested: _Requested, answered: Callable[[], None]
     ) -> None:
+        """Ask the member `name` for one piece of the `requested` blobs, and write that piece to its file.
+
+        `answered` is called when the piece begins, so that the next request need not wait for its end.
+        """
         clock = asyncio.get_running_loop().time
         requested, requested_at = (
             [each for each in requested if self._index.may_give(name, each[0].request.digest)],
@@ -377,7 +389,7 @@ class PieceDownloader:
             timer.cancel()
 
     def _lose(self, name: str, error: UnavailableError) -> None:
-        """Handle a member that does not respond. End the downloads that it seems to lead, so that they find a new
+        """Handle a member that does not respond: end the downloads that it seems to lead, so that they find a new
         leader.
 
         A member seems to lead a download if it is the entry, or an origin of a blob that has no holder. A leader's link

@@ -86,7 +86,7 @@ def read_request(
         _read_range(headers, reference),
         headers.get("accept", ""),
         headers.get("authorization"),
-        all_or_nothing=registry is None,
+        all_or_nothing=registry is None,  # a client without `ns`, such as podman, cannot fall back within an image
         user_agent=headers.get("user-agent", ""),
         protection=headers.get(_PROTECTION, ""),
         trace=RequestTrace.of(headers.get(_ID), watch),

@@ -88,9 +88,11 @@ class _Logins:
     def withholds_basic(self, *, is_fresh: bool) -> bool:
         """Whether a Basic challenge counts as a refusal, although the client might answer it with a password.
 
-        Such a registry has no token server to test. So the challenge counts as a refusal in only two cases:
+        A registry that sends a Basic challenge has no token server to test. So the challenge counts as a refusal in
+        only two cases:
 
-        - The pull is a retry of one that was challenged and brought no password. This applies once for each challenge.
+        - The pull is a retry of one that was challenged and brought no password. This applies once for each challenge,
+          because this call clears the suspicion.
         - The tag is fresh, and this node has never seen credentials for the registry. That avoids failing a pull only
           to learn that the client has no password.
         """
@@ -135,22 +137,22 @@ class TokenServers:
         if refusal.status not in {401, 403} or self._policy().is_protected(registry):
             return None
         logins, kept = self._logins_of(registry), self._keeps(registry, refusal)
-        found = None
-        if not is_anonymous or not refusal.has_challenge:
-            found = as_unanswered(str(refusal), kept=kept)
-        elif (challenge := Challenge.find(refusal.headers)) is None:
+        unanswered = None
+        if not is_anonymous or not refusal.has_challenge:  # a login cannot help, so there is nothing to test
+            unanswered = as_unanswered(str(refusal), kept=kept)
+        elif (challenge := Challenge.find(refusal.headers)) is None:  # a Basic challenge
             if kept and is_known and logins.withholds_basic(is_fresh=is_fresh):
                 return self._apply_rule(request, as_unanswered(str(refusal), kept=kept))
         elif (is_known or logins.is_suspect) and self._is_due(registry, challenge, kept=kept):
             if is_known and (logins.is_suspect or not self._fails_agent(registry)):
-                found = await self._test(repository, challenge, kept=kept)
-            else:
+                unanswered = await self._test(repository, challenge, kept=kept)
+            else:  # test in the background, so that the pull does not wait
                 self._outages.diagnose(("token", registry), lambda: self._test(repository, challenge, kept=False))
         if is_anonymous:
             logins.challenged_at = min(logins.challenged_at, loop_time())
-        if is_known and found and found.evidence.last is Outcome.REFUSED:
-            return self._apply_rule(request, found)
-        return found
+        if is_known and unanswered and unanswered.evidence.last is Outcome.REFUSED:
+            return self._apply_rule(request, unanswered)
+        return unanswered
 
     async def greet(self, registry: str, authorization: str | None) -> None:
         """Answer `/v2/` for podman and Docker's classic store, which get their token before they name an image.
@@ -187,6 +189,7 @@ class TokenServers:
         return True
 
     async def _test(self, repository: Repository, challenge: Challenge, *, kept: bool) -> UnansweredError | None:
+        """Test a token server. Return the error with its evidence if the test fails, and otherwise None."""
         logins, begun_at = self._logins_of(repository.registry), loop_time()
         send = partial(self._send, repository.registry, challenge, kept=kept)
         try:
@@ -207,18 +210,22 @@ class TokenServers:
         return 0 < failed_s <= self._outages.condition.quiet_s(registry, Server.TOKENS)
 
     def _send(self, registry: str, challenge: Challenge, *, kept: bool) -> asyncio.Task[None]:
+        """Request an anonymous token, or return the same request of another pull if it is still running."""
+
         async def request() -> None:
             try:
                 await self._registries.try_token(registry, challenge)
             except UnavailableError as error:
                 if kept or not is_caused_by(error, OverQuotaError):
                     raise
+                # Report a rate limit as a refusal, which shows that the token server works.
                 raise UnavailableError(str(error)) from RefusedError(429)
             self._logins_of(registry).worked()
 
         return self._tests.send(_key(registry, challenge, kept=kept), request)
 
     def _keeps(self, registry: str, refusal: RefusedError) -> bool:
+        """Whether the rule `refused = "keep"` applies. It does not if a cache only lacks the agent's login."""
         return self._policy().of(registry).refused is Refused.KEEP and not isinstance(refusal, LoginMissingError)
 
     def _apply_rule(self, request: Request, refusal: UnansweredError) -> UnansweredError:

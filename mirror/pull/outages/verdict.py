@@ -65,8 +65,9 @@ class Result(Enum):
     LISTENING = auto()
     """The runtime reached a server through the agent's redirect, but TLS failed.
 
-    For a redirect, the runtime does not use the registry's TLS settings. The TLS error hides how the runtime's own
-    attempt ended: with a failure, or with the refusal of a private repository.
+    The agent may redirect the runtime's probe to the registry (`mirror.pull.outages.probes`). For a redirect, the
+    runtime does not use the registry's TLS settings. The TLS error hides how the runtime's own attempt ended: with a
+    failure, or with the refusal of a private repository.
     """
     FAILED = auto()
     """The runtime got no answer, or a server error."""
@@ -97,13 +98,13 @@ class Evidence:
 
     failures: tuple[Failure, ...]
     is_overdue: bool = False
-    """The pull's wait is over (`mirror.upstream.health`)."""
+    """The time for which the pull may wait for the registry is over (`mirror.upstream.health`)."""
     agent: Outcome | None = None
     runtime: Result | None = None
     token: bool = False
     """A request or the agent's probe failed at the token server, and not at the registry."""
     kept: bool = False
-    """The operator's rule (`refused` or `deleted`) is "keep"."""
+    """The operator's rule `refused` or `deleted` is "keep", so a refusal gets the last known image too."""
     hangs: bool = False
     """The registry has answered no real request for a minute, although it may have answered probes."""
     slow_mirror: bool = False
@@ -145,6 +146,7 @@ def decide(seen: Evidence) -> Verdict:
     has_failed = seen.token or bool(seen.failures) or seen.agent not in {None, Outcome.ANSWERED}
     rows = (
         (last is Outcome.REFUSED, Verdict.OUTAGE if seen.kept else Verdict.FALL_BACK),
+        # The request is still being repeated. Stop early if the agent fails where the runtime succeeds.
         (is_trying, Verdict.FALL_BACK if has_failed and runtime is Result.ANSWERED else Verdict.RETRY),
         (seen.slow_mirror, Verdict.FALL_BACK),
         # After a rate limit, probes are not used. They would use up more of the limit, and it is chance whether the
