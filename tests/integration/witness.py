@@ -20,13 +20,13 @@ from functools import partial
 from pathlib import Path
 
 POLL_S = 0.002
-ASKED_S = 10.0
+ASKED_S = 60.0
 """How long the runtime may take to ask."""
 SILENCE_S = 40.0
 """The socket timeout, which is longer than an agent may go without sending."""
 EOF = "EOF"
 WITNESSED = "witnessed"
-"""The name of the file in which the witness logs its requests, one digest per line."""
+"""The name of the file in which the witness logs its requests, one digest per line. It is created at the start."""
 
 
 @dataclass(frozen=True)
@@ -88,6 +88,8 @@ def wait_until_asked(asked: str, digest: str) -> None:
 
 def main(port: str, repository: str, layout: str, asked: str, *digests: str) -> None:
     """Request all objects at once, and print how each response ended."""
+    if asked:
+        Path(asked).with_name(WITNESSED).touch()
     with ThreadPoolExecutor() as threads:
         for ending in threads.map(partial(read, int(port), repository, Path(layout), asked), digests):
             sys.stdout.write(f"{json.dumps(asdict(ending))}\n")

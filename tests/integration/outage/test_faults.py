@@ -18,6 +18,7 @@ import sys
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 import pytest_asyncio
@@ -26,7 +27,7 @@ from mirror.core.oci import Digest
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_see
 from tests.integration.bad_machine import BadMachine
 from tests.integration.bad_server import FAULTS, NAME
-from tests.integration.witness import Ending
+from tests.integration.witness import WITNESSED, Ending
 from tests.lab import Image, Lab, Node, PullError, Registry
 from tests.waiting import until
 
@@ -123,9 +124,9 @@ CUT = {*(case for case in CASES if case.startswith("killed")), "reset", "stalled
 """The faults with which a bad upstream ends a response that has begun."""
 
 
-async def endings(node: Node, image: Image, source: BadMachine | None = None) -> list[Ending]:
-    """What a plain client gets of the layers. With a source, it requests each after the runtime has asked there."""
-    place = (str(CLIENT_PORT), image.name.rpartition(":")[0], image.layout, source.asked_file if source else "")
+async def endings(node: Node, image: Image, asked: Path | None = None) -> list[Ending]:
+    """What a plain client gets of the layers. With the file `asked`, it requests each once that file names it."""
+    place = (str(CLIENT_PORT), image.name.rpartition(":")[0], image.layout, asked or "")
     program = (sys.executable, "-m", "tests.integration.witness", *place, *map(str, image.layers()))
     lines = await node.run(*program, environment={"PYTHONPATH": str(ROOT)})
     return [Ending(**json.loads(line)) for line in lines.splitlines()]
@@ -165,7 +166,7 @@ async def outlived(scene: Scene, image: Image, source: BadMachine, case: str) ->
     A source that stalls or trickles outlasts the pull's timeout, so the pull succeeds only if the agent leaves it.
     """
     source.spoil(image, case)
-    _, given = await asyncio.gather(scene.nodes[0].pull(image.name), endings(scene.nodes[0], image, source))
+    _, given = await asyncio.gather(scene.nodes[0].pull(image.name), endings(scene.nodes[0], image, source.asked_file))
     assert image.objects() <= scene.nodes[0].content()
     assert source.asked
     assert source.process.running is not case.startswith("killed")
@@ -266,10 +267,16 @@ async def pulling_from_a_slow_holder(
         answers = (await scene.agents[0].ask("transfers"))["answers"]
         return sum(each["digest"] == str(large(image)) and each["bytes"] > SMALL for each in answers) >= clients
 
+    # The other client starts first and waits, because on a busy machine its start takes as long as the download.
+    asked = one.directory / name / "asked"
+    asked.parent.mkdir()
+    asked.touch()
+    beside = asyncio.create_task(endings(one, image, asked))
+    await until(asked.with_name(WITNESSED).exists)
     async with slow_link(two):
         pull = asyncio.create_task(one.pull(image.name))
         await until(lambda: reading(1), READY_TIMEOUT_S)
-        beside = asyncio.create_task(endings(one, image))
+        asked.write_text(" ".join(map(str, image.layers())))
         await until(lambda: reading(2), READY_TIMEOUT_S)
         assert not pull.done()
         yield image, pull
