@@ -14,6 +14,8 @@ from tests.lab.fetch_containerd import find
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Generator
 
+RUN_FIRST = ("test_same_image.py", "test_faults.py", "test_parts.py", "test_large_layers.py")
+"""The longest files. One that started late would keep the run going while the other workers are idle."""
 RUN_LAST = ("test_containerd_pins.py", "test_containerd_store.py", "test_lab.py", "test_node.py")
 """Files with many short tests. They keep one worker busy while the other finishes its last long file."""
 
@@ -43,8 +45,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Move short tests to the end. By default xdist ends with the files that have the fewest tests, which are slow."""
-    items.sort(key=lambda item: item.path.name in RUN_LAST)
+    """Start with long files and end with short tests. xdist's own order ends with files of few, slow tests."""
+    items.sort(key=lambda item: (item.path.name not in RUN_FIRST, item.path.name in RUN_LAST))
 
 
 @pytest.fixture
