@@ -3,15 +3,16 @@
 A record that is new to this replica is forwarded once. A SUSPECT record is forwarded again for each new confirmation
 (`gossip.protocol.failure_detector`).
 
-**Corrections.** A member may not know that others consider it SUSPECT or DOWN. If this replica has a newer record of a
-message's sender than the sender itself, it sends that record to the sender as a *correction*. The sender refutes by
-raising its incarnation. It sends the raised record to all its subscribers, and to the member that corrected it. A
-refutation does not resend any keys.
+**Corrections.** A member may not know that others consider it SUSPECT or DOWN. So when a message comes from such a
+member, this replica sends its own record of the member back, as a *correction*. The member refutes by raising its
+incarnation. It sends the raised record to its subscribers and to this replica, and does not resend any keys.
 
 **Duplicate names.** A record of this node's name with a higher epoch is either from an earlier run whose epoch file was
-lost, or from another node with the same name. If the record has this node's address and ports, this node moves to an
-epoch above the record's. Otherwise it first pings the record's address. If a node with the record's name and epoch
-responds, this node stops with `Conflict`. If not, it moves to the higher epoch.
+lost, or from another node with the same name:
+
+- If the record has this node's address and ports, it counts as an earlier run. This node moves to an epoch above it.
+- Otherwise this node pings the record's address. If a node with the record's name and epoch responds, this node stops
+  with `Conflict`. If none does, the record counts as an earlier run too.
 
 **Restored snapshots.** A virtual machine that is restored with its memory goes back to an earlier version of its set,
 within the same epoch. Other replicas have seen later versions, so the node would reuse sequence numbers for different
@@ -123,10 +124,11 @@ class MemberRecords:
             return False
         if other.member.status is not Status.ALIVE:
             self._correct(other.member, other.member, now)
-        # A message usually shows that its sender is alive, with two exceptions. A neighbour counts as alive only by its
-        # publications (the messages with a sequence number) and acks, because it may be able to send requests while no
-        # member can reach it. And if the connection to the sender has broken, this message may be an old one from the
-        # queue.
+        # A message usually shows that its sender is alive, with two exceptions:
+        #
+        # - The sender is a neighbour (`linked_at` is set), and the message is not a publication (it has no sequence
+        #   number). A neighbour may be able to send requests while no member can reach it. (Its acks do count.)
+        # - The connection to the sender has broken. The message may be an old one from the queue.
         if (sender.sequence or other.linked_at is None) and not other.disconnected:
             self.hear(sender.name, now)
         if sender.sequence:
@@ -207,13 +209,13 @@ class MemberRecords:
         A new epoch is necessary if the member is ahead of this node, or if `DISPUTED_MIN` members dispute the set.
         `disputed` is true if the member found a different audit hash at this version.
         """
-        own, at = self._sets.at(self._membership.me.name)
-        if epoch != own or self.successor is not None:
+        own_epoch, own_version = self._sets.at(self._membership.me.name)
+        if epoch != own_epoch or self.successor is not None:
             return
         if disputed:
             self._disputed[by] = None
-        if version > at or len(self._disputed) >= DISPUTED_MIN:
-            self._choose_next_epoch(own)
+        if version > own_version or len(self._disputed) >= DISPUTED_MIN:
+            self._choose_next_epoch(own_epoch)
 
     def estranged(self, now: float) -> bool:
         """Return whether this node has received nothing for half of `forget_s`.

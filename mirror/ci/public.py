@@ -103,8 +103,9 @@ class PublicSource:
         """
         if not self._allows(request.repository, request.reference):
             raise NotFoundError(f"{request.repository} is not mirrored for jobs; see the setting job_registries")
-        # `mirror.pull.sources` suspects a peer of wrong bytes if the runtime does not store a blob from that peer. A
-        # job's blobs never reach this node's runtime, so `all_or_nothing` is set to turn that check off.
+        # `all_or_nothing` turns off a check of `mirror.pull.sources`, which suspects a peer of wrong bytes if the
+        # runtime does not store that peer's blob. A job's blobs never reach this node's runtime, so the check would
+        # blame innocent peers.
         request = replace(request, authorization=None, protection="", all_or_nothing=True)
         try:
             request = request.by_digest(await self._digest(request))

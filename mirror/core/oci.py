@@ -23,7 +23,9 @@ MANIFEST_BYTES_MAX: Final = 4 * 1024 * 1024
 """The maximum size of a manifest from any source. It is the limit that the specification recommends."""
 
 SMALL_BYTES_MAX: Final = 64 * 1024
-"""Objects up to this size, mostly manifests and configurations, are sent inside a coordinator's response."""
+"""The size up to which a public object, usually a manifest or a configuration, is sent inside a coordinator's
+response.
+"""
 NAME_CHARACTERS_MAX: Final = 255
 DOCKER_HUB: Final = "docker.io"
 RANGE_DIGITS_MAX: Final = 18

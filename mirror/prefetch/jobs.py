@@ -125,8 +125,11 @@ class JobQueue:
     def add(self, wish: JobRequest) -> bool:
         """Add a request. Returns False if the queue is full.
 
-        A request for an image that is waiting or being pulled joins that job. A job that has succeeded starts again. A
-        failed job starts again at once only for a command; for other sources it waits for its retry time.
+        If the image already has a job, the result depends on that job's state:
+
+        - A job that is waiting or pulling gains the request's source.
+        - A job that has succeeded starts again.
+        - A job that has failed starts again for a command. For other sources it waits for its retry time.
         """
         old = self._all.get(wish.image)
         # A source that repeats its request for an unfinished job adds nothing, so no limit applies.

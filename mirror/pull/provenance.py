@@ -1,24 +1,25 @@
-"""Serves a stored object only under the names that it came from, once any registry is protected.
+"""Checks that a stored object came from where a request says, so that a private object cannot leak under another name.
 
-A client chooses the registry in its request, and could name one that authorizes everything. So the agent compares the
-request with the object's *origins*, the repositories from which it was pulled (`Store.origins`):
+A client chooses the registry in its request. It could ask for a private layer under the name of its own registry, which
+authorizes everything. So the agent compares the request with the object's *origins*, the repositories from which it was
+pulled (`Store.origins`):
 
 - Under a protected registry's name, the object must have come from that same repository.
 - Under any other name, it must have come from some registry that is not protected.
 
-A registry is protected if this node's policy (`mirror.pull.policy`) or the requesting member's policy says so.
+A refused object counts as not stored, so the request goes on to another node or the registry.
 
-An OCI layout store records only the names that it got the bytes from. containerd records a registry for every object
-that a pulled image lists, even if it already had the bytes, so an attacker's image can add an origin to a private
-layer. An object that containerd has from a protected registry is therefore served under no other registry's name.
-containerd also omits ports, so the agent assumes the port that a rule names for the recorded host
-(`Protection.registry_at`).
+The check applies to the client and the peer listener, as soon as any registry is protected. It is enough that this
+node's policy (`mirror.pull.policy`) or the requesting member's policy protects one.
 
-A refused object counts as not stored, and comes from another node or the registry. The check applies to the client and
-the peer listener, and costs one call to the runtime for each object.
+containerd's origins have two flaws, which those of an OCI layout store do not have:
 
-An object that is still being downloaded is shared within one registry, and only with clients that the registry
-authorized for that object (`mirror.pull.authorization`).
+- They can be forged. containerd adds an origin to each object that a pulled image lists, even if it already had the
+  bytes. So an attacker's image can add an origin to a private layer. An object that containerd has from a protected
+  registry is therefore served under no other registry's name.
+- They have no ports. The agent assumes the port that a rule names for the host (`Protection.registry_at`).
+
+An object that is still being downloaded is not checked here (see `mirror.pull.authorization`).
 """
 
 from __future__ import annotations

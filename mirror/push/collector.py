@@ -1,15 +1,16 @@
-"""Garbage collection for pushed images: applies `mirror.push.lifetimes` to replaced, removed and expired images.
+"""Garbage collection for pushed images. It carries out what `mirror.push.lifetimes` decides.
 
 A *record* maps a name (a tag or a digest) to an image, and a *tombstone* is a record that says that the name is gone.
-An image is *replaced* if its tag has moved to another image. It stays for up to `REPLACED_S`, or for as long as
-containers use it.
+The *catalog* has the cluster's records, and the *directory* has the images that are stored on this node.
 
-When a user removes an image, the node that got the request removes the image's referrers (signatures and the like) at
-once.
+The collector handles three cases:
 
-An expired image is removed by a *vote*: nodes publish that they consider it removable, and when enough agree, normally
-two, they write a tombstone (`mirror.push.expiry`). A vote also removes a referrer whose subject is gone, if the
-referrer was not removed together with it.
+- A tag was moved or removed (`review_untagged`). After a move, the old image is *replaced*, and stays for up to
+  `REPLACED_S`. If containers still use the image, it gets a record under its digest, so that it stays longer.
+- A user removed an image (`before_removal`, `orphans`). The node that got the request removes the image's referrers
+  (signatures and the like) too.
+- An image has expired, or a referrer was left behind without its subject (`run`). Nodes *vote*: each publishes that it
+  considers the image removable. When enough agree, normally two, they write a tombstone (`mirror.push.expiry`).
 
 A subject is removed before its referrers, so that a failure does not leave an image unsigned.
 """
@@ -78,7 +79,8 @@ class Collector:
                 self._changed.set()  # wakes `_watch_untagged`, because a container may have started
                 expired = (each for each in placement.catalog.winners.values() if _has_expired(each, now))
                 used = {each: self._expiry.may_be_used(each, self._directory.manifests(each)) for each in expired}
-                # Search again only if the records or their use have changed, or once per `sweep_s`.
+                # `used` maps each expired image to whether it may be in use. Search again only if the records or `used`
+                # have changed, or once per `sweep_s`.
                 if searched != (searched := (placement.catalog.revision, used, monotonic() // self._timing.sweep_s)):
                     await self._find_removable(placement, used)
                 await self._vote()
@@ -91,22 +93,21 @@ class Collector:
     # Replacing.
 
     async def review_untagged(self) -> None:
-        """Review this node's images that have lost their tag, because the tag was moved or removed.
+        """Keep or drop this node's images that have lost their tag.
 
-        An image that containers use gets a record under its digest, so that they can still pull it. If the tag was only
-        moved, recent use is enough. There is no such record if the user has removed the digest itself.
-
-        If the user removed the tag or the digest, the image is then dropped at once from the replaced images, instead
-        of staying for `REPLACED_S`.
+        - The tag was moved. The image stays for `REPLACED_S`. If containers use it or recently did, it also gets a
+          record under its digest, so that they can pull it later.
+        - The tag was removed. The image gets such a record if containers use it now, and is otherwise dropped.
+        - The digest itself was removed. The image is dropped, even if containers use it.
         """
         async with self._keeping:
             for record in list(self._directory.replaced):
                 catalog, manifests = self._reports.catalog, self._directory.manifests(record)
-                is_removed, is_forced = record in self._directory.removed, catalog.is_removed_by_digest(record)
-                is_used = self._expiry.is_in_use(manifests) if is_removed else self._expiry.was_used(manifests)
-                if not is_forced and staying([Image(record, manifests, is_named=False, is_used=is_used)]):
+                tag_removed, digest_removed = record in self._directory.removed, catalog.is_removed_by_digest(record)
+                is_used = self._expiry.is_in_use(manifests) if tag_removed else self._expiry.was_used(manifests)
+                if not digest_removed and staying([Image(record, manifests, is_named=False, is_used=is_used)]):
                     await self._keep(record)
-                if is_removed or is_forced:
+                if tag_removed or digest_removed:
                     self._directory.discard(record)
 
     async def ending_soon(self) -> set[Record]:
@@ -142,10 +143,10 @@ class Collector:
     # Removing.
 
     async def before_removal(self, repository: Repository, records: list[Record], *, is_forced: bool) -> list[Image]:
-        """Collect the manifests of these records for `orphans`, because they cannot be read after the removal.
+        """Describe the images of `records` before they are removed, while their manifests can still be read.
 
-        Returns an empty list if the repository has no referrers. `is_forced` means that the images are removed even if
-        containers use them.
+        Pass the result to `orphans` after the removal. It is empty if the repository has no referrers. `is_forced`
+        means that the images are removed even if containers use them.
         """
         images = []
         for record in records if any(map(subject_of, self._repositories.records(repository))) else ():
@@ -173,9 +174,9 @@ class Collector:
             others = await self._images(repository, having=manifests | {each.digest for each in referrers})
         except SourceError:
             return []
-        # `is_attached` makes a referrer depend on its subject. Set it only for the referrers of the `removed` images,
-        # so that other referrers stay for now. If those lose their subject too, the caller's next call or a later vote
-        # removes them.
+        # Only a referrer with `is_attached` can be removed for lack of a subject. Set it just for the referrers of the
+        # `removed` images, so that this call removes no others. A referrer of a referrer is left to the caller's next
+        # call, or to a vote.
         others = [replace(each, is_attached=each.record in referrers) for each in others]
         stay = staying([*others, *(each for each in removed if each.is_used)])
         return [each for each in referrers if each not in stay]
@@ -214,9 +215,9 @@ class Collector:
 
         subjects = [each for each in images if not subject_of(each.record)]
         referrers = [each for each in images if subject_of(each.record)]
-        # A referrer must be removed only after its subject, so the referrers are judged as if no subject had expired.
-        # They all stay while this node has not read the root manifest of some current image, because that manifest may
-        # be an index that lists their subject.
+        # A subject must be removed before its referrers. So when the referrers are judged, an expired subject still
+        # counts as present. No referrer is removed until this node has read the root manifest of each current image,
+        # because an unread one may be an index that lists the referrer's subject.
         stay = {each.record for each in referrers}
         current = (each.record for each in subjects if catalog.find(each.record.name) == each.record)
         if all(each.digest and self._repositories.knows(each.digest) for each in current):
@@ -244,13 +245,16 @@ class Collector:
     async def _images(self, repository: Repository, having: Set[Digest | None] | None = None) -> list[Image]:
         """Return a repository's images, including replaced and expired ones. Raises `SourceError`.
 
-        If `having` is given, only the images that contain one of those manifests are returned.
+        All are returned with `is_named`, so the caller has to apply expiry. If `having` is given, only the images that
+        contain one of those manifests are returned.
         """
-        found, catalog = await self._repositories.manifests(repository), self._reports.catalog
-        found = [(record, below) for record, below in found if having is None or not having.isdisjoint(below)]
-        present = {digest for _, below in found for digest in below}
+        with_manifests, catalog = await self._repositories.manifests(repository), self._reports.catalog
+        with_manifests = [
+            (record, digests) for record, digests in with_manifests if having is None or not having.isdisjoint(digests)
+        ]
+        present = {digest for _, digests in with_manifests for digest in digests}
         images = []
-        for record, below in found:
+        for record, digests in with_manifests:
             subject = subject_of(record)
             is_attached = subject is not None and catalog.has_mark(State.ATTACHED, record)
             # The mark `ATTACHED` records that the repository has had a referrer's subject. Set it if the subject is
@@ -259,8 +263,8 @@ class Collector:
             if subject and not is_attached and (subject in present or catalog.is_removed_by_digest(record, subject)):
                 catalog.mark(State.ATTACHED, record)
                 is_attached = True
-            is_used = self._expiry.is_in_use(below)
-            images.append(Image(record, below, is_named=True, is_used=is_used, is_attached=is_attached))
+            is_used = self._expiry.is_in_use(digests)
+            images.append(Image(record, digests, is_named=True, is_used=is_used, is_attached=is_attached))
         return images
 
 

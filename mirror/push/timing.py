@@ -37,9 +37,9 @@ class Timing:
     joining_s: float = 5.0
     """How long a starting node waits for the records of other members before it trusts its own."""
     restart_s: float = 15.0
-    """How long after the last node that keeps copies has gone a push waits for such a node, instead of failing.
+    """How long a push waits, instead of failing, when no node that keeps copies is left.
 
-    That node may only be restarting.
+    The time counts from when the last such node has gone, which may only be restarting.
     """
     orphaned_s: float = 20.0
     """How long a referrer has to be without its subject before a node votes to remove it. It has to exceed the delay of

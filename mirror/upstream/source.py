@@ -108,7 +108,9 @@ TOKEN_BYTES_MAX: Final = 64 * 1024
 GREETING_S_MAX: Final = 4.0
 """The timeout for `/v2/`, the request that shows whether a registry requires authentication."""
 SILENT_GREETING_S_MAX: Final = 0.2
-"""The timeout for `/v2/` if the registry's latest request got no answer, and failed within the last `SILENT_S`."""
+"""A shorter timeout for `/v2/`, for a registry that is probably down: its latest request got no answer, within the last
+`SILENT_S`.
+"""
 
 PROBE_S_MAX: Final = 6.0
 """The timeout for each request of a probe (`Upstream.probe`). It is a little longer than `CONNECT_TIMEOUT_S`."""
@@ -188,11 +190,11 @@ class Upstream:
             return await self._mirrors.first(request, self._describe)
 
     async def authorize(self, request: Request) -> Descriptor:
-        """Describe the object if the registry itself, not a mirror, proves that it serves it to this client.
+        """Ask the registry itself, not a mirror, whether this client may have the object. If so, describe the object.
 
-        Raises `RefusedError` for a refusal, `OutageError` when there is no answer, and `InconclusiveError` for every
-        other answer. Blobs are requested with GET, for one byte: many registries redirect to storage whose links are
-        signed for GET only.
+        Raises `RefusedError` for a refusal, `OutageError` when there is no answer, and `InconclusiveError` for other
+        failures. A blob is requested with a GET for one byte, because many registries redirect to storage whose links
+        are not valid for HEAD.
         """
         itself = replace(self._itself(request.repository.registry), takes_login=False)
         describe = self._describe if request.kind is Kind.MANIFEST else self._prove_blob
@@ -297,10 +299,10 @@ class Upstream:
         return url if itself.gives and itself.resolves else None
 
     async def probe(self, repository: Repository, tag: Tag) -> UnavailableError | None:
-        """Test the registry itself by requesting a tag that does not exist, with the same steps as a runtime.
+        """Test the registry itself by requesting `tag`, with the same steps as a runtime. The tag need not exist.
 
-        The request is sent even while the agent is cut off. Return the failure, or None if the registry and its token
-        server answered as working ones do. A refusal or a rate limit counts as such an answer.
+        Return the failure, or None if the registry and its token server answered as working ones do. A refusal or a
+        rate limit counts as such an answer. The request is sent even while the agent is cut off.
         """
         registry, failure = repository.registry, None
         try:
@@ -490,7 +492,11 @@ class Upstream:
         return Descriptor(media_type, digest, len(data))
 
     def _answer_s_max(self, endpoint: Endpoint, request: Request) -> float | None:
-        """Return the timeout for an endpoint's response. None for the registry itself, or if `Mirrors` sets it."""
+        """Return the timeout for a mirror's response.
+
+        It is None for the registry itself, which has only `READ_TIMEOUT_S`. It is also None for a mirror that
+        `may_be_slow`, whose timeout `Mirrors` sets.
+        """
         is_itself = endpoint == self._itself(request.repository.registry)
         return None if is_itself or may_be_slow(endpoint, request) else MIRROR_S_MAX
 
@@ -551,7 +557,10 @@ class Upstream:
         is_real: bool,
         login: str | None = None,
     ) -> Response:
-        """Call `_exchange`, and record whether the server answered. `is_real` is false for probes and `/v2/`."""
+        """Call `_exchange`, and record in the registry's health whether the server answered.
+
+        `is_real` is false for probes and `/v2/`, whose answers may not be enough to mark the server as answering again.
+        """
         if not endpoint.gives:  # the runtime's settings forbid pulls from this endpoint
             raise not_allowed(registry)
         server = Server.REGISTRY if endpoint == self._itself(registry) else Server.MIRRORS

@@ -3,9 +3,9 @@
 The explainer resolves the tag and reads the manifests as an anonymous client would, with a token if the registry
 requires one. It downloads nothing else. For a private image, it can only use what the cluster already has.
 
-A multi-platform image lists several manifests. To save requests, a listed manifest that only the registry could supply
-is skipped unless this machine can run its platform. Its layers are then missing from the explanation. For an image that
-bypasses the mirror, for example because the rules exclude it, no manifest is skipped.
+A multi-platform image lists one manifest for each platform. If this machine cannot run a platform, its manifest is read
+only if the cluster has it, which saves requests to the registry. So that platform's layers may be missing from the
+explanation. An image that bypasses the mirror is an exception: all its manifests are read.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ class Explainer:
         if self.knowledge is None:
             return digest, description
         known = self.knowledge.known(repository, tag, time.time())
-        if known.meaning is None:  # none of the known facts applies to this machine's platform
+        if known.meaning is None:  # no fact wins, because none applies to this machine's platform
             others = ", ".join(sorted({name for fact in known.facts for name in fact.platforms}))
             return digest, f"a pull fails: {error}, and nodes hold this tag only for {others}, not for {HERE}"
         description += f"; {_ORIGINS[known.meaning.origin]} {_date(known.meaning.at_ms)}"

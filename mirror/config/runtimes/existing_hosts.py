@@ -81,7 +81,12 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
     """Parse the hosts.toml of the registry `name`. Raises one of `TOML_ERRORS`.
 
     The file's top-level keys describe the registry itself, and `server` can give it another URL. Each table under
-    `host` describes a host that containerd tries before the registry. `name` is `FOR_ALL` for the file in `_default`.
+    `host` describes a host that containerd tries before the registry. `name` is `FOR_ALL` for the file in `_default`,
+    which applies to registries without a file of their own.
+
+    The result usually has the mirrors, and the registry's own endpoint if the file configures it. If the file forbids
+    pulls from the registry, the mirrors replace it. If there are no mirrors either, the endpoint has `gives=False`, so
+    the agent pulls nothing from it.
     """
     document = parse_toml(without_block(text)[0])
     server = document.get("server")

@@ -1,7 +1,8 @@
-"""The file that a blob is written to. Its first `written` bytes are valid, except for those that `skip` left out.
+"""The file that a blob is written to while it is downloaded. Readers may read up to the position `written`.
 
-Bytes get into the file in two ways. `write` and `write_from` *append* them at `written`. `put` and `put_from` store
-them after a *gap*, a part that is still missing, and `extend` counts them as written once the gap is filled.
+Bytes usually arrive in order, and `write` and `write_from` *append* them at `written`. A piece may instead arrive after
+a *gap*, a part that is still missing. `put` and `put_from` store such a piece, and `extend` moves `written` past it
+once the gap is filled. After `skip`, the start of the file stays empty and must not be read.
 
 Every write names its offset, because the readers' file descriptors share one file position with the writer's.
 

@@ -9,7 +9,7 @@ fetched the image by digest.
 - A *note* is a fact that is saved on an image. It has the format of a gossip key (`mirror.p2p.cluster.keys.fact_key`).
 - An *answer* is the digest that the registry, or a push, gave a tag.
 - A *name* is a tag as the store itself records it, such as an image record of containerd.
-- An image's *parts* are the objects that it refers to, such as its config and layers.
+- An image's *parts* are the objects that it refers to, such as its config and layers. Its *inventory* lists them.
 - A `group` is a tag's full name as bytes, under which gossip groups the tag's keys.
 - To *review* a tag is to bring its notes up to date from all facts in the cluster.
 
@@ -18,8 +18,8 @@ Two rules keep an outdated image from being served:
 1. An outdated image gets the tag's *newest* answer as its note. For example, if a tag moves from v1 to v2, each holder
    of v1 saves "the tag points to v2" on v1. So as long as any node can serve v1, the cluster knows that v1 is outdated.
 2. Every agent remembers the registry's newest answer for each tag, and advertises it again if an outdated note would
-   otherwise win. For example, n1 is offline with v1 while the tag moves to v2. Only agents of 0.1.0 pull v2, and they
-   keep no notes, so the answer "v2" leaves the index. When n1 returns, its note "v1" would be the only answer left.
+   otherwise win. For example, n1 is offline with v1 while the tag moves to v2. Later the nodes that have v2 leave, and
+   their notes with them. When n1 returns, its note "v1" would be the only answer in the index.
 
 A tag is *disputed* while any node advertises an outdated answer.
 
@@ -139,11 +139,11 @@ class TagNotes:
         self._content_events = 0  # counts added and removed objects, to notice a change during a read
         self._rescan_at = 0.0
         # The work queues, in the order in which they are processed.
-        self._new_names: dict[bytes, TagSet] = {}
-        self._changed_tags: dict[bytes, None] = {}
-        self._changed_images: dict[Digest, None] = {}
-        self._unpublished: dict[bytes, None] = {}
-        self._unsaved: dict[Digest, None] = {}
+        self._new_names: dict[bytes, TagSet] = {}  # names that the store has just reported
+        self._changed_tags: dict[bytes, None] = {}  # tags to review
+        self._changed_images: dict[Digest, None] = {}  # images whose inventory must be taken again
+        self._unpublished: dict[bytes, None] = {}  # tags whose keys must be advertised again
+        self._unsaved: dict[Digest, None] = {}  # images whose notes must be written to the store
         self._woken, self._to_save = asyncio.Event(), asyncio.Event()
 
     def heard(self, event: StoreEvent) -> None:
@@ -295,7 +295,8 @@ class TagNotes:
     def _may_have_been_served(self, digest: Digest, group: bytes, arrived_ms: int) -> bool:
         """Whether an agent may have served a pulled image. If not, the runtime pulled it directly from the registry.
 
-        Either of these makes the result true:
+        The caller records a direct pull (`Origin.PULL`), which can win over the registry's answer, only if the result
+        is false. Either of these makes it true:
 
         - There is a fact about the image whose origin is neither `PULL` nor `NAME`, such as a registry's answer. The
           image's notes about other tags count too, because `ctr tag` can give a served image a second name.
@@ -352,8 +353,8 @@ class TagNotes:
             saved_fact = next(
                 (each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None
             )
-            # An image's note is the tag's answer. Without an answer, it is the saved fact or else how the image
-            # arrived. An invalidation that still applies is saved beside it.
+            # The note is the first of these that exists: the tag's answer, the fact that is already saved, and how
+            # the image arrived. An invalidation that still applies is saved beside it.
             fact = self._renewed(group, saved_fact, answer, facts) if answer else saved_fact or _arrival(digest, facts)
             self._set_note(digest, group, tuple(filter(None, (fact, invalidation))))
 

@@ -3,8 +3,9 @@
 **Leases.** For a blob that no node holds, one node *leads*: it fetches the blob from the registry, and the others
 *follow* it while the bytes arrive. The blob's *coordinator* decides which node leads. The coordinator is the member
 that the rendezvous hash of (registry, digest) ranks first, so all nodes ask the same member without having to agree on
-it. A node asks by sending a *claim*. The first node to claim gets the *lease*, and renews it while bytes arrive. A
-coordinator keeps its state only in memory. If it does not answer, the next member in rank is asked. That member knows
+it. A node asks by sending a *claim*. The first node to claim gets the *lease*, and renews it while bytes arrive.
+
+A coordinator keeps its state only in memory. If it does not answer, the next member in rank is asked. That member knows
 the leader too, because a leader renews its lease at the first three members in rank.
 
 **Zones.** Only one copy of a blob should cross into each zone. So leases have two levels: the nodes of a zone claim at
@@ -15,25 +16,29 @@ the zone's coordinator, and the zone's leader then claims at the cluster's coord
 - A replaced leader may still be searching for a source, and would bring a second copy into the zone. So before a zone's
   leader accepts a peer's response, it asks the zone's coordinator whether it still has the lease.
 
+**Following.** A follower reads another node's transfer in order, from any offset. Such a download is a *stream*. A node
+that already serves enough readers refers new ones to those readers (`mirror.p2p.peers.upload_slots`). So the nodes form
+a chain for each blob, or a tree in a large zone. Each response lists the nodes that its bytes pass through (its
+*lineage*), so that followers do not form a circle.
+
+The rest of this page describes exceptions to that usual case.
+
 **Late nodes.** A leader that keeps only a window of a blob (`mirror.p2p.transfers.spool_window`) drops the blob's
 start, so nodes that come late cannot follow it. One of the late nodes becomes a second leader. It downloads from the
 registry, and tries to switch to a peer once a peer has the whole blob.
 
-**Following.** A follower reads another node's transfer in order, from any offset. Such a download is a *stream*. A node
-that already serves enough readers refers new ones to those readers (`mirror.p2p.peers.upload_slots`). So the nodes form
-a chain for each blob, or a tree in a large zone. Each response lists the nodes that its bytes pass through (its
-*lineage*), so no node follows itself. If only one node cannot reach the leader, that node is sent to another follower.
-A follower leaves a peer that has the bytes but sends them much more slowly than other peers do.
+**Slow sources.** If only one node cannot reach the leader, that node is sent to another follower. A follower leaves a
+peer that has the bytes but sends them much more slowly than other peers do. A stream from a peer also moves to a source
+that proves to be several times as fast, even to the registry.
 
-**Slow sources.** A stream from a peer moves to a source that proves to be several times as fast, even from a holder to
-the registry. An agent that is short of CPU may lose its lease to a follower, or leave a blob to its runtime.
+An agent that is short of CPU may lose its lease to a follower, or leave a blob to its runtime.
 
 **Large zones.** A zone that is too large for a chain is called a *crowd*. Its leader cannot answer all followers, and a
 follower may wait long for its turn although nothing has failed. These rules keep such followers away from the registry:
 
 - The coordinator refers most followers to an earlier follower, and not to the leader.
-- The coordinator's answer says whether the leader makes progress. While the leader does, the coordinator sends no
-  follower to the registry, unless that follower reports that it cannot get the blob from the leader.
+- While the leader makes progress, the coordinator says so, and lets the followers wait. It sends a follower to the
+  registry only if that follower reports that it cannot get the blob from the leader.
 - While the leader makes progress, a download in pieces (`mirror.p2p.pieces`) is accepted as *queued*: the agent starts
   its response to the runtime before the first piece arrives, so that the runtime keeps waiting.
 - A stream cannot be queued. It has to start within `plan.Timing.progress_hold_s`, before the runtime gives up.

@@ -73,7 +73,7 @@ class _Image:
     polling: asyncio.Task[None] | None = None
 
     def skipped(self) -> list[Digest]:
-        """Return the first layers that the runtime has skipped, by requesting a later layer of the manifest."""
+        """Return up to `LAYERS_MAX` layers that the runtime has skipped, or none if no extra download is left."""
         first = islice(self.left.items(), LAYERS_MAX if self.extra_downloads_left else 0)
         return [digest for digest, position in first if position < self.reached]
 

@@ -1,15 +1,14 @@
 """Resolves a tag at the registry once for all nodes of a zone that ask at the same time.
 
 As for a blob, a coordinator grants one node a lease. That leader asks the registry, and the others wait for its answer.
+Failures are not shared: if the leader fails, each node asks the registry itself.
 
-The wait is limited. After `PATIENCE_S`, the coordinator lets a few nodes at a time ask the registry themselves, and
-after `TIMING.hold_s` all of them do. If the cluster already knows an image for the tag, they wait only `KNOWN_HOLD_S`.
+A node stops waiting after `TIMING.hold_s`, and asks the registry itself. The coordinator lets a few nodes do so
+earlier, after `PATIENCE_S`. If the cluster already knows an image for the tag, a node waits only `KNOWN_HOLD_S`.
 
-Nodes share answers, never failures: when the leader is refused or gets no answer, each node asks the registry itself at
-once.
-
-An answer is shared together with its age. The tag's policy limits that age, and it is never above `leases.DONE_S`. A
-node that knows that the tag was invalidated gets no answer from before the invalidation.
+The coordinator keeps an answer for up to `leases.DONE_S`, so a later node can get it too. That node accepts the answer
+only if it is as recent as the tag's policy demands. A node that knows that the tag was invalidated gets no answer from
+before the invalidation.
 
 Clients with credentials share answers among themselves, and so do clients without. Credentials are not compared,
 because each node has its own token, and a password must not reach other members. So a client with wrong credentials may
@@ -84,8 +83,8 @@ class SharedTags:
         name = _name(request, invalidated_at)
         begun_at, hold_s = loop.time(), KNOWN_HOLD_S if self._is_known(request) else TIMING.hold_s
         while age_max_s and (waited_s := loop.time() - begun_at) < hold_s:
-            # `Claim.known` stays False even if the client has credentials. Otherwise, after the registry has refused a
-            # leader, such clients would get the lease one after the other, instead of all asking at once.
+            # `Claim.known`, which says that the client has credentials, is left False on purpose. After the registry
+            # has refused a leader, such clients would get the lease one after the other, instead of all asking at once.
             claim = Claim(Scope.ZONE, name, waited_s=waited_s, age_max_s=age_max_s)
             try:
                 async with asyncio.timeout_at(begun_at + hold_s):

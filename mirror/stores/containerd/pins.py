@@ -11,17 +11,17 @@ thresholds:
 - The *image threshold* is just below the disk usage at which the kubelet deletes unused images.
 - `disk_free_min` is the free space that keeps the kubelet from evicting pods.
 
-Three rules release pins, always the oldest first, and only until enough space is free:
+The oldest pins are released first, and only until enough space is free. Three rules say which pins may go:
 
-1. Within `HEADROOM` of either threshold, pins are released, but the newest stay: at least `NEWEST` of the disk.
-2. Past the image threshold, pins are released, but *fresh* ones stay: those of the last `FRESH_S`.
-3. Below `disk_free_min`, any pin is released.
+1. The disk is within `HEADROOM` of either threshold. Pins may go as long as the rest take `NEWEST` (5 %) of the disk.
+2. The disk is past the image threshold. Any pin may go unless it is *fresh*, which means younger than `FRESH_S`.
+3. The disk has less free space than `disk_free_min`. Any pin may go.
 
 So fresh pins may push the disk past the image threshold, on purpose. Unused images keep a busy node's disk close to
 that threshold, so such a node could otherwise share no layer of a rollout.
 
-`Newest` is the set of wanted pins, and does no I/O. `Pins` makes the leases equal to that set, and reads them from
-containerd again whenever a call fails. The leases survive a restart of the agent and of containerd.
+The class `Newest` is the set of wanted pins, and does no I/O. `Pins` makes the leases equal to that set, and reads them
+from containerd again whenever a call fails. The leases survive a restart of the agent and of containerd.
 """
 
 from __future__ import annotations
@@ -160,20 +160,20 @@ class Pins:
         pins = [await self._pin(digest) for digest in held]
         self._pinned.add(pin for pin in pins if pin is not None)
         self._absence.over()
-        freed = False
+        awaits_collection = False
         while True:
             self._woken.clear()
             await self._apply_events()
-            # `freed` is true from the moment pins are dropped until containerd has collected their garbage. The disk
-            # shows the space only after that, so measuring earlier would drop further pins.
-            freed = freed or await self._make_space()
+            # Dropped pins free no space until containerd has collected its garbage. Do not measure the disk before
+            # that, or further pins would be dropped.
+            awaits_collection = awaits_collection or await self._make_space()
             wanted = self._pinned.in_order()
             if not all([await lease.step(wanted) for lease in leases]):
                 continue
-            if freed:
+            if awaits_collection:
                 for lease in leases:
                     await lease.collect_garbage()
-                freed = False
+                awaits_collection = False
             with suppress(TimeoutError):
                 async with asyncio.timeout(SPACE_INTERVAL_S):
                     await self._woken.wait()
@@ -188,12 +188,11 @@ class Pins:
         except OSError:
             return False
         self._pinned.bytes_max = disk.bytes_of(self._bytes_max)  # a disk can grow
-        # The bytes to free: `below_free_min` for rule 3, `over_gc` for rule 2, and `into_headroom` for rule 1. A
-        # negative number means none.
-        below_free_min = -self._guard.available(disk, FREE_SHARE_MIN).bytes
-        over_gc = self._bytes_over_image_gc(disk)
-        into_headroom = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)
-        # Rule 3 runs first, then rules 1 and 2. The bytes that one rule frees count towards the next.
+        # Each of these is the number of bytes that one rule has to free. A negative number means none.
+        below_free_min = -self._guard.available(disk, FREE_SHARE_MIN).bytes  # rule 3
+        over_gc = self._bytes_over_image_gc(disk)  # rule 2
+        into_headroom = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)  # rule 1
+        # The bytes that one rule frees count towards the next.
         dropped = self._pinned.pop_oldest(below_free_min)
         dropped += self._pinned.pop_oldest(into_headroom - _size(dropped), spare=disk.bytes_of(NEWEST))
         dropped += self._pinned.pop_oldest(over_gc - _size(dropped), before=time.time() - FRESH_S)
