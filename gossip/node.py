@@ -66,19 +66,21 @@ log = logging.getLogger("gossip")
 class Node:
     """One member of the cluster. Use it as an async context manager, and only from the event loop's thread.
 
-    Add the initial keys before entering the `async with` block. A node that restarts with the same initial keys need
-    not send them again, and a node with an *epoch file* (`Config.epoch_file`, where it keeps state across restarts)
-    sends only what changed since it left. Keys that are added or removed while `__aenter__` runs take effect when it
-    finishes.
+    Add the initial keys before entering the `async with` block, because a node that restarts with the same initial keys
+    need not send them again. With `Config.epoch_file`, where it keeps state across restarts, it sends only what changed
+    since it left. Keys that are added or removed while `__aenter__` runs take effect when it finishes.
 
-    A running node can fail, for example with `DuplicateNameError`. The error is raised by `run` and by the methods that
-    wait. If no task is waiting in `run`, the error is also logged, and raised by `add`, `add_all`, `remove`, `members`,
-    `member`, `holders` and `ask`. If no method has raised it, leaving the `async with` block raises it.
+    A running node can fail, for example with `DuplicateNameError`. To learn of that, keep a task waiting in `run`,
+    which raises the error. The `wait_` methods raise it too. Without a task in `run`, the error is also logged, and
+    raised by `add`, `add_all`, `remove`, `members`, `member`, `holders` and `ask`. If no method has raised it, leaving
+    the `async with` block does.
+
+    The optional callbacks are:
 
     - `group_of` maps a key to the group under which `keys_in_group` lists it, or to None.
     - `more_seeds` is called at each attempt to join, and returns seeds in addition to those of `config`.
-    - `refused` is called with a message that says which node was refused, and why. It is not called for a refused
-      connection whose address is unknown.
+    - `refused` is called with a message when this node refuses another one for its secret, cluster name or protocol
+      version. It is not called for a refused connection whose address is unknown.
     - `epoch_file_failed` is called with each error of the epoch file, and the node continues without the file. If it is
       None, these errors are raised.
     """
@@ -293,7 +295,7 @@ class Node:
         return self._replica.lookup.members()
 
     def member(self, name: str) -> Member | None:
-        """Return the visible member of this name, or None."""
+        """Return the other member of this name, or None if it is unknown or hidden."""
         self._raise_unsupervised_failure()
         other = self._replica.membership.others.get(name)
         return None if other is None or other.visibility is Visibility.HIDDEN else other.member
@@ -532,9 +534,9 @@ class Node:
         return [Reply(self._replica.sender(), answer) for answer in self._questions.receive(requester, message)]
 
     def _connected(self, name: str) -> None:
-        # The connection for subscribing to this member is up, so the replica starts anti-entropy with it to fetch what
-        # it published earlier. No update is lost between the two: anti-entropy first has to open a connection of its
-        # own, and during that time the subscription reaches the member.
+        # The connection on which this node subscribes to the member is up. The replica now starts anti-entropy with
+        # that member, to fetch the updates from before the subscription. No update falls between the two, because the
+        # subscription reaches the member while anti-entropy is still opening its own connection.
         self._drive(partial(self._replica.connected, name))
 
     def _disconnected(self, name: str) -> None:

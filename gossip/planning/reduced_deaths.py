@@ -1,12 +1,13 @@
 """Failure detection in the reduced model (`gossip.planning.reduced`), which simulates large clusters without replicas.
 
-The model identifies a node by its number and a claim by one bit, so that a set of claims is a bit mask. The rules
-follow `gossip.protocol.failure_detector` and `gossip.state.membership`.
+The model identifies a node by its number. A *claim* says that a failed member is suspected by one node, its *accuser*,
+or that the member is DOWN. Each claim is one bit, so that a set of claims is a bit mask. The rules follow
+`gossip.protocol.failure_detector` and `gossip.state.membership`.
 
 The neighbours of a crashed member see its connection break, and those of a member that lost power miss its heartbeats.
-After a direct and an indirect probe they suspect it. Each node that learns of the suspicion starts a timeout, which
-confirmations shorten. A node whose timeout expires declares the member DOWN and hides it at once. Nodes that learn of
-that by gossip hide it after a grace period.
+After a direct and an indirect probe they suspect it. Each node that learns of the suspicion starts a timeout. Further
+accusers are *confirmations*, which shorten it. A node whose timeout expires declares the member DOWN and hides it at
+once. A node that learns of that by gossip hides it after a grace period, or when its own timeout expires.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class Deaths:
         if down:
             self._declare_down(node, victim, suspicion, certain_at=min(suspicion.expires, self._flood.now + GRACE_S))
             return True
-        if suspicion.accusers > CONFIRMATIONS:
+        if suspicion.accusers > CONFIRMATIONS:  # more accusers would not shorten the timeout
             return False
         suspicion.accusers += 1
         if suspicion.accusers > 1:
@@ -157,8 +158,10 @@ class Deaths:
             self._flood.claim(node, bit)
 
     def _expiry(self, suspicion: _Suspicion) -> float:
-        """Return when a suspicion times out. As in Lifeguard, the wait shrinks with the logarithm of the
-        confirmations.
+        """Return when a suspicion times out.
+
+        As in Lifeguard, the wait shrinks with the logarithm of the confirmations. The shorter wait counts from the
+        first confirmation, but ends no later than the longest wait would have.
         """
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
         confirmed = min(suspicion.accusers - 1, CONFIRMATIONS)

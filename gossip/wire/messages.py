@@ -58,7 +58,7 @@ VERSIONS_PER_MESSAGE_MAX: Final = 16_384
 be split.
 """
 PIECES_PER_PART_MAX: Final = 256
-"""The maximum number of pieces that the decoder accepts in one `Part`."""
+"""The maximum number of `Piece`s that the decoder accepts in one `Part`."""
 PAIRS_PER_PART_MAX: Final = 256
 """The maximum number of new keys in a `Part`, and of elements in a `Piece`, that the decoder accepts. Senders stay
 below it (`gossip.protocol.snapshot_parts.PART_WORK_MAX`).
@@ -170,11 +170,11 @@ class Nack:
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """A request for deltas, with the sender's current version of each set that has a gap.
+    """A request for deltas, with the sender's current version of each set that has a gap. Version 0 requests a
+    snapshot.
 
-    Version 0 requests a snapshot. A pull that goes to a set's owner and names the owner's current version asks for
-    nothing new. It reports that the sender's copy of that version had another audit hash
-    (`gossip.protocol.member_records`).
+    A pull has a second use: it tells an owner that the sender's copy of its set had the wrong audit hash. Such a pull
+    names the owner's current version, and so asks for nothing new (`gossip.protocol.member_records`).
     """
 
     have: tuple[Standing, ...]
@@ -213,10 +213,10 @@ class Versions:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """The next elements of an owner's snapshot.
+    """The next elements of an owner's snapshot. `last` marks the end of the snapshot.
 
-    `sequences` has each element's sequence number, and `references` has the number of its key in the transfer (see
-    `Part`). `last` marks the end of the snapshot.
+    `sequences` and `references` have one entry for each element: the number of the operation that added it, and the
+    number of its key in the transfer (see `Part`).
     """
 
     owner: str

@@ -1,4 +1,8 @@
-"""`skvaller configure` and `skvaller cleanup`: configure the node's runtimes to use the agent, and undo that."""
+"""`skvaller configure` and `skvaller cleanup`: configure the node's runtimes to use the agent, and undo that.
+
+In this module, `mirror` is the agent's URL. `registries` maps each named registry to its own URL, or to None for
+`https://NAME`. A registry of pushed images has the agent's URL there, so that its pulls never fall back.
+"""
 
 from __future__ import annotations
 
@@ -173,8 +177,8 @@ def _bypass_mirror(
     """Remove the mirror from the hosts.toml files, so that the runtime pulls from the registries directly.
 
     The registries of pushed images keep the mirror, because requests for those images must never reach a real registry.
-    They are the entries of `registries` whose URL is the agent's. If there are any, the runtimes are configured again
-    as with `--only-named`, for those registries alone. podman's configuration is not changed.
+    If there are any, the runtimes are configured for them alone, as with `--only-named`. podman's configuration is not
+    changed.
     """
     from mirror.config.runtimes.containerd import Mode
 
@@ -248,10 +252,13 @@ def unconfigure_runtimes() -> list[Change]:
 def _configure_containerd(
     options: argparse.Namespace, registries: Mapping[str, str | None], mode: Mode
 ) -> list[Change]:
-    """Write hosts.toml files into the directory from which containerd reads them.
+    """Write hosts.toml files into the directory from which containerd reads them, or into `--certs-dir`.
 
-    If containerd is not configured to read such files, `--enable` configures it. Without that flag, print instructions.
-    With `--certs-dir` and without `--enable`, containerd's configuration is not checked at all.
+    If containerd does not read that directory, `--enable` writes a drop-in file that makes it do so. An existing
+    drop-in is updated even without that flag. Otherwise, instructions are printed if containerd reads no hosts.toml
+    files at all.
+
+    With `--certs-dir` and without `--enable`, containerd's configuration is not checked.
     """
     from mirror.config.runtimes.containerd import ConfigureOptions, configure
     from mirror.config.runtimes.containerd_advice import advise
@@ -322,7 +329,7 @@ def _undo(options: argparse.Namespace) -> list[Change]:
         with suppress(ConfigFileError, ValueError, TypeError, AttributeError):
             found = effective(load(options.containerd_config, NEWEST), NEWEST).config_path
             directories.insert(0, Path(":".join(map(str, found))))
-    # A dry run removes nothing, so the search below would report Docker's files a second time.
+    # The directories below may include Docker's. A dry run has not removed its files, so skip them by their paths.
     done = {change.path for change in changes}
     changes += [
         each

@@ -26,11 +26,10 @@ _DISCONNECTED: Final = "ServerDisconnectedError"
 
 
 def describe_error(error: BaseException, *, with_file: bool = True) -> str:
-    """Return a one-line message for an exception. For an unknown kind, that is the exception's own text or its class
-    name.
+    """Return a short message for an exception. An unknown kind gets its own text, or else its class name.
 
-    The message starts with the name of the affected file, if there is one. Pass `with_file=False` if the caller already
-    names the file.
+    The message of a file error, such as "No such file or directory", starts with the file's name. Pass
+    `with_file=False` if the caller already names the file.
     """
     host, port = getattr(error, "host", None), getattr(error, "port", None)
     # `to` is inserted into messages: " to host:port", or "" if the exception names no server.

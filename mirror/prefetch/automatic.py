@@ -4,8 +4,8 @@
 cluster and turns their results into jobs. The jobs for rollouts are created by `mirror.prefetch.following`, which this
 module starts.
 
-An image is *in use* if a container runs it. An image is *staged* if a job has put its content on this node without
-giving it a name in the runtime.
+An image is *in use* if a container runs it. A node has a *copy* of an image if it holds all its objects. An image is
+*staged* if a job has put its content on this node without giving it a name in the runtime.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class Automatic:
     """Adds prefetch jobs to the queue `wishes` while the agent runs.
 
     - `uses` exchanges the images in use with the other members.
-    - `guessed` is called with the outcome of each prediction that this node will need a rollout's new image.
+    - `public` checks whether the operator's rules allow an image, and `layers` lists an image's objects.
+    - `guessed` is called with the outcome of a prediction that this node will need a rollout's new image.
     - `needs_images_in_use` makes all nodes advertise the images of their containers, even if prefetching is off.
     """
 
@@ -133,10 +134,12 @@ class Automatic:
             await asyncio.sleep(to_tick(POLL_INTERVAL_S))
 
     def _advertise(self) -> None:
-        """Advertise this node's flags (`UseFlag`). Also advertise its images in use, if any member needs them.
+        """Advertise this node's flags, and its images in use if any member has the flag `WANTED`.
 
-        Each image adds a key of 60 to 150 bytes, which the index stores once for all nodes. That is little, but most
-        clusters do not need these keys at all.
+        - `WANTED` asks all members to advertise their images in use. Without it they do not, because most clusters have
+          no use for these keys, which take 60 to 150 bytes per image.
+        - `COPIES` says that this node fetches images that have too few copies.
+        - `NEW` says that this node joined recently, so that its images are not yet typical of the cluster.
         """
         settings = self._settings()
         flags = []
@@ -167,7 +170,11 @@ class Automatic:
         self._joined_at = self._clock()
 
     async def _fetch_most_used(self, percent: int) -> None:
-        """Add a job for each image that `percent` of the similar nodes use, and wait until those jobs have ended."""
+        """Add a job for each image that `percent` of the similar nodes use, and wait until those jobs have ended.
+
+        It first waits until this node knows enough about the other members, and `similar_members` then picks the nodes
+        to compare with. `UseFlag.TOLD` marks the members that advertise their images in use.
+        """
         startup_wait = StartupWait(self._clock())
         await _until(
             lambda: startup_wait.is_over(
@@ -187,7 +194,11 @@ class Automatic:
         await _until(lambda: self._wishes.is_settled(Source.JOIN))
 
     async def _make_copies(self) -> None:
-        """Count the copies of the images in use, and add or withdraw this node's jobs for missing copies."""
+        """Count the copies of the images in use, and add or withdraw this node's jobs for missing copies.
+
+        An image is considered if the rules allow it, and a node of this node's platform uses it. This node fetches
+        nothing if its runtime deletes layers after unpacking them, because it could not keep a copy.
+        """
         copies = self._settings().prefetch_copies
         images: dict[Digest, str] = {}
         if copies:
@@ -211,7 +222,7 @@ class Automatic:
             if Source.COPIES not in status.sources:
                 continue
             has_arrived = status.state in {State.PRESENT, State.DONE}
-            if status.image in to_fetch and has_arrived:  # the job succeeded, but left no complete copy
+            if status.image in to_fetch and has_arrived:  # the job left no complete copy, so pause this image
                 self._copies.leave(to_fetch.pop(status.image), now)
             elif status.image not in to_fetch and not has_arrived:
                 self._wishes.withdraw(JobRequest(status.image, Source.COPIES))

@@ -66,11 +66,12 @@ log = logging.getLogger("mirror.prefetch")
 
 
 class RolloutFollower:
-    """Announces the updates that this node detects, and adds a prefetch job for each update that it follows.
+    """Announces the updates that this node detects, and adds a job to the queue `wishes` for each prediction.
 
     - `repositories` returns the patterns of `prefetch_rollouts`.
     - `check_rules` raises `NotFoundError` for an image that must not be fetched.
-    - `count` is called with `hit` or `miss` for a staged image, and `late` if a pod needed it before it was staged.
+    - `count` is called when a prediction ends. It gets `hit` or `miss` if the job had staged the image, and `late` for
+      a hit whose job had not. It is not called for other misses, or if the image was here already.
     - `vetting` checks each update before it is announced. Without it, updates are announced at once.
     """
 
@@ -123,7 +124,7 @@ class RolloutFollower:
                     self._checker.accept(update.new)
 
     def used(self, uses: frozenset[Use]) -> None:
-        """Record the images that are in use here now, and announce the updates that this confirms."""
+        """Record the images that are in use here now. If one has replaced another version, announce that update."""
         self._apply(self._predictions.used(uses))
         for update in self._detector.used(uses, self._clock()):
             if self._covers(update.new):
@@ -132,9 +133,10 @@ class RolloutFollower:
     def pulls(
         self, repository: Repository, reference: Reference, digest: Digest, authorization: str | None = None
     ) -> None:
-        """Record that the runtime has started to pull an image for a pod.
+        """Record that the runtime has started to pull an image for a pod, and announce an update if that begins a
+        rollout.
 
-        `authorization` is the header of its request.
+        `authorization` is the header of the runtime's request, with which `vetting` may ask the registry for the image.
         """
         new = Use(f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}", digest)
         if not self._covers(new):
@@ -154,14 +156,14 @@ class RolloutFollower:
         return None if prediction is None or prediction.outcome is Outcome.HIT else prediction.outcome is Outcome.OPEN
 
     async def await_holder(self, request: Request, leaders: Leaders | None = None) -> None:
-        """Wait until some node can serve an object, if the first node of a rollout may still be downloading it.
+        """Delay a prefetch request until some node has its object, if the rollout's first node may still be pulling it.
 
         This node has no credentials for the image. If it requested the object too early, it could become the leader
         that fetches the object from the registry for all nodes. The rollout's first pod would then wait until the
         registry has refused this node.
 
-        If `leaders` is given, the wait also ends when another node can serve the blob while it is still downloading it.
-        `HOLDER_S_MAX` limits the wait.
+        With `leaders`, the wait for a blob also ends as soon as a leader can share its download. `HOLDER_S_MAX` limits
+        the wait.
         """
         key, repository = content_key(request.digest), request.repository
         ask_at, pause_s, give_up_at = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX

@@ -4,16 +4,16 @@ A pushed image's *record* has the dates of its push and of its expiry. The time 
 An image is removed by a *tombstone*, a newer record without a digest. A pushed image may exist nowhere else, so one
 wrong clock must not remove it:
 
-- A node *votes* for an expiry when its own clock is past the date and it has seen no use for `UNUSED_S`, or for the
-  image's lifetime if that is shorter. With two votes, the voters write the tombstone.
+- A node *votes* for an expiry when its own clock is past the date, and the image has not been used recently
+  (`Expiry.may_be_used`). With two votes, the voters write the tombstone.
 - A node is *alone* if no other node stores pushed images. Its single vote is enough if it has always been alone, or has
   been alone for `ALONE_S`. In both cases its clock must not have jumped within `STEADY_S`.
 - The dates come from the clock of the node that received the push. It announces them in an *offer*, a record that is
   not committed yet. Another node declines the offer if its own clock disagrees (`clock_problem`).
 
-The same vote removes replaced images. For example, a tag moves from v1 to v2 while containers use v1. Then v1 gets a
-record under its digest (`kept_record`), which expires `UNUSED_S` after the push of v1. That date has usually passed, so
-v1 stays only as long as it is used.
+The same vote removes an image whose tag has moved. For example, a tag moves from v1 to v2 while containers use v1. v1
+then gets a record under its digest (`kept_record`), whose expiry date is so early that it has usually passed. So v1
+stays only as long as it is used.
 
 `mirror.p2p.cluster.images_in_use` reports which images are in use. They are matched by digest, because a pod can name
 an image in many ways.
@@ -47,9 +47,7 @@ STEADY_S: Final = 3600.0
 SKEW_S_MIN: Final = 60.0
 """The clock difference between two nodes that is always tolerated. A larger change of this node's clock is a jump."""
 SKEW_S_MAX: Final = 86400.0
-"""The largest clock difference that is tolerated for a removal or an image that expires. For such an image, the
-tolerance is a tenth of its lifetime, but at least `SKEW_S_MIN` and at most this value.
-"""
+"""The upper limit of the clock difference that `clock_problem` tolerates."""
 
 
 class Expiry:
@@ -98,13 +96,17 @@ class Expiry:
         return self.is_in_use(digests) or any(self._used_at.get(each, since) > since for each in digests)
 
     def may_be_used(self, record: Record, digests: Collection[Digest]) -> bool:
-        """Whether an expired image was used recently, or this node has not been running long enough to know."""
+        """Whether an expired image was used recently, or this node has not been running long enough to know.
+
+        Recently means within `UNUSED_S`, or within the image's lifetime if that is shorter. `digests` are the image's
+        manifests.
+        """
         unused_s = min(UNUSED_S, record.expires_at - record.pushed_at)
         return self._monotonic - self._started_at < unused_s or self.was_used(digests, unused_s)
 
     def is_agreed(self, voters: list[str], me: str) -> bool:
-        """Whether the votes suffice, and this node, `me`, is one of the first two `voters`, which write the
-        tombstone.
+        """Whether this node, `me`, should write the tombstone: the votes suffice, and it is one of the first two
+        voters.
         """
         is_enough = len(voters) >= CONFIRMED_COPIES or self._monotonic >= self._decides_alone_at
         return is_enough and me in voters[:CONFIRMED_COPIES]
@@ -133,7 +135,11 @@ def kept_record(replaced: Record) -> Record:
 def clock_problem(offer: Record, now: float) -> str:
     """Return the reason to decline an offer whose date differs too much from this node's clock, or "" if there is none.
 
-    The date of an image that never expires is not checked.
+    The tolerated difference is:
+
+    - for an image that expires, a tenth of its lifetime, but from `SKEW_S_MIN` to `SKEW_S_MAX`;
+    - for a removal, `SKEW_S_MAX`;
+    - for an image that never expires, unlimited.
     """
     if offer.digest is not None and not offer.expires_at:
         return ""

@@ -2,6 +2,10 @@
 
 A *record* maps a name to a pushed image. An *offer* is a record with version 0, whose push is not committed yet. A
 *holder* here is a node that has an object in its push directory, which is separate from the store of its runtime.
+
+Objects normally come from holders. A *repair* restores a committed image that the holders cannot supply, from the
+stores of nodes that have pulled it. A push must not use those stores, or it would get access to blobs that were never
+pushed.
 """
 
 from __future__ import annotations
@@ -59,13 +63,12 @@ class Fetcher:
         partial: bool = False,
         from_runtimes: bool = False,
     ) -> dict[Digest, int]:
-        """Fetch the objects of an image that this node lacks, and return the sizes of all the image's objects.
+        """Fetch the missing objects of the image whose top manifest is `root`. Return the sizes of all its objects.
 
         - `pin` is called with each object's digest, so that the caller can keep the object.
         - `foreign_too` also requires foreign layers (layers with external URLs). Otherwise they may be missing.
-        - `partial` allows an index to list manifests that no node has.
-        - `from_runtimes` also uses the nodes' stores. It is for repairs only, because a push must not get access to
-          blobs that were never pushed.
+        - `partial` skips the manifests in an index that no node has, such as platforms that were not pushed.
+        - `from_runtimes` also uses the nodes' stores. It is for repairs only.
 
         Raises `NotFoundError` if no node has a required object, another `SourceError`, or `InvalidManifestError`.
         """
@@ -105,9 +108,8 @@ class Fetcher:
     async def gather_record(self, record: Record, pin: Callable[[Digest], None]) -> Collection[Digest]:
         """Fetch the objects of a record or an offer, and return their digests. Raises what `gather` raises.
 
-        The objects come from the holders. If that fails, a second attempt also uses the stores of nodes that have
-        pulled the image. An offer gets no second attempt, because a push must not get access to blobs that were never
-        pushed. A record without a digest marks a removed name, and has no objects.
+        The first attempt uses the holders. If it fails, a repair follows, provided that the record is committed and
+        some node has pulled the image. A record without a digest marks a removed name, and has no objects.
         """
         if record.digest is None:
             return ()

@@ -242,9 +242,9 @@ def cannot_write(error: OSError) -> str:
 
 
 def _seal(document: dict[str, Any], covered: Callable[[Any], object], temporary: Path, file: Path) -> None:
-    """Write a document atomically, with a checksum of `covered(document)`.
+    """Write a document as JSON with a checksum, so that a power cut leaves the old file or the new one.
 
-    A power cut leaves the old file or the new one.
+    `covered` picks the part of the document that the checksum covers. Pass `dict` for all of it.
     """
     try:
         temporary.write_bytes(orjson.dumps(document | {"checksum": str(Digest.of(orjson.dumps(covered(document))))}))
@@ -269,9 +269,9 @@ def _unsealed(file: Path, covered: Callable[[Any], object]) -> tuple[Any, bool]:
 
 
 def _unverifiable(document: Any) -> object:
-    """Return the fields of a record file that need the checksum.
+    """Return the fields of a record file that only its checksum can verify.
 
-    The image's name is verified by the file's name instead, and the digests by the blobs.
+    The other fields are verified in other ways: the image's name by the file's name, and the digests by the blobs.
     """
     # The record's first four fields are the three parts of the name, and the digest (`Record.to_json`).
     return document["record"][4:], list(document["objects"].values())
@@ -281,8 +281,9 @@ def _read_record(document: Any) -> Stored:
     record = Record.from_json(document["record"])
     objects = {Digest.parse(digest): size for digest, size in document["objects"].items()}
     if record.expires_at and not objects:
-        # An agent of 0.2.0 expired the image by its own clock, and left a record without objects. Read it as a removal
-        # (a tombstone). The version stays the same, so that the record of a node that still has the image wins the tie.
+        # Version 0.2.0 marked an expired image by a record without objects. It trusted a single clock, which may have
+        # been wrong. So read this as a removal, but keep its version: if another node still has the image, that node's
+        # record wins the tie.
         record = Record(record.name, None, pushed_at=record.expires_at, version=record.version)
     manifests = [Digest.parse(digest) for digest in document["manifests"]]
     if any(digest is not None and digest not in objects for digest in (record.digest, *manifests)):

@@ -1,4 +1,8 @@
-"""Builds, starts and stops the parts that replicate pushed images on one node. Nothing here uses HTTP."""
+"""Builds, starts and stops the parts that replicate pushed images on one node. Nothing here uses HTTP.
+
+A *record* maps a name to a pushed image. A *report* is a statement that a node gossips, such as that it has a copy of
+an image. A *mark* is a fact about an image that every node remembers, such as a pin (`mirror.push.catalog`).
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,15 @@
 """Determines which manifests belong to a pushed repository.
 
-A pushing client skips a manifest that HEAD finds, so HEAD must not find the manifests of another repository. A
-repository has the manifests that its records name (`mirror.push.catalog`), and all manifests *below* those: the
-*children* that an index lists, their children, and so on. For pulls in progress, it also has the manifest that a tag
-pointed to until recently. Each node derives all this from the catalog and the manifests, so nothing more is gossiped.
+A pushing client skips a manifest that HEAD finds, so HEAD must not find the manifests of another repository.
 
-The images that 0.2.0 stored can be pulled by digest from every repository, because that release kept no record when an
-image was copied by digest.
+A *record* maps a name in a repository to a manifest, and the *catalog* has all records (`mirror.push.catalog`). A
+repository has the manifests of its records, and all manifests *below* those: the *children* that an index lists, their
+children, and so on. Each node derives this from the catalog and the manifests, so nothing more is gossiped.
+
+A pull by digest finds two more kinds of images (`Repositories.can_pull`):
+
+- A *replaced* image, whose tag has recently moved on. A pull of it may still be in progress.
+- An image that 0.2.0 stored, whatever its repository. That release kept no record when an image was copied by digest.
 
 Blobs belong to no repository. A client that finds a blob skips the upload, and the blob then stays as part of the image
 that the client pushes.
@@ -85,21 +88,28 @@ class Repositories:
         return await self._is_below_any(repository, [each for each in shared if each], digest)
 
     async def manifests(self, repository: Repository) -> list[tuple[Record, Collection[Digest]]]:
-        """The manifests of each image of a repository, also of the replaced ones. Raises `SourceError`."""
-        below: dict[Digest | None, list[Digest]] = {}
+        """Return the record of each current or replaced image of a repository, with the digests of its manifests.
+
+        Raises `SourceError`.
+        """
+        by_root: dict[Digest | None, list[Digest]] = {}
         async with self._reading:  # many removals at once would each read every manifest
-            while True:  # images may arrive meanwhile
+            while True:  # repeat, because more images may be pushed while this waits for manifests
                 records = [*self.records(repository), *self._reports.catalog.replaced_in(repository)]
-                if not (new := [each.digest for each in records if each.digest and each.digest not in below]):
-                    return [(each, below[each.digest]) for each in records]
+                if not (new := [each.digest for each in records if each.digest and each.digest not in by_root]):
+                    return [(each, by_root[each.digest]) for each in records]
                 for root in new:
-                    below[root] = [root] if self._children.get(root) == () else await self.below(repository, root)
+                    by_root[root] = [root] if self._children.get(root) == () else await self.below(repository, root)
 
     def knows(self, digest: Digest) -> bool:
         """Whether this node has read the manifest, and still remembers which manifests it lists."""
         return digest in self._children
 
     async def _is_below_any(self, repository: Repository, roots: list[Digest], digest: Digest) -> bool:
+        """Whether `digest` is one of `roots` or below one. An unreadable root raises only if no other root has it.
+
+        Roots whose children are cached are searched first, because they usually need no read.
+        """
         if digest in roots:
             return True
         failure: SourceError | None = None
@@ -118,7 +128,7 @@ class Repositories:
         found, seen = [root], {root}
         for digest in found:  # the list grows by each manifest's children
             if digest not in self._children and self._reports.exists(digest, Kind.MANIFEST):
-                # The manifest was just removed, or an earlier release accepted what this one refuses.
+                # A manifest counts as childless if it was just removed, or if only an earlier release accepts it.
                 with suppress(NotFoundError, InvalidManifestError):
                     await self.read(repository, digest)
             children = [each for each in self._children.get(digest, ()) if each not in seen]

@@ -1,5 +1,8 @@
 """The state of one request while it looks for a source: how long it has waited, and which peers have failed it.
 
+A request first looks in its own zone. Its *starving time* is how long it has received nothing although other nodes had
+bytes. Once that time is long enough, the request may look in other zones too.
+
 The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """
 
@@ -28,11 +31,10 @@ This leaves 10 s for the registry before `mirror.pull.oci_api.endpoints.ANSWER_S
 elsewhere.
 """
 PROMISED_S: Final = 9.0
-"""How long a request waits before it looks outside its zone, if a node in the zone will soon be able to serve it.
+"""The starving time after which a request looks outside its zone, if the zone has `promised` to serve it soon.
 
-It applies instead of `STARVED_S` when that node has the object or is its leader, but has no free upload slot or no
-bytes yet. A waiting request will get a slot (`mirror.p2p.peers.upload_slots`) or a new leader. Fetching from another
-zone meanwhile would duplicate bytes that this zone is about to have.
+It replaces `STARVED_S` when a holder or leader in the zone has no free upload slot or no bytes yet. The request will
+get a slot (`mirror.p2p.peers.upload_slots`) or a new leader, so fetching from another zone would duplicate bytes.
 """
 OUT_OF_ORDER_S: Final = 6.0
 """The longest time that a client waits for a registry that returns errors. Most such failures are brief.
@@ -101,8 +103,9 @@ class Attempt:
 
         `closed_s` returns a non-zero time for a member that is unreachable.
 
-        Such a member must stay in `lost` beyond `LOST_S`, because the coordinator may still consider it the leader.
-        This node would otherwise be told to follow it again, and would then fall back to the registry without a lease.
+        Entries in `lost` normally expire after `LOST_S`. But the coordinator may still consider an unreachable member
+        the leader. This node would be told to follow it again, and would then fall back to the registry without a
+        lease.
         """
         unreachable = {name for name in (*self.lost, *self.followed) if closed_s(name)}
         for name in self.out_of_reach - unreachable:
@@ -119,7 +122,7 @@ class Attempt:
         return max(0.0, HOLD_S - self.waited_s())
 
     def starving_s(self) -> float:
-        """Return the starving time: how long the request has received nothing although other nodes had bytes."""
+        """Return the request's starving time."""
         return self.waited_s() - self.idle_s
 
     def starved(self) -> bool:

@@ -1,12 +1,14 @@
 """Detects a machine's container runtimes, and the agent's settings that follow from them.
 
-`skvaller install` detects these settings on every run, but does not replace a value that the operator set. To tell the
-two apart, the installation record (`mirror.config.installation.record`) keeps the values that were detected last time.
+`skvaller install` detects these settings on every run, and normally keeps the values that the operator set. To tell the
+two apart, the installation record (`mirror.config.installation.record`) has the values that were detected last time.
 Any other value in the settings file counts as the operator's.
 
-There are two exceptions. Version 0.1 wrote the address that it detected without recording it. On an upgrade from that
-version, the address is reset to `auto` if it is the one that would be detected, or if the machine no longer has it. And
-a Docker that does not read hosts.toml needs a port for Docker Hub, which is added to the operator's `registry_ports`.
+Two settings are changed even though they count as the operator's:
+
+- `address`, on an upgrade from version 0.1, which wrote the detected address without recording it. The address is reset
+  to `auto` if it is the one that would be detected, or if the machine no longer has it.
+- `registry_ports`, if Docker does not read hosts.toml. Such a Docker needs a port for Docker Hub, so one is added.
 """
 
 from __future__ import annotations
@@ -77,9 +79,9 @@ class Machine:
         return self.docker is not None and not self.kubelet and not self.nerdctl
 
     def knows_referrers(self) -> bool:
-        """Whether all programs here that may read Docker's hosts.toml files support the capability `referrers`.
+        """Whether Docker's hosts.toml files may list the capability `referrers`. False if Docker does not respond.
 
-        Besides Docker, those can be containerd and nerdctl. The result is False if Docker does not respond.
+        Docker has to support that capability. So do nerdctl and a kubelet's containerd, which may read the same files.
         """
         others = [name for name, pulls in (("containerd", self.kubelet), ("nerdctl", self.nerdctl)) if pulls]
         return self.docker is not None and knows_referrers(self.docker.version, others)
@@ -113,15 +115,16 @@ def with_detected(text: str, machine: Machine, record: Record, flags: Collection
         recorded, old = DETECTED_BY_0_1, _load(text)
         if "address" not in flags and (not is_assigned(old.address) or old.address == detect(old.seeds)):
             text = with_settings(text, {"address": AUTO})
-    # A setting that still has its recorded value came from an earlier detection. Without those settings, the file has
-    # only what the operator set, and the new detection starts from that.
+    # 1. Find the settings that an earlier run detected: they still have their recorded values. Detect again without
+    #    them, so that only the operator's settings influence the result.
     earlier = {
         name: value for name, value in settings_in(text).items() if value == recorded.get(name) and name not in flags
     }
     operator_text = with_settings(text, dict.fromkeys(earlier))
     fresh = _detect(machine, _load(operator_text))
-    # Fresh values replace earlier ones. An earlier value without a fresh one stays, because containerd may just be
-    # stopped. A setting of the operator is noted as None, so that the next run does not take it for a detected one.
+    # 2. Merge the two detections. An earlier value stays if there is no fresh one, because containerd may just be
+    #    stopped. A setting that the operator set is not written. It is recorded as None, so that the next run does not
+    #    mistake it for a detected one.
     detected = earlier | {name: None if name in settings_in(operator_text) else value for name, value in fresh.items()}
     text = with_settings(
         text, {name: value for name, value in detected.items() if name not in settings_in(operator_text)}
@@ -138,7 +141,9 @@ def _load(text: str) -> Settings:
 def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
     """Return the detected settings as TOML values, where None removes a setting.
 
-    `chosen` has only the settings that the operator set.
+    `chosen` has only the settings that the operator set. On a machine with Docker and no kubelet, the store follows
+    from Docker's image store. On other machines it is containerd's if `choose_store` picks that, and is otherwise not
+    set.
     """
     found: dict[str, Any] = {"docker_socket": None}
     namespaces, docker = ["k8s.io", "default"], machine.docker

@@ -71,8 +71,8 @@ def hidden_by(path: Path) -> Path | None:
 def why_unusable(file: Path) -> str:
     """Return why a service that runs as root cannot or should not run the program `file`, or "" if it can.
 
-    The service must be able to see the program and its Python installation. Only root may be able to change them,
-    because another user could otherwise run code as root.
+    The service must be able to see the program and its Python installation. No user other than root may have write
+    access to them, because that user could then run code as root.
     """
     if not file.exists():
         return f"{file} does not exist"

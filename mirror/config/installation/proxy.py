@@ -33,11 +33,12 @@ _HEAD: Final = "# The container runtime's proxy. `skvaller install` renews this 
 
 
 def runtime_proxy(machine: Machine, containerd_socket: Path) -> dict[str, str] | None:
-    """Return the proxy variables of the runtime that pulls on this machine.
+    """Return the proxy variables of the runtime that pulls on this machine. The result is:
 
-    If containerd and Docker both pull here and both have a proxy, containerd's is returned. The result is empty if the
-    runtimes that could be inspected use no proxy. It is None if the answer is unknown: no runtime could be inspected,
-    or no proxy was found and an installed Docker is not running.
+    - the variables, if containerd or Docker has a proxy. If both have one, containerd's is used.
+    - empty, if the runtimes that could be inspected have no proxy.
+    - None, if that is unknown. Either no runtime could be inspected, or no proxy was found and an installed Docker does
+      not respond.
     """
     found = []  # the variables of each runtime that could be inspected; empty for one without a proxy
     if not machine.docker_only:

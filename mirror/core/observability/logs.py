@@ -1,7 +1,8 @@
 """Configures the agent's log: one line per event, as text or JSON, with a rate limit for repeated warnings.
 
-Messages contain text from other parties, such as names, reasons and paths. Unprintable characters are escaped, so that
-such text cannot forge a log line or send control codes to a terminal. Credentials are removed from all URLs.
+Messages contain text from other parties, such as names, reasons and paths. Control characters in a message are escaped,
+so that such text cannot forge a log line. Credentials are removed from URLs. In the text format, a traceback follows
+its line unescaped.
 
 A record may have `fields` (`extra={"fields": ...}`, a dataclass). The JSON format writes each of them as a key.
 """

@@ -92,17 +92,17 @@ class Relay:
     async def successor(self, position: int) -> Content | None:
         """Return the content from `position` on, after the holder's response has ended early.
 
-        The rest comes from one of these:
+        If `move_to` ended it, the rest comes from the transfer that was passed there.
 
-        - the transfer that `move_to` named;
-        - a new transfer, if a better source takes over and other nodes want pieces;
-        - that better source itself, if the rest is not to be shared.
+        Otherwise the rest comes from a better source, or the result is None if no such source has taken over. That
+        source is normally relayed too. But if other nodes want pieces, a new transfer writes it into `file`, and the
+        rest comes from that transfer.
 
-        Return None if nothing replaces the relay. Raises `LeftBehindError` if the transfer cannot serve the rest.
+        Raises `LeftBehindError` if a transfer cannot serve the rest.
         """
         gaps = self.request.gaps
         if self._file is not None and gaps is not None:
-            gaps.pieces.skip(position)
+            gaps.pieces.skip(position)  # the bytes before `position` were relayed, so this node has no copy of them
         if self._transfer is None:
             other = await self._relayed.successor(position) if self._relayed.successor else None
             if other is None or self._file is None or gaps is None or not gaps.wanted:

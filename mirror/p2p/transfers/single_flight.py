@@ -2,12 +2,17 @@
 
 While one request opens the source, the table has an *opening* for the blob, and further requests wait for it to end:
 
-- If the source opens, they join the new transfer. If the blob is relayed instead, there may be none to join.
+- Usually the source opens, and they join the new transfer.
+- If the blob is relayed instead, there is no transfer to join. The next local request opens the source again, and a
+  peer's request tries to turn the relay into a transfer (`mirror.p2p.transfers.relay`).
 - If the source is unavailable, the waiting requests of local clients fail too, so that each does not repeat the wait.
 - A refusal (401, 403, 404) or a rate limit applies only to the request that got it. The next waiting request opens the
   source with its own credentials.
 
 `Transfers._begin` decides where the bytes go: into a file, into memory, or through a relay.
+
+*The runtime's file* is the one into which containerd is writing the same blob. Readers can get older bytes from it, so
+a window is enough for such a blob (`mirror.p2p.transfers.runtime_copy`).
 
 A blob that may arrive in pieces has a *piece map*, which records the pieces that are here. Attributes call it `gaps`.
 """
@@ -60,8 +65,7 @@ them.
 """
 
 WINDOW_FROM_BYTES: Final = 64 * 1000 * 1000
-"""The minimum size of a blob that gets only a window even if the spool has space for all of it. That requires the
-runtime's own file, from which readers get the older bytes (`mirror.p2p.transfers.runtime_copy`).
+"""From this size on, a blob gets only a window if the runtime's file can be read, even if the spool has space.
 
 The file of a smaller blob is usually deleted before the kernel writes it to disk, so keeping it whole is cheap.
 """
@@ -113,8 +117,8 @@ class Transfers:
 
     def end_unread(self, registry: str, digests: Collection[Digest]) -> None:
         """Stop the transfers of these objects that have no reader."""
-        for (of, _, digest), transfer in list(self._transfers.items()):
-            if of == registry and digest in digests:
+        for (its_registry, _, digest), transfer in list(self._transfers.items()):
+            if its_registry == registry and digest in digests:
                 transfer.end_unread()
 
     def pieces(self, registry: str, digest: Digest) -> Pieces | None:
@@ -238,9 +242,11 @@ class Transfers:
     async def open(self, request: Request, source: Source, alone: Source, *, verify: bool) -> Content:
         """Join the object's transfer, or start one from `source`. Raises the errors of the sources.
 
-        - `alone` serves the requests that no transfer can serve. These include a range request that finds no transfer.
-        - With `verify`, the object is always hashed, a range request starts a transfer too, and `UnavailableError` is
-          raised instead of using `alone`. Without `verify`, a large blob is hashed only if the store keeps it.
+        A request that no transfer can serve is passed to the source `alone`. An example is a range request for a blob
+        that has no transfer. A large blob is normally hashed only if the store keeps it.
+
+        `verify` demands a hash for any object. A range request therefore starts a transfer too, and `UnavailableError`
+        is raised instead of using `alone`.
 
         If its source fails, the transfer continues from another one. If the transfer itself fails, the returned body
         raises.
@@ -254,7 +260,7 @@ class Transfers:
             return small
         transfer = self._transfers.get(key)
         if transfer is not None and verify and transfer.has_passed(request):
-            transfer = None  # The old transfer continues for its readers, and this request starts a new one.
+            transfer = None  # It has dropped the requested bytes, so start a new one. The old one keeps its readers.
         content: Content | None = None
         # Join the transfer, unless this request needs a hash and the transfer computes none (False >= True).
         if transfer is not None and transfer.verifies >= verify:
@@ -281,24 +287,24 @@ class Transfers:
     async def _begin(
         self, request: Request, source: Source, *, verify: bool, instead_of: Relay | None = None
     ) -> Content | None:
-        """Open the whole object, and handle the response as the first matching row says.
+        """Open the whole object at `source`, choose where its bytes go, and return the content for `request`.
+
+        A blob that may arrive in pieces gets a file before the source is opened (`_file_with_gaps`). For other objects,
+        the first matching row applies (`_file_for`):
 
         | the object | goes to |
         |---|---|
         | is one that the store keeps | the store's file |
         | is tiny and verified | memory |
-        | comes from a holder that serves no other node, and needs no hash | a relay |
+        | comes from a holder that serves it to no other node, and needs no hash | a relay |
         | is large, and the runtime's file can be read | a window, usually in memory |
-        | fits into the spool | a spool file |
+        | gets space in the spool | a spool file, or a window if the space is too small |
         | is small, or the runtime's file can be read | a file or a window in memory |
         | fits nowhere, and needs no hash | a relay |
         | fits nowhere, and needs a hash | `_verified_in_memory`, which may return None |
 
-        *The runtime's file* is the one into which containerd is writing this blob. *Tiny* is up to
-        `IN_MEMORY_BYTES_MAX`, *small* up to `MEMORY_FILE_BYTES`, and *large* from `WINDOW_FROM_BYTES` on. The table
-        does not apply to a blob that may arrive in pieces, which gets a whole file beforehand (`_file_with_gaps`).
-
-        `instead_of` is the relay that the new transfer replaces, if any.
+        *Tiny* is up to `IN_MEMORY_BYTES_MAX`, *small* up to `MEMORY_FILE_BYTES`, and *large* from `WINDOW_FROM_BYTES`
+        on. `instead_of` is the relay that the new transfer replaces, if any.
         """
         # `hashes` tells the source that the transfer hashes a small blob, so the source need not verify it first.
         key, whole = _key(request), replace(request.in_part(None), hashes=not verify)
@@ -316,7 +322,8 @@ class Transfers:
                 gaps = opening.gaps = PieceMap(file, whole.size or 0)
                 cleanup.push_async_callback(partial(gaps.stop, for_good=True))
             content = await source.open(replace(whole, gaps=gaps))
-            # `only_reader` allows a relay. Rule that out if a relay is being replaced, or if the body is partial.
+            # `only_reader` means that the holder serves the blob to no other node, which allows a relay. Rule that out
+            # if a relay is being replaced, or if the body is partial.
             content.only_reader &= instead_of is None and not content.partial
             needs_hash = verify or is_hashed_in_transit(whole, content.descriptor.size)
             try:
@@ -333,6 +340,7 @@ class Transfers:
                 await content.body.aclose()
                 raise
             cleanup.pop_all()  # from here on, the relay or the transfer owns the file
+            # No other node wants the blob yet, so relay it. The file stays reserved in case one asks for pieces.
             if content.only_reader and gaps is not None and isinstance(file, SpoolFile):
                 return self._relay(replace(whole, gaps=gaps), source, content, file)
             if file is not None:
@@ -347,10 +355,10 @@ class Transfers:
         return await _verified_in_memory(content, request, verify=verify)
 
     def _relay(self, request: Request, source: Source, content: Content, file: SpoolFile | None) -> Content:
-        """Pass a response on without keeping a copy.
+        """Pass a response on without keeping a copy, and release its leases, because no node can follow it.
 
-        If this node is the holder's only reader, register a `Relay`, which a peer's request can later turn into a
-        transfer.
+        If the holder serves the blob to no other node, register a `Relay`, which a peer's request can later turn into a
+        transfer. The relay keeps `file` in case other nodes want pieces.
         """
         key = _key(request)
 
@@ -422,15 +430,15 @@ class Transfers:
         # A window in memory is small, and cannot advance until its slowest follower has read it. So use memory only if
         # followers can read older bytes from the runtime's file, or if the whole blob fits.
         if file is None and (is_backed or size <= MEMORY_FILE_BYTES) and (file := in_memory()) is None:
-            await self._close_finished(above_bytes=0)
+            await self._close_finished(above_bytes=0)  # this may free memory for a second try
             return in_memory()
         return file
 
     async def _file_with_gaps(self, request: Request) -> Ingest | None:
-        """Return the file for a blob that may arrive in pieces, or None if the blob must arrive in order.
+        """Return a file for the whole blob if it may arrive in pieces, or None if it must arrive in order.
 
-        In small zones the `pieces` callback returns False, because pieces take up to 18 % longer for 8 nodes (`python
-        -m tests.benchmark.herd_simulation --nodes 8 --pieces`).
+        Small zones use no pieces, because they take up to 18 % longer for 8 nodes (`python -m
+        tests.benchmark.herd_simulation --nodes 8 --pieces`).
         """
         size = request.size
         if size is None or size < PIECES_FROM_BYTES or is_hashed_in_transit(request, size) or not self._pieces():
@@ -458,6 +466,7 @@ class Transfers:
         return transfer
 
     def _changed(self, key: Key, transfer: Transfer) -> None:
+        """Remove a transfer from the table once no request can join or continue it, and report a wrong hash."""
         if transfer.closed:
             self._running.discard(transfer)
         if not (transfer.joinable or transfer.paused) and self._transfers.get(key) is transfer:
@@ -535,7 +544,8 @@ class _Opening:
 async def _verified_in_memory(content: Content, request: Request, *, verify: bool) -> Content | None:
     """Read a small blob into memory and verify it, because no file is available for it.
 
-    Return None if reading or verifying fails. With `verify`, also return None if the body is not already in memory.
+    Return None if reading or verifying fails. With `verify` the blob may have any size, so it is accepted only if it is
+    in memory already.
     """
     if verify and not isinstance(content.body, MemoryBody):
         await content.body.aclose()
