@@ -20,13 +20,13 @@ too, which reconnects the sides of a healed partition.
 shorten the timeout from `suspicion_max_s` to `suspicion_min_s`.
 
 **Stalls.** A stalled member should have time to recover before it is declared DOWN: `silence_s`, plus one probe, plus
-`suspicion_min_s`, counted from its last heartbeat. A random probe does not wait for `silence_s`, so it can fail at the
-very start of a stall. Two rules keep such a probe from cutting the member's time short:
+`suspicion_min_s`, counted from its last heartbeat. But a random probe does not wait for `silence_s`, so it can fail at
+the very start of a stall. Two rules keep such an early probe from cutting the member's time short:
 
-- A shortened timeout is counted from the first confirmation, not from the start of the suspicion. It still ends no
-  later than the unshortened one.
-- The timeout of a probe is ignored if the target is a connected neighbour that was not yet unresponsive when the probe
-  started.
+- The member's connected neighbours ignore their own early probes. They suspect it only after a probe that started when
+  it was already unresponsive.
+- Other members see no heartbeats, and may suspect it early. So a shortened timeout is counted from the first
+  confirmation, not from the start of the suspicion. It still ends no later than the unshortened one.
 
 **Local health.** `health` is Lifeguard's local health multiplier, from 0 (healthy) to 8. The wait for a heartbeat and
 both waits of a probe are multiplied by `health + 1`, so a node that has trouble itself is slower to suspect others.
@@ -327,8 +327,9 @@ class FailureDetector:
     def _check_heartbeats(self, now: float) -> None:
         """Probe the neighbours that are disconnected or whose heartbeat is overdue, unless this node is isolated.
 
-        An isolated node raises its health multiplier instead. It stops counting as isolated when the multiplier is at
-        its maximum and a neighbour is disconnected or overdue even by the multiplied timeout.
+        An isolated node assumes that the fault is its own, and raises its health multiplier instead of probing. But all
+        its neighbours may really have failed. So it probes again once the multiplier is at its maximum, and a neighbour
+        is disconnected or has missed even the multiplied timeout.
         """
         for suspicion in self._suspicions.values():
             suspicion.expires = self._expiry(suspicion)  # fewer members may be left to confirm

@@ -1,4 +1,7 @@
-"""The apps behind a job agent's two ports, and the middleware that limits and authenticates their requests."""
+"""The apps behind a job agent's two ports, and the middleware that limits and authenticates their requests.
+
+Jobs pull public images from the *mirror port*. They push images to the *push port*, and pull those from it too.
+"""
 
 from __future__ import annotations
 

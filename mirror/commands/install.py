@@ -233,7 +233,7 @@ def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
 def _named_registries(settings: Settings) -> dict[str, str]:
     """Map each registry of pushed images that the settings name explicitly to the agent's URL.
 
-    Patterns in `push_registries` are left out. Only the agent can serve these registries.
+    These registries exist only in the cluster. Entries of `push_registries` that are patterns are left out.
     """
     from mirror.config.runtimes.docker import is_registry
     from mirror.push.names import REGISTRY

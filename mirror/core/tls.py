@@ -1,7 +1,7 @@
 """Builds the TLS contexts for registries, peers and the Kubernetes API.
 
-Given the same CA files, these contexts trust the same certificates as a Go program such as containerd, on every version
-of Python. `ssl.create_default_context` differs from Go in two ways. From Python 3.13 on, it refuses a CA without key
+The agent should accept the CAs that containerd accepts, on every version of Python. So it does not use
+`ssl.create_default_context`, which is stricter than Go in two ways. From Python 3.13 on, it refuses a CA without key
 usage or key identifiers. Before 3.13, it accepts only a root certificate as a CA.
 """
 

@@ -36,7 +36,9 @@ class Layers:
     async def of(self, repository: Repository, root: Digest) -> frozenset[Digest]:
         """Return the digests of this platform's manifest, its configuration and its layers.
 
-        The set is empty if the image does not exist for this platform, or if its manifests cannot be read now.
+        `root` is the image's digest, which may be that of an index with several platforms. The set is empty if the
+        image does not exist for this platform, or if its manifests cannot be read. A failure is remembered for
+        `AGAIN_S`.
         """
         if root in self._known:
             return self._known[root]

@@ -61,8 +61,9 @@ Otherwise they gossip reports about themselves, so a lost message or a restart n
 - An object stays while a tag, a digest that the user named, or a container refers to it, directly or through a
   manifest. A referrer stays as long as its subject. It outlives the subject only if the user gave it a tag or a
   container uses it (`lifetimes`).
-- An image ends only when a newer record replaces its record. Unless a push or a removal writes that record, two nodes
-  have to vote for it. A node that is alone can decide by itself (`collector`, `expiry`).
+- An image is removed only by writing a newer record for its name. A user's push or removal writes one directly. To
+  remove an image on their own, as when it expires, two nodes have to vote for that. A node that is alone can decide by
+  itself (`collector`, `expiry`).
 - A node reports only copies that it has on a disk of its own and has not found damaged (`directory`).
 - A node that cannot make a copy reports the reason and keeps trying. It deletes its copy of a current image only when
   other nodes have the image (`placement`).

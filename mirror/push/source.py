@@ -60,10 +60,12 @@ class Registries:
     def find(self, repository: Repository) -> Repository | None:
         """Return the pushed repository that a client's name refers to, or None if the name belongs to a real registry.
 
-        Build tools deploy the name that they pushed to, such as `localhost:PORT/skvaller.internal/app`, where PORT
-        belongs to their port-forward. Before `skvaller.internal`, the loopback prefix is therefore removed whatever its
-        port is. Before any other registry it is removed only if it has the agent's own port, because a real registry on
-        another port may well have a repository `docker.io/library/busybox`.
+        Build tools push through a port-forward, and deploy the name that they pushed to, such as
+        `localhost:PORT/skvaller.internal/app`. So a prefix like `localhost:PORT/` is removed in two cases:
+
+        - `skvaller.internal` follows it. PORT can then be any port.
+        - PORT is the agent's own. Another port may belong to a real registry, which may well have a repository named
+          `docker.io/library/busybox`.
         """
         if repository.registry not in self and names_loopback(repository.registry):
             first, _, rest = repository.name.partition("/")

@@ -206,16 +206,17 @@ class Connectivity:
     async def _packet_bytes(self, member: Member) -> int:
         """Find the approximate size of the largest packets that arrive from a member, by bisection."""
         holder = self._index.member(member.name)
-        arrives, lost, packet = 0, PACKET_BYTES_MAX, 0
-        while holder is not None and lost - arrives > PACKET_BYTES_STEP:
-            size = (arrives + lost) // 2
+        largest_arrived, smallest_lost, packet = 0, PACKET_BYTES_MAX, 0
+        while holder is not None and smallest_lost - largest_arrived > PACKET_BYTES_STEP:
+            size = (largest_arrived + smallest_lost) // 2
             answer = await self._sample(holder, size, STEP_S)
             if isinstance(answer, str):
-                lost = size
+                smallest_lost = size
             else:
-                arrives = size
+                largest_arrived = size
                 head = sum(len(f"{name}: {value}\r\n") for name, value in answer.items())
-                # An older agent sends the response's head and its body in one packet.
+                # An agent that sets `APART_HEADER` sends the body in a packet of its own. An older agent puts the
+                # response's head into the same packet, so the head counts towards the packet's size.
                 packet = size + (TCP_IP_BYTES if APART_HEADER in answer else head + HEADERS_BYTES)
         return packet
 

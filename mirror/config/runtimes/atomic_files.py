@@ -1,7 +1,7 @@
 """Changes configuration files that belong to other programs, atomically, and reports a result for each file.
 
-A replaced file keeps its mode and owner, and a new directory appears together with its file. If the process is killed,
-it can leave temporary files whose names start with `TEMPORARY_PREFIX`. The next run removes them with `sweep`.
+A replaced file keeps its mode and owner by default, and a new directory appears together with its file. A killed
+process can leave temporary files whose names start with `TEMPORARY_PREFIX`. The next run removes them with `sweep`.
 
 A *rehearsal* is a dry run: inside `with rehearsal():`, these functions write nothing.
 """

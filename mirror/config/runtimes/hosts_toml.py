@@ -6,8 +6,9 @@ asked first, and at the end otherwise. As a check, the result is parsed and comp
 only by the block's keys, and the mirror must be in the intended position.
 
 The containerd of K3s and RKE2 falls back to the registry only if the file has a `server` key or lists no host. So if
-the mirror is the only host, the block includes `server = ""`. Other builds of containerd treat that like a missing key.
-A file that lists other hosts gets no `server` key, because K3s omits the key on purpose to forbid the registry.
+the mirror becomes the only host of a file without that key, the block adds the key, usually as `server = ""`. Other
+builds of containerd treat an empty value like a missing key. A file that lists other hosts gets no `server` key,
+because K3s omits the key on purpose to forbid the registry.
 
 For pushed images, the mirror is itself the registry, and containerd must ask no other host. hosts.toml has no key that
 disables a host. So in this case the block goes first, and the operator's lines are commented out until the block is

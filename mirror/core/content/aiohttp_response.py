@@ -1,7 +1,7 @@
 """Reads small responses with aiohttp.
 
 aiohttp takes 10 MB of memory and a tenth of a second to load. So pulls do not use it, and this module is imported only
-by the code that needs it: for the Kubernetes API, and for seeds from an HTTP page.
+by code that needs it, such as the discovery of seeds through the Kubernetes API or an HTTP page.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ consumer has taken, and requests the rest as a range.
 |---|---|
 | offers a better source (`Content.successor`) | continues from that source |
 | breaks off, or is a peer that is too slow | opens the rest elsewhere, at most `RESUMES_MAX` times |
-| starts further on, because peers sent pieces while it was being opened | passes those pieces on first |
+| starts after pieces that peers have sent meanwhile | tells the consumer to advance over those pieces |
 | fails, and no source can continue | raises `NoSourceLeftError`; the consumer may `retry` for another client |
 
 A source is *silent* if it has sent nothing for `SILENCE_S`. The cause may be a short loss of the uplink, which a pull
@@ -113,13 +113,14 @@ class ResumingBody:
         """
         while True:
             current, rest = self._current, None  # `rest` becomes the content that continues after `current`
-            # `Request.gaps` records the pieces that the consumer's file has. If the source starts after some of them,
-            # report those first.
+            # The source may start after the consumer's position, because the bytes in between have arrived as pieces.
+            # They are already in the consumer's file (`Request.gaps`), so only tell the consumer how far to advance.
             if self._request.gaps is not None and current.positions and self._position < current.positions.start:
                 yield PieceMapChunk(self._request.gaps, current.positions.start - self._position)
                 self._position = current.positions.start
-            # Only a peer, which has a `stream`, is abandoned for being slow, because the registry has no alternative.
-            # If the body is itself a resume loop (`resumes`), that loop decides.
+            # Leave a slow peer for another source, if a resume is left. Only a peer has a `stream`: a slow registry is
+            # kept, because there may be no other source. If the body is itself a resume loop (`resumes`), that loop
+            # decides.
             if current.stream is not None and self._resumes_left and not current.resumes:
                 current.stream.leave_if_slow()
             self._start_checking()
@@ -186,7 +187,11 @@ class ResumingBody:
         return await successor(self._position) if successor and self._position < self._stop else None
 
     async def _recover(self, error: UnavailableError) -> Content:
-        """Find the source that continues after the current one has ended early."""
+        """Find the source that continues after the current one has ended early. Raises `NoSourceLeftError`.
+
+        The candidates are, in order: the replacement that the background search found, the successor that the current
+        source offers, and a newly opened source.
+        """
         self._stop_checking()
         await self._cancel_search()
         rest, self._replacement = self._replacement, None
@@ -208,12 +213,13 @@ class ResumingBody:
         current = self._current
         if isinstance(error, TooSlowError):
             self._request.trace.note(StepKind.STALLED, current.origin, current.holder)
+        # Do not ask the failed source again, unless it was this reader that fell behind.
         if not isinstance(error, LeftBehindError):
             is_slow = isinstance(error, TooSlowError) and not error.hopeless
             self._request = self._request.without([current.holder], [current.holder] if is_slow else [])
         await current.body.aclose()
-        # A peer that is dead or withholds bytes ends with `TooSlowError`. So a silent peer that ended with another
-        # error was itself waiting for the registry.
+        # If a silent peer were dead or withheld bytes, this agent would have ended the download with `TooSlowError`.
+        # After any other error, the peer was probably waiting for the registry. So search as for a silent registry.
         was_waiting = current.origin == "peer" and self._is_silent() and not isinstance(error, TooSlowError)
         return await (self._reopen_patiently() if was_waiting else self._reopen())
 
@@ -263,11 +269,11 @@ class ResumingBody:
 
     def _check_progress(self) -> None:
         """Every `CHECK_S`, update the time without progress, and start the search if the registry is silent."""
-        piece, (before, seconds) = self._piece, self._silence
+        piece, (last_position, seconds) = self._piece, self._silence
         position = self._position + (0 if piece is None else moved(piece))
         # The first call only records the position. While the consumer holds a chunk of `bytes`, the wait is the
         # consumer's and not the source's.
-        is_stalled = self._checking is not None and position == before and not isinstance(piece, bytes)
+        is_stalled = self._checking is not None and position == last_position and not isinstance(piece, bytes)
         self._silence = (position, seconds + CHECK_S if is_stalled else 0.0)
         self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._check_progress)
         if self._is_silent() and piece is None and self._current.origin == "upstream" and self._replacing is None:

@@ -32,15 +32,15 @@ def threads_left(wanted: int, *, grpc: bool) -> int:
 
     `grpc` is whether gRPC will be used. Raises `OSError` if no thread is left.
     """
-    others = OTHERS + ZEROMQ + LIBUV + (GRPC + min(max(os.cpu_count() or 1, 4), 16) if grpc else 0)
-    found = _count_startable(others + wanted)
-    if found == others + wanted:
+    reserved = OTHERS + ZEROMQ + LIBUV + (GRPC + min(max(os.cpu_count() or 1, 4), 16) if grpc else 0)
+    startable = _count_startable(reserved + wanted)
+    if startable == reserved + wanted:
         return wanted
     advice = "raise the limit of tasks (TasksMax= of systemd, podPidsLimit of the kubelet, ulimit -u)"
-    if found <= others:
-        raise OSError(f"an agent needs {others + 1} more threads and can start {found}: {advice}")
-    log.warning("only %d of %d threads can be started: %s", found, others + wanted, advice)
-    return found - others
+    if startable <= reserved:
+        raise OSError(f"an agent needs {reserved + 1} more threads and can start {startable}: {advice}")
+    log.warning("only %d of %d threads can be started: %s", startable, reserved + wanted, advice)
+    return startable - reserved
 
 
 async def start_resolver_threads() -> None:

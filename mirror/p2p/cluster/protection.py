@@ -101,9 +101,15 @@ class Protection:
     def registry_at(self, host: str) -> str:
         """Return the registry for an origin that containerd recorded without a port.
 
-        The result is `host:port` if the rules name exactly one port of the host, that port is protected, and the host
-        has no rule of its own. Otherwise the result is `host`. Objects from other ports of the host are then attributed
-        to `host:port` too. That registry is asked to authorize the client, and so decides itself which objects it has.
+        The result is usually `host`. It is `host:port` if all of these hold:
+
+        - The rules name exactly one port of the host.
+        - That port is protected.
+        - The host has no rule of its own.
+
+        For example, if the only rule protects `example.com:5000`, the origin `example.com` is taken to be that
+        registry. The object may really have come from another port. That is safe, because `example.com:5000` is then
+        asked to authorize the client, and so decides itself which objects it has.
         """
         names = {name for rules in self.lists for name, _ in rules if not is_pattern(name)}
         ported = [name for name in names if _split(name)[1] and _split(name)[0] == host]

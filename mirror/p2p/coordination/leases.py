@@ -10,7 +10,7 @@ A follower has *lost* the leader if its download broke off or the leader did not
 *contest*, in which the one with the most bytes gets the lease. An *escape* is a download from the registry without a
 lease, which a node is allowed after a long wait.
 
-A lease ends at the earliest time that this table gives, unless its leader releases it first:
+While the download runs, its lease ends at the earliest time in this table, unless the leader releases it first:
 
 | condition | the lease ends |
 |---|---|
@@ -18,12 +18,15 @@ A lease ends at the earliest time that this table gives, unless its leader relea
 | gossip does not consider the leader alive | `GONE_S` after its last renewal |
 | a follower has lost the leader | `DOUBTED_S` after that report, unless a renewal refutes it |
 | `SEVERAL` followers have lost the leader | `MISSED_S` after its last renewal |
-| a follower reports that the leader has no bytes, and none came | `BARREN_S` after its start (in a zone `STARVED_S`) |
-| a follower reports that the leader has dropped bytes that it needs | the same time after that report |
+| the leader has received no bytes, and a follower reports that | `BARREN_S` after the grant |
+| a follower reports that the leader has dropped bytes that it needs | `BARREN_S` after that report |
 | a follower has measured that it would be much faster | at once (`mirror.p2p.coordination.overtaking`) |
 
-A renewal refutes a follower's report if it shows progress, or if the leader was far ahead (`AHEAD_BYTES`). A leader
-drops bytes if it keeps only a window of the blob (`mirror.p2p.transfers.spool_window`).
+For a zone's lease, `STARVED_S` replaces `BARREN_S`. A leader drops bytes if it keeps only a window of the blob
+(`mirror.p2p.transfers.spool_window`).
+
+A renewal that shows progress refutes the report that the leader is lost. If the leader was far ahead of the reporting
+follower (`AHEAD_BYTES`), any renewal does.
 
 A coordinator that is short of CPU reads renewals late. So it extends these times, except `GONE_S`, by an *allowance*
 for the lag of its own event loop (`mirror.p2p.peers.health`).
@@ -67,8 +70,7 @@ RENEWED_S: Final = 5.0
 DOUBTED_S: Final = 2.0
 """How long a lease holds without progress after a follower lost the leader.
 
-This is the time of five renewals, because renewals share the leader's link with its uploads, and some are late. A
-leader that renews without progress is stuck.
+This is the time of five renewals, because renewals share the leader's link with its uploads, and some are late.
 """
 SEVERAL: Final = 5
 """The number of followers that have to lose the leader before `MISSED_S` applies.
@@ -82,10 +84,10 @@ The time is short because a rollout in pieces stands still until a node leads. I
 nodes talk to the leader.
 """
 BARREN_S: Final = 8.0
-"""The age of a lease at which the cluster's leader is replaced if it has no bytes.
+"""The age of a lease at which the cluster's leader is replaced if it is *barren*: it responds, but has no bytes.
 
-A shorter time costs more copies from a slow registry. A longer time costs more copies when a leader is stuck, because
-the waiting nodes then escape one by one.
+With a shorter time, a slow registry gets more leaders, and each takes a copy. With a longer time, the nodes behind a
+stuck leader escape one by one, and each takes a copy too.
 """
 STARVED_S: Final = 3.0
 """The age of a lease at which a zone's leader is replaced if it has no bytes.
@@ -94,12 +96,13 @@ The successor downloads from other zones, or waits for them too. This is also ho
 before it tries other zones (`mirror.p2p.coordination.plan.Timing.starved_s`).
 """
 NEARLY_S: Final = 1.0
-"""When a leader without bytes has only this much of its lease left, one follower is told to wait for that lease.
+"""When a leader without bytes has only this much of its lease left, one follower becomes its *heir*.
 
-That follower then claims again just as the lease ends. If it were sent to the leader once more, its next claim would
-come later. Waiting saves a zone half a second when its leader is stuck, and 0.4 times the download time when 5 % of 150
-nodes die. It can cost a second copy if the registry's first byte takes 9 s
-(`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
+The heir is told to wait until the lease ends, and so claims it at the first possible moment. If it were sent to the
+leader once more, its next claim would come later.
+
+That saves a zone half a second when its leader is stuck. It can cost a second copy if the registry's first byte takes
+9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
 """
 AHEAD_BYTES: Final = 8_000_000
 """How far a leader has to be ahead of a follower that lost it, for the leader not to count as stuck.
@@ -127,10 +130,13 @@ It exceeds `FIRST_S`, after which a new leader first renews at all coordinators.
 LIMITED_GRACE_S: Final = 0.25
 """How long a node with little CPU waits for the lease of a large blob, so that another node can claim it first."""
 TRIAL_S: Final = 30.0
-"""The minimum interval between permissions for different members to use the registry without the lease.
+"""The minimum interval between two permissions to use the registry without the lease.
 
-It applies separately to *samples*, which are short test downloads that measure the registry's speed
-(`_Object.allow_trial`), and to a runtime's own download (`_Object.allow_direct`).
+There are two kinds of permission, and each has its own interval:
+
+- To take a *sample*, a short test download that measures the registry's speed (`_Object.allow_trial`). The member that
+  took the last sample need not wait.
+- To leave the download to the member's runtime (`_Object.allow_direct`).
 """
 HANDOVER_S: Final = 2.0
 """How long an overtaken leader has to try following its successor, before it may leave the object to its runtime."""
@@ -239,12 +245,19 @@ class _Lease:
     def in_crowd(
         self, member: str, claim: Claim, referrals: Referrals, now: float, allowance_s: float
     ) -> Follow | None:
-        """Choose the node that a member of a large zone follows. Return None to leave it to the general rules.
+        """Choose the node that a member of a large zone follows, or return None to leave the decision to `_behind`.
 
-        The general rules apply in a small zone, and to a member that reports a problem with the leader. While the
-        leader makes no progress, they also apply to its direct followers, and after a long wait to any member.
+        So that not all members ask the leader, a member is usually *referred* to an earlier follower. If `referrals`
+        names none, the member follows the leader itself.
+
+        Returns None if the zone is small, or if the member has lost the leader or found that it lacks the bytes. If the
+        leader is not getting bytes that the member lacks, it also returns None:
+
+        - for a member that would follow the leader itself;
+        - for any member that has waited for `PATIENCE_S`, so that it can escape.
         """
         is_moving = self.done_at is not None or now - self.progressed_at <= DOUBTED_S + allowance_s
+        # `progress` says that the leader has finished, or is receiving bytes that this member lacks.
         progress = is_moving and (self.done_at is not None or claim.offset < self.offset)
         failed = claim.lost + claim.absent
         if not claim.crowd or self.leader in failed or not (progress or claim.waited_s < PATIENCE_S + allowance_s):
@@ -281,8 +294,8 @@ class _Lease:
         It should if this leader makes progress, no follower has lost it, and `member` is less than `AHEAD_BYTES` ahead.
         """
         is_healthy = self.doubted_at is None and now - self.progressed_at <= 2 * RENEW_S
-        is_second = renewal.scope is Scope.CLUSTER and member != self.leader
-        return is_second and is_healthy and renewal.offset < self.offset + AHEAD_BYTES
+        is_rival = renewal.scope is Scope.CLUSTER and member != self.leader
+        return is_rival and is_healthy and renewal.offset < self.offset + AHEAD_BYTES
 
     @property
     def has_nothing(self) -> bool:
@@ -367,7 +380,10 @@ class _Object:
         self.referrals.leads(member)
 
     def still_leads(self, lease: _Lease, claim: Claim, now: float) -> Lead | Wait:
-        """The answer to a leader that claims again. It has to wait while another node is about to take over."""
+        """Answer a leader that claims again. It usually keeps its lease.
+
+        If the lease has just ended for lack of bytes, the leader has to wait, so that another node can take over.
+        """
         overdue_s = now - lease.barren_until()
         # If no other node takes over within `DOUBTED_S`, this leader gets a fresh lease below.
         if 0 <= overdue_s < DOUBTED_S:
@@ -393,9 +409,13 @@ class _Object:
     def allow_direct(self, member: str, lease: _Lease | None, now: float) -> Lead | Closed:
         """Decide whether a member may leave the object to its runtime (`mirror.p2p.coordination.direct_download`).
 
-        The runtime would download it from the registry, so no other node could read it from this member. That is
-        refused if the member leads and has followers, if the member that last sampled the registry has only just taken
-        over the lease, if another member with little CPU has claimed the object, or if it was allowed within `TRIAL_S`.
+        The runtime would download it from the registry, so no other node could read it from this member. Permission is
+        refused in these cases:
+
+        - The member leads and has followers.
+        - The member that last sampled the registry took over the lease less than `HANDOVER_S` ago.
+        - Another member with little CPU has claimed the object.
+        - Permission was given less than `TRIAL_S` ago.
         """
         is_followed = lease is not None and lease.leader == member and bool(lease.followers)
         is_handed_over = lease is not None and lease.leader == self.tried_by and now - lease.begun_at < HANDOVER_S
@@ -563,9 +583,12 @@ class Leases:
         return follow or _behind(lease, member, claim, state, now)
 
     def _grace_s(self, claim: Claim, state: _Object, now: float) -> float:
-        """Return how much longer to wait before granting a lease, in case a leader exists or a better one claims.
+        """Return how much longer to wait before granting a lease that seems free. Zero or less means no wait.
 
-        Leaders renew at all coordinators, so the member's wait for an earlier, silent coordinator counts too.
+        - A coordinator that has just started waits for the renewal of a leader that it does not know yet.
+        - A member with little CPU waits, so that a faster one can claim first.
+        - A coordinator that stands in for an unresponsive one (`claim.second`) waits for a renewal too. Leaders renew
+          at all coordinators, so the time that the member has already waited counts towards this wait.
         """
         waited_s = now - state.known_since
         if self._young():
@@ -663,7 +686,15 @@ class Leases:
 
 
 def _behind(lease: _Lease, member: str, claim: Claim, state: _Object, now: float) -> Verdict:
-    """The answer to a claim while another member's lease holds."""
+    """Answer a claim while another member's lease holds. The member is usually told to follow the leader.
+
+    The exceptions, in order:
+
+    - A member that has waited too long escapes, if the quota allows it.
+    - A member that cannot reach a healthy leader follows another follower.
+    - A member that has lost a doubted leader enters the contest.
+    - The heir waits for the lease to end (`NEARLY_S`).
+    """
     lease.followers.pop(member, None)
     patience_s = STRANDED_S if lease.leader in claim.lost + claim.absent else PATIENCE_S
     if claim.waited_s >= patience_s and state.escapes.take(now):

@@ -1,23 +1,25 @@
 """Decides where the next bytes of a blob come from: a holder, the leader, or the registry.
 
 `Plan` is a state machine without I/O, and `Plan.handle` is its whole transition table. It takes an event and the time,
-and returns actions. The result of the last action in a list is the next event. `mirror.p2p.coordination.source` carries
-the actions out, in the agent and in the simulation alike.
+and returns actions. `mirror.p2p.coordination.source` carries them out, in the agent and in the simulation alike, and
+passes the result of the last one back as the next event.
+
+A node asks the coordinator for the lease with a *claim*, and the answer is a *verdict*. In a large zone the verdict may
+*refer* the node to an earlier follower instead of the leader. An *escape* is a download from the registry without a
+lease. A leader is *barren* if it responds but has no bytes yet. A peer serves only a few nodes at a time, one in each
+*upload slot*, and grants extra slots to nodes that have waited long.
 
 A plan works in rounds. A normal round passes through WAITING, SEEKING (ask the holders), CLAIMING (ask the
 coordinator), and then LEADING or FOLLOWING. A round that finds no source ends in WAITING again. After `Timing.hold_s`
 the plan falls back to the registry.
 
-In a cluster with zones, a round stays within this node's zone at first. The rounds cover all zones once this node leads
-its zone, or has searched there for too long.
+In a cluster with zones, each zone has a lease too, and its leader fetches the blob into the zone. A round stays within
+this node's zone at first. The rounds cover all zones once this node leads its zone, or has searched there for too long.
 
 A plan ends when a peer serves the blob. While the registry serves it, the plan stays in FETCHING, because a peer may
 still take over.
 
-A node asks the coordinator for the lease with a *claim*, and the answer is a *verdict*. In a large zone the verdict may
-*refer* the node to an earlier follower instead of the leader. An *escape* is a download from the registry without a
-lease. A leader is *barren* if it responds but has no bytes yet. A peer serves only a few nodes at a time, one in each
-*upload slot*, and grants extra slots to nodes that have waited long. `mirror.p2p.coordination` has the whole protocol.
+`mirror.p2p.coordination` describes the whole protocol.
 """
 
 from __future__ import annotations
@@ -79,8 +81,10 @@ class Timing:
     That leaves the registry 10 s before the client is told to fall back (`mirror.pull.oci_api.endpoints.ANSWER_S_MAX`).
     """
     progress_hold_s: float = 21.0
-    """Replaces `hold_s` while the blob is spreading in a large zone. A blob in pieces can wait longer for its first
-    bytes, because its download is accepted as queued, which ends the plan.
+    """Replaces `hold_s` while the blob is spreading in a large zone, so that this node only has to wait its turn.
+
+    This does not limit the wait for the first piece of a blob in pieces. Such a download is queued, which ends the
+    plan.
     """
     patience_s: float = PATIENCE_S
     """How long a client waits for a busy peer, or for the end of a rate limit."""
@@ -89,7 +93,9 @@ class Timing:
     starved_s: float = STARVED_S
     """How long a node searches in its own zone without success before it searches in other zones."""
     promised_s: float = 9.0
-    """Replaces `starved_s` while a node of the zone has the blob or leads, but has no free slot or no bytes yet."""
+    """Replaces `starved_s` if the zone is likely to serve the blob soon: a holder or leader there only lacks a free
+    slot or its first bytes, or a new leader is about to be chosen.
+    """
     zones_barren_s: float = 11.0
     """With several zones, how long a node waits before it reports that the cluster's leader has no bytes. An earlier
     report would replace a leader whose registry is only slow, and the successor would wait just as long.
@@ -174,7 +180,9 @@ class Wanted:
     slow: frozenset[str] = frozenset()
     """The peers in `lost` that were only too slow."""
     starved: bool = False
-    """The request has waited for pieces and got none, so the leader's progress does not mean that pieces will come."""
+    """The request has already waited for pieces and got none. The plan then ignores reports of the leader's
+    progress.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,7 +254,10 @@ class Sleep:
 
 @dataclass(frozen=True, slots=True)
 class AskPeers:
-    """Open the blob at one of `holders`, or at a peer that they name; see `mirror.p2p.peers.ranking.Search`."""
+    """Open the blob at one of `holders`, or at a peer that they name, within `timeout_s`.
+
+    The other fields are the inputs of a `mirror.p2p.peers.ranking.Search`, which explains them.
+    """
 
     holders: Sequence[Holder]
     timeout_s: float
@@ -334,7 +345,8 @@ class Plan:
         self._begun_at = now
         # From here on, points in time are kept as seconds since the plan began.
         self._waited_s = 0.0
-        # The part of `_waited_s` that does not count towards extra upload slots or a search in other zones.
+        # The part of `_waited_s` that is not held against the peers, such as the wait for a leader's first bytes or for
+        # the end of a rate limit. It earns no extra upload slots, and does not bring the search in other zones closer.
         self._idle_s = 0.0
         self._peers = _Peers(dict.fromkeys(sorted(wanted.lost), 0.0), set(wanted.slow))
         self._leases: list[Scope] = []
@@ -359,7 +371,8 @@ class Plan:
         self._learn(event)
         timing, view = self._timing, self._view
         match self.state, event:
-            # Pieces began to arrive after the last round had ended, so keep following, even past the time limit.
+            # Pieces from the node that was last followed began to arrive after the round had ended. So follow that node
+            # again instead of going to the registry, and extend the time limit if necessary.
             case (State.WAITING, Tick()) | (State.CLAIMING, TimedOut() | Lead(escape=True)) if self._gets_pieces():
                 self._hold_s = max(self._hold_s, self._waited_s + timing.switch_s)
                 return self._follow(replace(self._verdict, progress=True))
@@ -452,14 +465,17 @@ class Plan:
             case _, RegistryAnswered(SourceError() as other):
                 return self._fail(End.LOST, other)
 
-            # Two nodes lead if a coordinator was late, or if the first leader is slow or has dropped the blob's start.
+            # While the registry serves the blob, look for a peer that can take over: a new holder, or else a *rival*,
+            # which is a second leader. There can be two leaders if a coordinator was late, or if the first leader is
+            # slow or has dropped the blob's start.
             case State.FETCHING, Progress(left) if left <= SWITCH_BYTES_MIN or not self._may_switch():
                 return []
             case State.FETCHING, Progress() if holders := self._new_holders():
                 return self._switch(holders)
             case State.FETCHING, Progress(rival=rival) if not rival or view.closed_s(rival):
                 return []
-            # A stream would share the rival's link with all the pieces that it serves, so start a new plan.
+            # Do not switch to a stream from the rival, because it would share the rival's link with all the pieces that
+            # the rival serves. Fail instead, so that the caller starts a new plan, which can ask for pieces.
             case State.FETCHING, Progress(rival=rival) if self._wanted.in_pieces:
                 return self._enter(State.FAILED, Fail(LeftBehindError(f"{rival} fetches the blob as well")))
             case State.FETCHING, Progress(rival=rival):
@@ -467,9 +483,9 @@ class Plan:
             case State.SWITCHING, PeersAnswered(holder=str() as holder):
                 released = self._release([Scope.CLUSTER], End.LOST)
                 return self._enter(State.DONE, *released, Note(StepKind.FOLLOWED, "peer", holder))
-            # Another node may have overtaken this one. Its followers then still list this node as a source of their
-            # bytes, and answer 404 to avoid a cycle. So ask again as an overtaking node, which earns an extra upload
-            # slot.
+            # One peer was full, and another answered 404. That happens if the full peer has overtaken this node: its
+            # followers still list this node as a source of their bytes, and answer 404 to avoid a cycle. So ask again
+            # and report `OVERTAKING_WAIT_S`, which earns an extra upload slot.
             case State.SWITCHING, PeersAnswered(search, error=FullError()) if search.absent and self._may_switch():
                 return self._switch(self._switching_to, OVERTAKING_WAIT_S)
             case State.SWITCHING, PeersAnswered(search):
@@ -550,9 +566,10 @@ class Plan:
 
     def _claim(self, state: State, scope: Scope) -> list[Action]:
         peers = self._peers
-        # A slow peer is not reported as lost, because it may lead others well. For a small object, only lost leaders
-        # are reported. Any report makes the coordinator look for the follower with the most bytes, which is pointless
-        # if no node can have a part of the object.
+        # Reporting a lost peer makes the coordinator hold a contest for the follower with the most bytes. Two kinds of
+        # peer are not reported. One is a peer that was only slow, because it may lead others well. The other is, for a
+        # small object, a peer that this node was not told to follow: no node has only a part of such an object, so a
+        # contest would be pointless.
         lost = [name for name in peers.lost if name not in peers.slow]
         lost = [name for name in lost if name in peers.followed or not self._wanted.is_small]
         waits_for_zones = scope is Scope.CLUSTER and self._view.roster().zoned
@@ -594,7 +611,11 @@ class Plan:
         return self._enter(State.LEADING, Hold(Scope.CLUSTER), Note(StepKind.LED, "upstream"), OpenRegistry())
 
     def _fall_back(self) -> list[Action]:
-        """Go to the registry without a lease. No quota applies: the runtime would go there at the same cost."""
+        """Go to the registry without a lease.
+
+        The coordinator's quota for escapes does not apply here. If the plan failed instead, the runtime would download
+        the same bytes from the registry.
+        """
         return self._enter(State.FALLBACK, Note(StepKind.ESCAPED, "upstream"), OpenRegistry())
 
     def _back_off(self, seconds: float, *, rate_limited: bool) -> list[Action]:
@@ -630,7 +651,10 @@ class Plan:
         return max(0.0, self._hold_s - self._waited_s)
 
     def _is_crowd(self) -> bool:
-        """Whether the rules for large zones apply. A resuming stream is exempt: it needs the most advanced source."""
+        """Whether the rules for large zones apply: to a blob in pieces, or in a zone that is too large for a chain.
+
+        They do not apply to a stream that already has some bytes, because it needs a source that is further ahead.
+        """
         return self._wanted.in_pieces or not (goes_in_chains(self._view.roster().size) or self._view.have())
 
     def _gets_pieces(self) -> bool:
@@ -694,9 +718,11 @@ class _Peers:
         self.absent |= search.absent
 
     def refresh(self, closed_s: Callable[[str], float], now: float, lost_s: float) -> None:
-        """Forget old failures. An unreachable peer is lost for exactly as long as it stays unreachable.
+        """Forget the failures that are older than `lost_s`, except those of peers that are still unreachable.
 
-        A node that forgot a lost leader before the coordinator did would be told to follow it again, and fall back.
+        A lost or followed peer that is unreachable counts as lost until it can be reached again. If this node forgot a
+        lost leader earlier, the coordinator would tell it to follow that leader again, and it would fall back to the
+        registry.
         """
         unreachable = {name for name in (*self.lost, *self.followed) if closed_s(name)}
         for name in self.unreachable - unreachable:

@@ -1,14 +1,18 @@
-"""Tracks the sources that served wrong bytes, or may have. Only a wrong hash excludes a peer.
+"""Tracks the sources that served wrong bytes, or may have, so that the runtime's retry gets the blob elsewhere.
 
-A blob's *origins* are where its bytes came from: members that have the whole blob, or the registry. In this module, a
-*relay* is any node in between, which passed the bytes on while it was downloading them.
+By default, a blob above 8 MB goes to the runtime unverified. The runtime verifies it when it *commits* the blob to its
+store, but does not tell the agent of a failure. The agent only sees that the blob is requested again.
 
-A *delivery* is one download of a blob by the runtime, and starts with a request for the whole blob. Range requests can
-complete a delivery, as when a runtime resumes or downloads in parallel. A client that reads only ranges makes no
-delivery. Neither does a client that keeps its images outside this node's store, such as podman.
+**Terms.**
 
-By default, a blob above 8 MB goes to the runtime unverified, and the runtime verifies it when it commits the blob to
-its store. If the runtime does not commit a delivery and asks for the blob again, the bytes may have been wrong. But the
+- A blob's *origins* (`givers` in the code) are where its bytes came from: members that have the whole blob, or the
+  registry.
+- A *relay* is, in this module, a node in between, which passed the bytes on while it was downloading them.
+- A *delivery* is one download of a blob by the runtime. It includes a request for the whole blob, and range requests
+  may complete it. A client that reads only ranges makes no delivery. Neither does a client that keeps its images
+  outside this node's store, such as podman.
+
+**Doubt.** If the runtime does not commit a delivery and asks for the blob again, the bytes may have been wrong. But the
 disk may also have been full, or the user may have cancelled the pull. So the blob is only *in doubt*:
 
 - The agent hashes the blob on its next deliveries.
@@ -16,12 +20,12 @@ disk may also have been full, or the user may have cancelled the pull. So the bl
   and not two.
 - `mirror.p2p.peers.audit` hashes the copies of suspect holders, and then clears or blames each.
 
-A source is *blamed* for a digest when its bytes have the wrong hash. A blamed peer is not asked for that digest for
-`BLAME_S`, nor for any digest while it is blamed for `DIGESTS_MAX` of them. A blamed registry is still asked, but its
-configured mirrors are skipped.
+**Blame.** An origin is *blamed* for a digest if the agent finds a wrong hash, and that origin alone sent the bytes,
+with no relay in between. A blamed peer is not asked for that digest for `BLAME_S`. While it is blamed for `DIGESTS_MAX`
+digests, it is not asked for any. A blamed registry is still asked, but its configured mirrors are skipped.
 
-Only origins are blamed, never a relay. A relay names its origins to the nodes that read from it, but may switch
-sources later. So before the runtime's retry is served, the relays are asked for their origins again.
+**Relays.** A relay names its origins when its response starts, but may switch to another source later. So before the
+runtime's retry is served, the relays are asked for their origins again, and those become suspects too.
 
 The clock is an argument of the constructor. The only I/O here is logging.
 """
@@ -54,10 +58,10 @@ SUSPECT_S: Final = 600.0
 BLAME_S: Final = 300.0
 """How long a source stays blamed for a digest after it served wrong bytes for it."""
 LISTS_MAX: Final = 64
-"""The maximum number of responses in one delivery whose `Lists` are kept separately.
+"""The maximum number of `Lists` that are kept for one delivery.
 
-A response's lists are the transfer's own objects, so names that the transfer adds later show up here. Beyond this
-limit, the oldest lists are merged into a copy, which no longer grows.
+A response's `Lists` are shared with its transfer, not copied, so that names which the transfer adds later are seen here
+too. Beyond this limit, the two oldest are merged into a copy, which does not see later additions.
 """
 DIGESTS_MAX: Final = 3
 """The number of digests with wrong bytes at which a member is excluded altogether.
@@ -259,7 +263,10 @@ class Quarantine:
             self._cases.pop(event.digest, None)
 
     def committed(self, digest: Digest) -> None:
-        """Record that the runtime's store has the blob, which shows that the last delivery was correct."""
+        """Record that the runtime's store has the blob, which shows that the last delivery was correct.
+
+        The digest's case is dropped. If the delivery has not ended yet, `gave` drops the case later.
+        """
         case = self._case(digest)
         if case.delivered_at is None:
             case.committed = True

@@ -95,11 +95,12 @@ HOPS_S_MAX: Final = TIMING.hops_s_max
 """This and `HOPS_S` are defaults of `Timing`, under the names that earlier releases exported."""
 
 EXTRA_SLOT_WAIT_S: Final = 30.0
-"""The seconds that a request for a small object adds to its real wait, in the header `Skvaller-Waited`.
+"""The seconds that a request for a small object adds to the wait that it reports in `Skvaller-Waited`.
 
-A full peer grants an extra upload slot to a request that has waited, so small objects get one at once. Such an upload
-costs the peer little more than a refusal, and a retry would take longer. While this agent lags, larger objects count as
-small too.
+A full peer grants an extra upload slot to a request that has waited. By overstating its wait, a request for a small
+object gets that slot at once. The upload costs the peer little more than a refusal would, and saves a retry.
+
+"Small" means up to `IN_MEMORY_BYTES_MAX`, or up to `VERIFY_FIRST_BYTES_MAX` while this agent lags.
 """
 
 PART_BYTES_MAX: Final = 128 * 1024
@@ -191,8 +192,8 @@ class Peers:
         def ask(holder: Holder) -> Awaitable[Content]:
             return self.open_at(holder, request, search.waited_s + clock() - began, search.ask_uploader)
 
-        # Unless the caller hashes a blob, a small one is downloaded and verified before `open_at` returns. Hedging
-        # would then fetch it twice.
+        # Hedge only for a blob that the caller hashes itself, because `open_at` then returns once the headers arrive.
+        # Otherwise `open_at` may download and verify the whole object first, and a hedge would fetch it twice.
         hedges = request.hashes and request.kind is Kind.BLOB
         # Prefer the holder at which this node already has an upload slot for the object.
         if request.slot_at:
@@ -205,9 +206,10 @@ class Peers:
         return await self.paths.reopen(closed[:CANDIDATES_MAX])
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
-        """Request a member's *part*: its report of what it does with a blob (`mirror.p2p.coordination.rollout_view`).
+        """GET a small document from a member, and return its body. Raises `UnavailableError`.
 
-        Raises `UnavailableError`.
+        One such document is the member's *part*: its report of what it does with a blob
+        (`mirror.p2p.coordination.rollout_view`).
 
         With `anyway`, the member is asked even if it is down. The connection is closed afterwards, so that it takes no
         space in the pool of connections for content.
@@ -254,10 +256,13 @@ class Peers:
     ) -> T:
         """Return the first successful response of these holders, or of the peers that full holders name.
 
-        At most `tries` requests are sent. With `hedges`, the next peer is asked too when one is late. Hedging stops
-        once a peer was full or had no bytes yet, because the next peers may just be waiting for bytes themselves.
+        At most `tries` requests are sent. With `hedges`, the next peer is asked too when one is late.
 
-        If all fail, an error that is worth a retry (`FullError`, `NotYetError`) is raised in preference to others.
+        A peer that is full or has no bytes yet (`FullError`, `NotYetError`) is worth a retry. After such a response:
+
+        - Hedging stops, because the next peers may be late only because they are waiting for bytes too.
+        - The time limit for new requests is `hops_s` instead of `hops_s_max`.
+        - If no peer serves the object, that error is raised in preference to other failures.
         """
         failure: UnavailableError | None = None
         retryable: FullError | NotYetError | None = None
@@ -377,8 +382,10 @@ class Peers:
     def _content(self, holder: Holder, request: Request, answer: PeerResponse) -> Content:
         """Turn a response into `Content`.
 
-        The *lineage* lists the peers that the bytes pass through. Raises `NotFoundError` if it is too long, or if it
-        contains this node, which would then wait for its own bytes.
+        The *lineage* lists the peers that the bytes pass through, starting with `holder`. Raises `NotFoundError` if it
+        is too long, or if it contains this node, which would then wait for its own bytes.
+
+        The *origins* are the sources that the bytes first came from. The other peers in the lineage only pass them on.
         """
         descriptor, positions, _ = read_head(request, answer)
         if len(positions or ()) != answer.length and answer.status != 416:
@@ -478,13 +485,13 @@ class Peers:
 class LastResort:
     """Wraps the registries, and falls back to peers that are normally skipped when a registry fails.
 
-    If the registry is unavailable, the holders that are down are probed again, and the peers are asked if one is up.
+    1. If the registry is unavailable, the holders that are down are probed again. The peers are asked if one is up.
+    2. After any failure of the registry, including a refusal or a 404, the holders that `suspects` returns are asked.
+       They are normally skipped because they may have wrong bytes. Asking them is safe because the caller hashes a blob
+       that has suspects (`mirror.p2p.peers.quarantine`).
 
-    If that does not help, or if the registry refuses the request or lacks the object, the holders that `suspects`
-    returns are asked. They may have wrong bytes. Asking them is safe because the caller hashes a blob that has suspects
-    (`mirror.p2p.peers.quarantine`).
-
-    There is no fallback for a tag, nor for a 401 to a client that has yet to send its credentials.
+    If neither step helps, the registry's error is raised. There is no fallback for a tag, nor for a 401 to a client
+    that has yet to send its credentials.
     """
 
     def __init__(

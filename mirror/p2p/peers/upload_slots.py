@@ -6,15 +6,16 @@ to ask. The status is never 429, which runtimes retry at once.
 The node names its *readers*, the members that are downloading the same blob from it, before other holders. Readers can
 forward the blob while it arrives. So a node also refuses a request if that blob already has enough readers. In a small
 zone one reader is enough, and the nodes form a chain. In a large zone they form a tree with two readers per node,
-unless they exchange pieces (`mirror.p2p.pieces`).
+unless they exchange pieces (`mirror.p2p.pieces`). A node that is slow refuses a request whenever it can name another
+node, unless the reader has earned an extra slot.
 
 These requests are treated differently:
 
-- Manifests are small and need no slot.
+- Manifests and HEAD requests are small and need no slot.
 - The first reader of a blob that this node is still downloading needs no slot, for up to `FORWARDS_MAX` blobs. That
   upload mostly waits for bytes, and refusing it would cost a second copy from the registry.
-- A reader earns an *extra slot* for each `WAIT_S` that it has waited, so that slow readers cannot starve it.
-  `ANSWERS_MAX` and `FAR_CHILDREN_MAX` still apply.
+- A reader earns an *extra slot* for each `WAIT_S` that it has waited, so that slow readers cannot starve it. Each
+  extra slot also allows the blob one more reader. `ANSWERS_MAX` and `FAR_CHILDREN_MAX` still apply.
 - A member through which this node is downloading the blob gets a 404 at once, because it would wait for its own bytes.
 """
 
@@ -198,23 +199,26 @@ class UploadSlots:
         if not near(reader) and len(same_side) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
             return True
         if self._dependencies.chains():
-            # A chain allows one reader, plus the extra slots. `only_reader` is not counted against a member that was
-            # redirected and has come back. That reader keeps no copy, so the member was too far behind to follow it,
-            # and may start a new chain here.
+            # A chain allows one reader, plus the extra slots. There is one exception. `only_reader` keeps no copy, so a
+            # member that comes too late cannot follow it. If that member was sent away and has come back, `only_reader`
+            # is not counted, and the member starts a second chain here.
             return len(same_side - {blob.only_reader if reader in blob.redirected else None}) > extra
         return len(readers) >= CHILDREN_MAX + extra
 
     def _others(self, digest: Digest, blob: _Blob, reader: str) -> list[str]:
-        """Return the nodes to ask instead: the end of the chain if there is one, this blob's readers, other holders.
+        """Return the nodes that a refused reader should ask instead, in this order:
 
-        The readers come in random order, so that their subtrees grow evenly. One that keeps no copy comes last of them.
+        1. The end of the chain, if there is a chain.
+        2. This blob's readers, in random order so that their subtrees grow evenly. One that keeps no copy comes last.
+        3. The other holders.
         """
         dependencies = self._dependencies
         readers = list(dict.fromkeys(blob.readers))
         self._rng.shuffle(readers)
         readers.sort(key=lambda name: name == blob.only_reader)
-        # The node that was redirected just before this reader is at the end of the chain, or on its way there. A reader
-        # that retries gets the same name again and never a later node's, so that two nodes cannot wait for each other.
+        # The end of the chain is taken to be the member that was redirected just before this reader. For example, if a,
+        # b and c were redirected in that order, b is sent to a, and c to b. If b retries, it is sent to a again and not
+        # to c, so that b and c cannot wait for each other.
         earlier = takewhile(lambda name: name != reader, blob.redirected if dependencies.chains() else ())
         chain_end = [name for name in earlier if dependencies.near(name) == dependencies.near(reader)][-1:]
         names = dict.fromkeys((*chain_end, *readers, *dependencies.alternatives(digest)))
