@@ -14,9 +14,12 @@ A seed never says why it refuses a node, so the cause is inferred from how far a
 | is refused                     | the port does not send ZeroMQ's greeting      | `WRONG_PORT`    |
 | is refused                     | the port sends the greeting                   | `OTHER_SECRET`  |
 
-A name that does not resolve gives `UNKNOWN_HOST`. A seed on another machine gives `LOOPBACK` if it answers while this
-node advertises a loopback address. This node's own address is not tested. `NO_ANSWER` is not reported for another
-address of this machine with this node's router port, because that is most likely this node itself.
+There are three special cases:
+
+- A name that does not resolve gives `UNKNOWN_HOST`.
+- A working seed on another machine gives `LOOPBACK` if this node advertises a loopback address.
+- A list of seeds often includes this node. Its own address is not tested. Another address of this machine with this
+  node's router port is most likely this node too, so it does not give `NO_ANSWER`.
 
 The subscriber test and the greeting test run only after a refusal, because a working seed would count them as refused
 connections.

@@ -10,7 +10,10 @@ If the queue is empty, a neighbour or a random member is chosen every `sync_s`. 
 4. The responder sends what the requester lacks as a *transfer*, a series of `Part` messages
    (`gossip.protocol.snapshot_parts`). The requester asks for each part after the first with a `More`.
 
-A round only pulls. If the responder finds that it is behind too, it queues a round of its own.
+A round updates only the requester. If the responder finds that it is behind too, it queues a round of its own.
+
+The *window* is the number of parts that the requester has asked for but not yet received. It grows if the network's
+latency is high.
 
 This module also responds to `Pull`, with which a member requests specific sets outside a round
 (`gossip.protocol.gaps`). A large response to a `Pull` is a transfer too.
@@ -57,16 +60,16 @@ PART_S: Final = 5.0
 ABANDONED_S: Final = 1.0
 """The time without a `More` after which a new `Pull` from the same member may restart its transfer."""
 CREDIT: Final = 2
-"""The initial window (`_credit` in the code), which is the number of parts requested but not yet received. With two,
-one part is in transit while the previous one is applied. With a larger window the receiver would always find a part
-waiting, and do no other work.
+"""The initial window (`_credit` in the code). With two, one part is in transit while the previous one is applied. With
+a larger window the receiver would always find a part waiting, and do no other work.
 """
 CREDIT_MAX: Final = 12
 """The largest window, in parts."""
 IDLE_S: Final = 0.015
-"""The wait for a part that counts as network latency. If the receiver waits this long in every round trip, its window
-grows by one. With a one-way latency of 10 ms, 65,536 keys then arrive in 1.1 s instead of 5 s. A busy machine seldom
-waits this long, so its window stays small and further parts do not block its event loop.
+"""The time between two parts above which the receiver counts as having waited for the network.
+
+If it waits in every round trip, its window grows by one. With a one-way latency of 10 ms, 65,536 keys then arrive in
+1.1 s instead of 5 s. A busy machine seldom waits this long, so its window stays small and its event loop responsive.
 """
 QUEUE_MAX: Final = 64
 """The maximum number of members that are queued for a round."""
@@ -178,9 +181,8 @@ class AntiEntropy:
             incoming.expires = now + PART_S
             self._parts_since_wait += 1
             if now - self._last_part_at > IDLE_S:
-                # This part had to be waited for. If at most one window of parts has arrived since the previous wait,
-                # there is a wait in every round trip. That means high latency, so the window grows. Rarer waits mean a
-                # busy machine, where a larger window would not help.
+                # The receiver waited for this part. If that happens at least once per window, the network's latency is
+                # the limit, so the window grows. After rarer waits a larger window would not help.
                 if self._parts_since_wait <= self._credit < CREDIT_MAX:
                     self._credit += 1
                     more.append(More())
@@ -191,7 +193,7 @@ class AntiEntropy:
     # The responding side.
 
     def compared(self, asker: str, fingerprint: bytes, now: float) -> list[Message]:
-        """Handle `Compare`: reply with the bucket hashes if the fingerprints differ."""
+        """Handle `Compare`: if the fingerprints differ, reply with the bucket hashes or with `Busy`."""
         if fingerprint == self._hash.fingerprint():
             return []
         self._expire(now)
@@ -203,34 +205,35 @@ class AntiEntropy:
     def asked(self, asker: str, versions: Versions, now: float) -> list[Message]:
         """Handle `Versions`: reply with what the requester lacks, and queue a round if this replica is behind too."""
         selected = self._hash.portion(versions.buckets, comparison.ANSWERED_MAX)
-        members, wanted = self._hash.members(selected), frozenset(selected)
-        theirs = [version for version in versions.versions if comparison.bucket_of(version.owner) in wanted]
-        # `claims` are the records that the requester lacks, and `have` its versions of the sets in which it is behind.
-        # `behind` says whether this replica lacks something too.
-        claims, have, behind = comparison.difference(
-            self._membership, self._sets, members, theirs, accuser=self._detector.accuser, now=now
+        members, buckets = self._hash.members(selected), frozenset(selected)
+        their_versions = [version for version in versions.versions if comparison.bucket_of(version.owner) in buckets]
+        # `claims` are the records that the requester lacks. `outdated` lists the sets in which the requester is behind,
+        # each as (owner, the requester's epoch, the requester's version).
+        claims, outdated, is_behind_too = comparison.difference(
+            self._membership, self._sets, members, their_versions, accuser=self._detector.accuser, now=now
         )
         # Do not send the requester its own set. If this replica has a newer version of that set, the requester was
         # restored from a memory snapshot. A round in the other direction shows the requester that newer version.
-        of_other_owners = [entry for entry in have if entry[0] != asker]
-        if behind or len(of_other_owners) < len(have):
+        of_other_owners = [entry for entry in outdated if entry[0] != asker]
+        if is_behind_too or len(of_other_owners) < len(outdated):
             self.compare_with(asker, now)
-        have = of_other_owners
-        # If the requester's copy of a set is from an earlier epoch, the copy may already have the right keys, so send
-        # only the head. If five of 20 members with 1,000 keys restart during a partition, each node then receives 28 KB
-        # instead of 71 KB.
-        restarted = [owner for owner, epoch, _ in have if epoch not in (BOTTOM, self._sets.at(owner)[0])]
+        outdated = of_other_owners
+        # An owner that has restarted often has the same keys in its new epoch. So send only the head of such a set, by
+        # which the requester can tell whether its old copy is still right. If five of 20 members with 1,000 keys
+        # restart during a partition, each node then receives 28 KB instead of 71 KB.
+        restarted = [owner for owner, epoch, _ in outdated if epoch not in (BOTTOM, self._sets.at(owner)[0])]
         heads = [head for owner in restarted if (head := self._sets.head(owner)).base_hash][:HEADS_PER_MESSAGE_MAX]
         announced = {head.owner for head in heads}
-        have = [entry for entry in have if entry[0] not in announced]
-        return [*([Heads(tuple(heads))] if heads else []), *self._serve(asker, claims, have, now)]
+        outdated = [entry for entry in outdated if entry[0] not in announced]
+        return [*([Heads(tuple(heads))] if heads else []), *self._serve(asker, claims, outdated, now)]
 
     def pulled(self, asker: str, have: Sequence[Standing], now: float) -> list[Message]:
         """Handle `Pull`: reply with the missing deltas in one message, or start a transfer in parts.
 
-        `have` lists the requester's versions of the sets that it wants. A running transfer is not restarted, unless the
-        requester has not asked for a part for `ABANDONED_S`. The requester pulls again for each new head, so with
-        restarts a large set would never arrive.
+        `have` lists the requester's versions of the sets that it wants.
+
+        A requester pulls again for each new head that it sees. If each `Pull` restarted the transfer, a large set would
+        never arrive. So a running transfer restarts only after `ABANDONED_S` without a request for a part.
         """
         answer = comparison.small_answer(self._sets, have)
         if answer:

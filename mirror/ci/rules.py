@@ -1,4 +1,7 @@
-"""The mirror port's rules that need no I/O: which names it serves, and which clients cannot fall back."""
+"""The mirror port's rules that need no I/O: which names it serves, and which clients cannot fall back.
+
+The *mirror port* is the listener on which a job agent serves public images to CI jobs.
+"""
 
 from __future__ import annotations
 

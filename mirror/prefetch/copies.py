@@ -135,6 +135,7 @@ class Copies:
         If every object has at least `many` holders, this returns the holders of one object as an approximation.
         """
         first_holders = {each: self._node.holders(content_key(each), many) for each in objects}
+        # Start with the holders of the rarest object, and remove those that lack another object.
         rarest = min(objects, key=lambda each: len(first_holders[each]))
         complete = {each.name: LiveMember(each.name, each.zone) for each in self._all_holders(rarest)}
         if len(first_holders[rarest]) < many:

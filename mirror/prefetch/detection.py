@@ -7,7 +7,7 @@ The result is an *update*, which says that a new image replaces an old one. Ther
 - *Unconfirmed*: the runtime pulls an image that no node uses, and an older version is in use. This is detected as soon
   as the rollout's first pull begins.
 - *Confirmed*: an image has come into use here, and another version of it has gone out of use. This is detected on each
-  node once its new pod runs.
+  node once its new pod runs and its old pod has stopped.
 
 Two different images are *versions* of each other if their names differ at most in version numbers and commit hashes,
 like `app:1.27-alpine` and `app:1.28-alpine` (`kind_of`). Versions that run side by side cause no update: each is
@@ -42,6 +42,7 @@ class Detector:
 
     def __init__(self) -> None:
         self._in_use: frozenset[Use] | None = None
+        # When each image came into use here, and when each went out of use. An update consumes one entry of each.
         self._started: dict[Use, float] = {}
         self._stopped: dict[Use, float] = {}
 
@@ -96,7 +97,8 @@ def _are_versions(one: Use, other: Use) -> bool:
 def _may_be_older(old: Use, new: Use) -> bool:
     """Whether `old` can be an earlier version than `new`.
 
-    The result is True if either has no version number, because commit hashes and digests have no order.
+    Only as many numbers are compared as `new` has, so `1.27.3` can be earlier than `1.27`, a tag that moves. The result
+    is True if either has no version number, because commit hashes and digests have no order.
     """
     before, after = _version(old), _version(new)
     return not before or not after or before[: len(after)] <= after

@@ -10,19 +10,21 @@ A job fails if it would use too many of the disk's bytes or inodes. The space th
 manifest arrives, and the disk is checked while it fills.
 
 A job either *pulls* its image or only *stages* it. A staged image has its content on the node but no name in the
-runtime, so a pod still needs its own credentials to use it (`mirror.prefetch.pullers.Stager`). The first rule that
-applies decides:
+runtime, so a pod still needs its own credentials to use it (`mirror.prefetch.pullers.Stager`). The choice depends on
+who requested the image:
 
-1. An image that an operator requested, by a command or in the settings, is pulled.
-2. If there is no stager or the image's digest is unknown, a public image is pulled, and the job for any other fails.
-3. An image that only a rollout requested is staged.
-4. A public image is pulled, and any other is staged.
+- An operator, by a command or in the settings: the image is pulled.
+- Only a rollout that the agents detected: the image is staged.
+- Otherwise a public image is pulled, and any other is staged.
+
+Staging needs a stager and the image's digest. Without them, a public image is pulled instead, and the job for any other
+image fails.
 
 A very slow download takes turns with the other jobs, so that it does not block the queue.
 
 If a pulled image disappears, most likely a kubelet deleted it, for a full disk or for `imageMaximumGCAge`, and would do
-so again. Two kinds of job therefore do not fetch it again within `DELETED_S`: those for the images that the settings
-list, and those that add a *copy* of an image that too few nodes have.
+so again. So the image is not fetched again within `DELETED_S` merely because the settings list it, or because too few
+nodes have a *copy* of it (`mirror.prefetch.copies`).
 """
 
 from __future__ import annotations
@@ -205,7 +207,7 @@ class Worker:
         """Run jobs until cancelled. The next agent resumes an interrupted pull if it has a job for the same image."""
         await _wait(self._woken, START_S)  # loading the puller would slow down the agent's start
         puller = await self._open()
-        is_clean = False
+        is_clean = False  # whether the data of unfinished pulls was freed after the last job
         while True:
             self._woken.clear()
             await self._expire()
@@ -321,6 +323,7 @@ class Worker:
         elif pause := pods.taken_over_s(*parse_image_name(name)):
             self._jobs.waits(image, "a pod pulls this image", pause)
         elif pause := pods.quiet_in_s(resumable=isinstance(puller, Resumable)):
+            # A pod may have begun to pull meanwhile. Also, a puller that cannot resume waits longer after a pod's pull.
             await self._wait_for_pods(image, pause)
         elif self._jobs.get(image):  # it may have been withdrawn meanwhile
             await self._fetch(puller, status, name)
@@ -446,8 +449,9 @@ class Worker:
                 if not size and not pull.done() and not control.awaited.is_set():
                     self._check_space(await _measure(puller), int((arrived.total - arrived.done) * puller.disk_factor))
                 size = arrived.total
-            # `turns` counts how often a job was moved back for being slow. Do not make way for a job that would still
-            # rank lower by that count afterwards, or while a layer is being unpacked.
+            # A slow download makes way for the next job, but not while it is unpacking a layer. `turns` counts how
+            # often a job has made way, and jobs with fewer turns go first. So stopping is pointless if the next job has
+            # more turns than this one would have afterwards.
             waiting = self._jobs.next()
             may_stop = control.idle.is_set() and not pull.done()
             if time_slice.is_too_slow(arrived) and waiting and waiting.turns <= status.turns + 1 and may_stop:
@@ -456,10 +460,15 @@ class Worker:
         return size
 
     async def _yield_to_pods(self, image: str, control: JobControl) -> NoReturn:
-        """Pause the job while pods pull. Raises `_PreemptedError` as soon as the job can stop without losing work.
+        """Pause or stop the job when a pod begins to pull.
 
-        That is when the job is not unpacking a layer (`control.idle`). If the pods finish first, the job resumes. If a
-        pod wants the job's own image (`control.awaited`), the downloads continue and the job does not resume.
+        Usually this raises `_PreemptedError` at once. But a job that is unpacking a layer would lose that work, so it
+        is only paused until one of these happens:
+
+        - The layer is unpacked (`control.idle`). Then this raises `_PreemptedError`.
+        - The pods finish their pulls. Then the job resumes.
+
+        If a pod wants the job's own image (`control.awaited`), the downloads continue, and the job does not resume.
         """
         pods, registry = self._dependencies.pods, parse_image_name(image)[0].registry
         while True:

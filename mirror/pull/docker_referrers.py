@@ -41,6 +41,8 @@ class DockerReferrersMiddleware:
             await self._app(scope, receive, send)
             return
         registry = read_registry(scope)
+        # Docker asks for a list of referrers, or for a tag that stands for that list. "No referrers" is an empty list
+        # in the first case, and 404 in the second.
         no_referrers: Response = ErrorResponse(
             Code.MANIFEST_UNKNOWN, "the registry is down, and no referrers are known"
         )

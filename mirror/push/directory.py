@@ -60,6 +60,7 @@ class Directory:
         them.
         """
         self.is_draining = False
+        """Whether the node is being drained, and so hands its copies over to other nodes."""
         self._clock = clock
         self._stored: dict[Record, Stored] = {}
         self._watchers: list[Callable[[Name], None]] = []
@@ -88,6 +89,7 @@ class Directory:
                 continue
             log.warning("this node's copy of %s is incomplete; it is copied again if another node has it", record.name)
             self.broken[record.name] = record
+            # Delete the blobs whose files have the wrong size. The others are kept for the repair.
             for digest in [each for each, size in stored.objects.items() if self.blobs.sizes.get(each, size) != size]:
                 self.blobs.delete(digest)
         for stored in found.replaced:
@@ -120,7 +122,7 @@ class Directory:
     def manifests(self, record: Record) -> Collection[Digest]:
         """Return the manifests of a current or replaced record on this node.
 
-        For any other record, return only its root.
+        For any other record, return only the digest that the record itself names.
         """
         if record in self._stored:
             return self._stored[record].manifests
@@ -263,8 +265,8 @@ class Directory:
     def _sweep_blobs(self) -> None:
         """Delete unused blobs.
 
-        The blobs of replaced images are marked as spare again first. An image that was just deleted may have shared
-        some of them, and deleting it ended their time.
+        A replaced image may share a blob with an image that was just deleted. Deleting that image has made the blob due
+        for deletion too. So the blobs of replaced images are first marked as spare again.
         """
         for record, until in self.replaced.items():
             self.blobs.keep_spare(self.objects(record), until - self._clock())

@@ -119,12 +119,13 @@ class Names:
         return record, holders
 
     async def skip_push(self, name: Name) -> bool:
-        """Prepare for a pushing client that sent a HEAD for this manifest, and will skip the push if the HEAD succeeds.
+        """Handle a pushing client's HEAD for a manifest. If the HEAD succeeds, the client skips the push.
 
-        The image's expiry restarts as if it had been pushed again, once `RENEWAL_SHARE` of its lifetime has passed.
+        A skipped push should have the effect of a real one. So the image's expiry restarts, once `RENEWAL_SHARE` of its
+        lifetime has passed.
 
-        Returns False if the HEAD must get 404, so that the client pushes. True means only that the caller may answer
-        the HEAD like that of a pull. For an unknown tag the result is True, and that answer is a 404 too.
+        Returns False if the client has to push, so that the HEAD must get 404. Returns True if the caller should answer
+        the HEAD as it would for a pull. That answer can be 404 too, for example for an unknown tag.
         """
         await self._reports.joined.wait()
         repository, reference = name.repository, name.reference
@@ -136,6 +137,7 @@ class Names:
                         return False
                     await self._repositories.keep_image(repository, reference)  # an index may be about to list it
                 records = self._records_of(name)
+                # Renew the name's own record. A digest that has none is kept by its tags, so renew those instead.
                 for record in [each for each in records if each.name.reference == reference] or records:
                     await self._renew(record)
         except (SourceError, InvalidManifestError, TimeoutError) as error:
@@ -150,8 +152,10 @@ class Names:
     async def remove(self, name: Name) -> bool:
         """Remove a tag, or a digest with all its tags. Also remove the referrers that lose their subject.
 
-        An image that loses a tag stays under its digest while containers use it. An image that is removed by digest is
-        removed even if containers use it. Returns False if the name is unknown. Raises `SourceError` and `InUseError`.
+        If containers use the image, removing a tag leaves the image available by its digest. Removing the digest
+        removes the image even then.
+
+        Returns False if the name is unknown. Raises `SourceError` and `InUseError`.
         """
         await self._reports.joined.wait()
         repository, digest = name.repository, name.reference if isinstance(name.reference, Digest) else None
@@ -163,7 +167,7 @@ class Names:
         replaced = [each for each in catalog.replaced_in(repository) if each.digest == digest]
         is_known = bool(records or replaced) or name in catalog.winners
         # The requested name's tombstone needs a version above this one, in order to win.
-        newest = max((each.version for each in (*records, *replaced)), default=0)
+        newest_version = max((each.version for each in (*records, *replaced)), default=0)
         if digest and (records or replaced):
             # Remove the digest before its tags. Otherwise the holders would see an image that has only lost its tag,
             # and keep it for the containers that use it.
@@ -173,8 +177,8 @@ class Names:
             for record in records:
                 # The requested name is always removed. Any other name is removed only if it still has this digest,
                 # because it may point to a new image by now.
-                is_named = record.name.reference == name.reference
-                await self._commits.remove(record.name, None if is_named else record.digest, newest)
+                is_requested = record.name.reference == name.reference
+                await self._commits.remove(record.name, None if is_requested else record.digest, newest_version)
             records = await collector.orphans(repository, removed)
         await collector.review_untagged()
         if digest:

@@ -15,19 +15,19 @@ No node coordinates the others. Every node computes the same result from the rep
 3. A node that is less full. This applies only to nodes that lack the image.
 4. The node with the highest *hash*, which is a rendezvous hash of node and repository.
 
-A node that has declined the image is skipped.
+A node that has declined the image, and does not have it, is skipped.
 
 Preference 2 leaves copies where they are. As long as a holder keeps copies, its copy moves only to reach a new zone or
 on its request. Preference 3 compares fullness in coarse steps, so that preference 4 usually decides. The images of a
 repository, which share layers, are therefore mostly on the same nodes.
 
-A copy on a node that is not chosen is *spare*. Gossip takes time, so two nodes can disagree about which copy is spare.
-Three rules keep them from both dropping theirs:
+A copy on a node that is not chosen is *spare*, and is dropped. Gossip takes time, so two nodes might each take their
+own copy for the spare one. Three rules keep the image from being lost that way:
 
 - A node that keeps copies drops a spare one only when it sees three chosen nodes that have the image.
-- The holder with the highest hash always finds itself chosen, whichever other holders it sees. So it keeps its copy.
-- A holder that requests a move is not protected by its hash. It therefore requests a move only while there is no spare
-  copy. A spare copy can then appear only on a node that has seen the request.
+- The holder with the highest hash finds itself chosen, whichever other holders it sees. So it keeps its copy.
+- That does not apply to a holder that requests a move. So a holder requests one only while the image has no spare
+  copy. A node that then makes a further copy has seen the request, and does not count on that holder.
 """
 
 from __future__ import annotations
@@ -118,6 +118,7 @@ class Placement:
         declined = self.catalog.copies(record).declined.keys() - {retrying}
         repository, chosen = str(record.name.repository), list[str]()
 
+        # `preference` orders the candidates by preferences 3 and 4 of the module docstring, with leaving holders last.
         def preference(name: str) -> tuple[bool, int, bytes]:
             return name not in leaving, 0 if name in holders else -self._level(name), _rank(name, repository)
 
@@ -127,6 +128,7 @@ class Placement:
             return max(usable, key=preference, default=None)
 
         while len(chosen) < COPIES:
+            # Preferences 1 and 2: try the zones without a chosen node before all zones, and in each case holders first.
             new_zones = self._zones - {self._nodes[name] for name in chosen}
             name = (best(staying, new_zones) or best(self._nodes, new_zones)) if new_zones else None
             name = name or best(staying, self._zones) or best(self._nodes, self._zones)
@@ -140,7 +142,7 @@ class Placement:
         return set(self.chosen(record)) <= set(self.holders(record))
 
     def is_confirmed(self, record: Record) -> bool:
-        """Whether two nodes have the record, in two zones if a second zone can take a copy.
+        """Whether two nodes that keep copies have the record, in two zones if a second zone can take a copy.
 
         One node is enough if it is the only one that keeps copies.
         """
@@ -166,12 +168,11 @@ class Placement:
     def should_drop(self, me: str, record: Record, *, empties: bool) -> bool:
         """Whether the member `me` should delete its copy.
 
-        A copy of a replaced record is deleted once enough members have the winner. A spare copy of the winner is
-        deleted once `COPIES` chosen members have the image.
-
-        A member that no longer keeps copies deletes its spare ones only if `empties` is true (`Handover.empties`). It
-        does not wait for `COPIES` other copies. It is enough that all chosen members have the image, and that
-        `is_confirmed` is true.
+        - A spare copy is deleted once `COPIES` chosen members have the image.
+        - A member that no longer keeps copies needs fewer: all chosen members must have the image, and `is_confirmed`
+          must be true. But it deletes a spare copy only if `empties` is true (`Handover.empties`).
+        - A copy of a replaced record is deleted once enough members have the winner.
+        - If the winner is a tombstone (a record of a removal) that is too old to be kept, the copy is deleted at once.
         """
         winner = self.catalog.winners.get(record.name, record)
         if self.catalog.is_forgotten(winner):

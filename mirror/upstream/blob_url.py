@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 LATENCY_S_MAX: Final = 0.5
 """The upper limit for a measured latency, so that one outlier does not slow down `mirror.upstream.ramp`."""
 EXPIRY_MARGIN_S: Final = 10.0
-"""How long before both the token and the URL have expired the download stops requesting ranges.
+"""The download stops requesting ranges this long before the later of two expiries, the URL's and the token's.
 
-It then opens one last stream, because a response that has begun continues after they expire.
+It then opens one last stream, because a response that has begun continues after both have expired.
 """
 ATTEMPTS_MAX: Final = 4
 """The maximum number of requests for a stream to a server that answers with errors."""
@@ -79,7 +79,7 @@ class BlobUrl:
         self._ask_registry = ask_registry
         self._get_token = get_token
         self._renewing = asyncio.Lock()
-        self._unused_urls = 0  # how many URLs in a row the server refused, without a successful request in between
+        self._unused_urls = 0  # how many new URLs were needed in a row, because the previous one was refused
 
     @property
     def is_reusable(self) -> bool:
@@ -105,9 +105,14 @@ class BlobUrl:
     async def open_stream(self, positions: range, delay_s: float) -> Response:
         """Request the rest of the blob in one response, after `delay_s`. Raises `UnavailableError`.
 
-        The download began as a stream, which the agent closed in favour of ranges. That stream would have survived a
-        rate limit or a short network outage, so this method retries after both. In case the server cannot serve the
-        range, the last attempt requests the whole blob and skips the beginning.
+        The agent closed the download's first stream in favour of ranges. That stream would have survived a rate limit
+        or a short network outage, so this method retries:
+
+        - If the network fails, it retries for up to `REGISTRY_SILENCE_S`.
+        - After a 429 or a server error, it pauses and retries, with up to `ATTEMPTS_MAX` attempts.
+        - If the server mishandles the range, it goes straight to the last attempt.
+
+        The last attempt requests the whole blob and skips the beginning, in case the server cannot serve the range.
         """
         part = ByteRange(positions.start, positions.stop - 1)
         attempts_left, until = ATTEMPTS_MAX, _now() + REGISTRY_SILENCE_S
@@ -119,8 +124,7 @@ class BlobUrl:
                 if _is_unreachable(error) and _now() < until:
                     delay_s = RETRY_S
                 elif attempts_left > 1 and (error.retry_s or isinstance(error, BadRangeError)):
-                    # An error that names a delay (`retry_s`) uses up one attempt. After a bad range without a delay,
-                    # only the last attempt is left, which requests no range.
+                    # A 429 or a server error has a `retry_s`. A bad range normally has none.
                     delay_s, attempts_left = error.retry_s, attempts_left - 1 if error.retry_s else 1
                 else:
                     raise
@@ -152,7 +156,7 @@ class BlobUrl:
                 failure = OverQuotaError if status == 429 or retry_s else UnavailableError
                 raise failure(f"it answered {status}", retry_s or RETRY_S)
             async with self._renewing:  # blob stores report an expired URL with 400, 401, 403 or 410
-                if self._repeat is repeat:
+                if self._repeat is repeat:  # otherwise another range has renewed the URL, so try that one
                     response = await self._renew(part)
                     self._repeat, self._unused_urls = response.repeat, self._unused_urls + 1
                     self._url_expiry = _read_expiry(response)

@@ -14,9 +14,11 @@ The reader sees one ordered body. A download starts as a *stream*: the single re
 | the server *refuses* a range | continues in one stream; that registry gets no ranges for `REFUSED_S` |
 | a stream fails | raises, and `mirror.core.content.resuming` finds another source |
 
-A server refuses a range if it responds with 429, ignores the range, sends other bytes, or holds the first range back
-for `LATE_S`. The stream stays open until the first range has begun with the right bytes. So if a server cannot serve
-ranges at all, only the range requests are wasted.
+A server refuses a range if it limits the request rate, ignores the range, or sends other bytes. It also does if the
+first range has not begun `LATE_S` after the stream has reached it.
+
+The stream stays open until the first range has begun with the right bytes. So if a server cannot serve ranges at all,
+only the range requests are wasted.
 
 Ranges are cheap for a blob store or a CDN. But a registry or cache that serves blobs itself may read the whole blob, or
 check a password, for each range. The agent cannot measure that load, so `Downloads.should_split` decides from the
@@ -51,12 +53,13 @@ log = logging.getLogger("mirror.ranges")
 BLOB_BYTES_MIN: Final = 64_000_000
 """The minimum size of a download that is split into ranges.
 
-A cloud registry sends a smaller blob within a second, and on a full link failed trials would waste about 5 % of it.
+A cloud registry sends a smaller blob within a second. And if the node's link is already full, trying more connections
+would waste about 5 % of such a blob.
 """
 MEMORY_BYTES: Final = 48 * 1024 * 1024
 """The memory for all ranges on the node.
 
-It also caps their combined rate, at this many bytes in the time that one range takes.
+It also limits their combined rate: if a range takes one second, at most this many bytes arrive per second.
 """
 RANGE_BYTES_MIN: Final = 1024 * 1024
 """The minimum size of a range, except at the end of the blob."""
@@ -66,7 +69,7 @@ RANGE_S: Final = 0.5
 Longer ranges need fewer requests, but reach the reader and its followers in larger bursts.
 """
 RANGE_LATENCIES: Final = 4
-"""The time that one range should take in multiples of the server's latency, if that is longer than `RANGE_S`."""
+"""A range should also take at least this many times the server's latency, so that little time goes into requests."""
 OVERLAP_BYTES: Final = 4096
 """The number of bytes that both the stream and the first range deliver, so that they can be compared. A proxy may put
 the right header on the wrong bytes.
@@ -244,7 +247,11 @@ class ParallelBody:
             await asyncio.wait(self._tasks)
 
     async def _read_stream(self) -> AsyncGenerator[bytes, None]:
-        """Yield the stream's bytes up to the first range, or to the end."""
+        """Yield the stream's bytes up to the first range, or to the end.
+
+        The stream is read `OVERLAP_BYTES` into the first range, so that the two can be compared. If the range can
+        replace the stream, the stream is closed. Otherwise the ranges are dropped, and the stream goes on.
+        """
         if self._stream is None:
             opening = self._own(asyncio.create_task(self._open_stream()))
             await asyncio.wait([opening])
@@ -346,6 +353,7 @@ class ParallelBody:
             return
         if self._stream is not None and self._stream.unread > BACKLOG_BYTES_MAX:
             return
+        # The size of a range: what one connection delivers in the time that a range should take.
         size = int(self._ramp.rate / connections * max(RANGE_S, RANGE_LATENCIES * self._url.latency_s))
         for _ in range(connections - running):
             # The stream goes on while the first range connects, so that range starts some way ahead of it.

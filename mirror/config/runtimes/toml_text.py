@@ -24,5 +24,5 @@ def value_text(value: Any) -> str:
         return "[" + ", ".join(map(value_text, value)) + "]"
     if not isinstance(value, str | bool | int | float):
         raise FileTextError(f"{value!r} cannot be repeated")
-    # JSON's strings, numbers and booleans are valid TOML, except for the DEL character.
+    # JSON's strings, finite numbers and booleans are valid TOML, except for the DEL character.
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -145,7 +145,7 @@ class Content:
     | `origin` | the kind of source: `store`, `peer` or `upstream` |
     | `holder`, `zone` | the name and the zone of the peer, if the source is one |
     | `source` | the label in metrics: as `origin`, or `in_flight` (a transfer here) or `peer_in_flight` (a peer's) |
-    | `givers` | the holders, or kinds of source, that first sent the bytes; grows if another source continues |
+    | `givers` | where the bytes started: a holder's name, or else an `origin`; grows if another source continues |
     | `relays` | the peers that only passed the bytes on; grows like `givers` |
     | `lineage` | the peers that the bytes pass through now, nearest first |
     | `unshared` | releases the download's leases; call it if other nodes cannot read the blob from this node |
@@ -194,7 +194,7 @@ class Source(Protocol):
         """Open an object, or the part of it that `request.range` names. Raises `SourceError`.
 
         This normally returns only when the first bytes have arrived, so until then the caller can still choose another
-        source. It may return sooner if those bytes are waiting for their turn in a download that is running.
+        source. It may return sooner if a running download will deliver those bytes after others.
 
         The result's `positions` are empty if the range lies outside the object (416). With `request.gaps`, they may
         start later than requested, after the pieces that have arrived in the meantime.
@@ -263,7 +263,7 @@ class ObservedBody:
 
     @property
     def taken(self) -> int:
-        """The number of bytes that the consumer has taken, including those of the current chunk."""
+        """The number of bytes that the consumer has taken. A `bytes` chunk counts once the consumer is done with it."""
         return self._before + (0 if isinstance(self._piece, bytes) else self._piece.sent)
 
     async def pieces(self) -> AsyncGenerator[Chunk, None]:

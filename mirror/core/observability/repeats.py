@@ -1,9 +1,8 @@
-"""Counts the content that is served twice because it was prefetched, so that the reported savings count each image
-once.
+"""Counts the content that is served twice because it was prefetched, so that it does not inflate the savings.
 
 The prefetcher downloads through the client listener like any client. When the runtime then pulls the image, the same
-objects are served again. Without the mirror they would have been downloaded only once, so the totals subtract the
-repeat.
+objects are served again, which is a *repeat*. Without the mirror they would have been downloaded only once. So the
+reported totals subtract the repeats.
 """
 
 from __future__ import annotations
@@ -35,8 +34,8 @@ class Repeats:
     def sent(self, answer: ResponseRecord, size: int) -> None:
         """Record `size` more bytes sent to a client.
 
-        Repeated bytes are counted as they are sent. If they were subtracted only at the end, the total of served bytes
-        would go down then.
+        Repeated bytes are counted as they are sent. If they were counted only at the end of the response, the reported
+        total would first rise and then fall.
         """
         assert answer.content is not None
         digest = answer.content.descriptor.digest
@@ -48,8 +47,9 @@ class Repeats:
     def note(self, answer: ResponseRecord, *, is_pull: bool) -> None:
         """Record a complete response to a client. `is_pull` says that it was counted as the pull of an image.
 
-        A prefetched object is forgotten once all its bytes have been served again, or when a response is no repeat. A
-        response to the prefetcher itself starts to track its object.
+        - A response to the prefetcher starts to track its object.
+        - A repeat ends the tracking if all bytes of the object have now been served again.
+        - Any other response for the object ends the tracking at once.
         """
         if answer.request is None or answer.content is None:
             return

@@ -12,7 +12,7 @@ that is downloading from a peer, first asks the blob's coordinator. The coordina
 | another node with little CPU has claimed the blob | stays with the agent, because one copy matters more than speed |
 | another node has just left the blob to its runtime | stays with the agent, for the same reason |
 | the agent leads and has followers | stays until a follower takes the lease (`mirror.p2p.coordination.overtaking`) |
-| a follower has just taken over the lease | stays with the agent, which follows that node; a peer takes less CPU |
+| a follower has just taken over the lease | stays with the agent, because following that node takes less CPU |
 | otherwise | goes to the runtime |
 
 In two cases the agent does not ask, because it would take its own copy from the registry anyway:

@@ -1,7 +1,8 @@
 """The questions to coordinators and uploaders, and their answers, all encoded as JSON.
 
 A node that wants an object sends a `Claim` to the coordinator. If it gets the lease, it sends a `Renewal` regularly and
-a `Release` at the end. A downloader sends a `Look` to its uploader. Each answer is a *verdict*.
+a `Release` at the end. A node that downloads from a peer, its *uploader*, sends that peer a `Look` to learn whether
+the peer is too slow. Each answer is a *verdict*.
 
 The messages travel over gossip's connections. The exception is `Part`, which is requested over HTTP.
 
@@ -70,7 +71,8 @@ class Claim:
 
     - `object`: the registry and the digest in one string, or a name for a tag lookup.
     - `offset`: how many bytes of the object the sender has.
-    - `known`: the sender's client has credentials, or the registry has accepted it.
+    - `known`: the sender's client has credentials, or the registry has accepted that client. The sender then need not
+      `Probe` after the registry has refused other clients.
     - `waited_s`: how long the client has waited.
     - `age_max_s`: the greatest acceptable age of a `Small` in the answer.
     - `crowd`: the zone is too large for all nodes to ask the leader (`mirror.p2p.coordination.referrals`).
@@ -81,7 +83,7 @@ class Claim:
     - `lost`: members that broke off or did not respond.
     - `absent`: members that neither have nor fetch the bytes that the sender needs.
     - `barren`: a leader that responds, but has no bytes to send.
-    - `second`: this claim does not go to the first coordinator in rank, because that one did not answer.
+    - `second`: the object's first coordinator did not answer, so this claim goes to a substitute.
     - `got`: the sender leads its zone, and a peer has begun to send it the object.
 
     For leaving a slow source (`mirror.p2p.coordination.overtaking`):
@@ -239,7 +241,7 @@ class Part:
     - `leaders`: the object's leaders that it knows as a coordinator.
     - `givers`: the original senders of the bytes that its runtime has received but not committed yet.
     - `relays`: the members that forwarded those bytes.
-    - `backed`: it can read earlier bytes from its runtime's download, so its readers may start late or fall behind.
+    - `backed`: it can serve bytes that it has already passed on from its runtime's copy, so readers may fall behind.
     """
 
     taking: bool = False

@@ -46,7 +46,7 @@ class JoinMonitor:
     `seeds` returns the current seeds as `host:port`. `secret` is ignored, because the node already has the secret.
 
     The attribute `reason` says why the agent is alone. It is empty if the agent has joined, has not tested its seeds
-    yet, or has no seed but itself.
+    yet, or found no problem with them, for example because it is its own only seed.
     """
 
     def __init__(self, node: Node, seeds: Callable[[], Sequence[str]], secret: ClusterSecret | None = None) -> None:

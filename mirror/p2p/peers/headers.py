@@ -1,13 +1,14 @@
 """The HTTP headers that agents send to each other. Member names in them are percent-encoded.
 
 The headers that steer downloads are listed here, and the others are described at their constants. The
-*downloader* is the agent that sends the request, and the *uploader* is the agent that responds.
+*downloader* is the agent that sends the request, and the *uploader* is the agent that responds. An uploader serves
+only a few blobs at a time, one in each of its *upload slots*.
 
 In requests:
 
-- `Skvaller-Waited: 6`: how many seconds the downloader has waited for an upload slot, at any peer. This earns extra
-  slots (`mirror.p2p.peers.upload_slots`). A downloader may state more than it has waited in order to get such a slot,
-  for example when it bypasses a slow peer.
+- `Skvaller-Waited: 6`: how many seconds the downloader has waited for an upload slot, at any peer. After a long wait,
+  an uploader grants an extra slot (`mirror.p2p.peers.upload_slots`). A downloader may state more than it has waited in
+  order to get one, for example when it bypasses a slow peer.
 - `Skvaller-Protection: registry.corp,*.corp`: the registries whose images the downloader serves only to authorized
   clients (`mirror.p2p.cluster.protection`).
 - `Skvaller-Takes-Pieces: 1`: the downloader can download this blob in pieces (`mirror.p2p.pieces`).

@@ -146,6 +146,7 @@ class Pace:
         usual_s = self.seconds(arrival.size)
         if usual_s is None:
             return now + UNKNOWN_S
+        # Of the bytes that this response has to deliver, `OVERDUE` times as many have arrived as are still missing.
         is_nearly_complete = arrival.have - arrival.had >= OVERDUE * (arrival.size - arrival.have)
         return arrival.began_at + (OVERDUE + is_nearly_complete) * usual_s
 
@@ -208,9 +209,11 @@ class Downloader:
     def refused(self, now: float, coming: int = 0, usual_s: float | None = None) -> None:
         """Record a response without a piece, and pause before the next request.
 
-        `coming` is the number of pieces that are arriving, and `usual_s` the usual download time of one. The pause may
-        grow longer while more pieces are arriving, because one more download then gains little. Without this rule, a
-        small rollout, which never fills all download slots, would keep asking at the highest rate.
+        The pause doubles with each refusal, up to `PAUSE_S_MAX`. That limit is higher in two cases:
+
+        - Requests have been refused for a long time (`IDLE_PART`).
+        - `coming` pieces are arriving, each of which usually takes `usual_s`, so one more download gains little. A
+          small rollout never reaches `DOWNLOADS_MAX`, and would otherwise keep asking at the highest rate.
         """
         if self._refused_since is None:
             self._refused_since = now

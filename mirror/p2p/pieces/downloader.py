@@ -1,19 +1,24 @@
 """Downloads blobs in pieces from all participating members, by the rules of `mirror.p2p.pieces`.
 
-`PieceDownloader.open_from` chooses between a stream and pieces. A blob that few nodes want is streamed from one peer,
-which costs less CPU. The download uses pieces once the peers that could stream the blob have no free upload slot, or
-once other nodes ask this node for pieces of it.
+`PieceDownloader.open_from` chooses between pieces and a *stream*, a single response from one peer. A blob that few
+nodes want is streamed, which costs less CPU. Pieces are used when there is a sign that many nodes want the blob:
 
-Pieces are written straight into the transfer's file. The *piece map* (`Request.gaps`) records which of them are there.
+- The coordinator referred this node to another follower, instead of the leader (`Search.referred`).
+- A peer has no free upload slot for a stream, and tells this node to use pieces.
+- Other nodes ask this node for pieces of the blob (`PieceMap.wanted`).
+
+Pieces are written straight into the transfer's file. The *piece map* (`gaps` in the code) records which are there.
 If a body ends early, `mirror.core.content.resuming` looks for another source, and pieces keep arriving meanwhile.
 
 A *participant* is a member that serves pieces. The *entry* of a download is the participant that is asked first,
 usually the leader. The *origins* of a piece are the members that its bytes first came from, before any forwarding.
 
-In a large rollout a blob may wait long for its first piece, because the uploaders are busy with other pieces. Such a
-blob is *queued*: `open_from` returns its content although no piece has started, so that the request does not fall back
-to the registry. A blob is accepted as queued if the coordinator reported that the leader makes progress, or after
-`CROWDED_OUT_S` while other pieces are moving.
+`open_from` normally returns when the first piece begins, and raises `NotYetError` if none has begun after `FIRST_S`.
+But in a large rollout the uploaders may merely be busy, and the request should not fall back to the registry for that.
+So in two cases `open_from` returns without a piece, and the blob is *queued*:
+
+- The coordinator has reported that the leader makes progress.
+- The request has waited for `CROWDED_OUT_S`, and the entry is busy or pieces of other blobs are arriving.
 """
 
 from __future__ import annotations
@@ -58,10 +63,10 @@ if TYPE_CHECKING:
 FIRST_S: Final = 2.0
 """How long `open_from` waits for the first piece to start. It then queues the blob, or raises `NotYetError`."""
 CROWDED_OUT_S: Final = 4.0
-"""How long a request waits before a blob without a first piece is accepted as queued behind other pieces.
+"""How long a request waits before its blob is queued because the uploaders are busy.
 
-This applies only while other pieces are moving. Until then `open_from` raises `NotYetError`, so that the coordinator is
-asked again: the registry may have refused the leader.
+Until then `open_from` raises `NotYetError`, so that the coordinator is asked again: the registry may have refused the
+leader.
 """
 SILENCE_S: Final = BODY_SILENCE_S
 """How long a blob may get no bytes before its reader looks for another source."""
@@ -139,10 +144,10 @@ class PieceDownloader:
                     await gaps.changed()
         except TimeoutError:
             # No piece has started. Accept the blob as queued, or let the caller ask the coordinator again.
-            is_queued = download.is_queued or any(other.pieces.coming for other in self._downloads)
-            if not is_queued:
-                search.barren.add(name)
-            if not (search.progress or (is_queued and search.waited_s >= CROWDED_OUT_S)):
+            are_uploaders_busy = download.is_queued or any(other.pieces.coming for other in self._downloads)
+            if not are_uploaders_busy:
+                search.barren.add(name)  # the entry seems to have no bytes of the blob yet
+            if not (search.progress or (are_uploaders_busy and search.waited_s >= CROWDED_OUT_S)):
                 raise NotYetError("no node has a piece of it yet") from None
         # The download in pieces failed at its start, so try a stream.
         if download.rest.failure:
@@ -170,14 +175,15 @@ class PieceDownloader:
         stream = content.body
         if not (content.positions and isinstance(stream, PeerBody) and self._participants([content.holder])):
             return content
-        rest = replace(content, stream=None, only_reader=False)
+        template = replace(content, stream=None, only_reader=False)
 
         async def in_pieces(position: int) -> Content | None:
+            # Continue in pieces only once the stream has been ended for that purpose.
             if not (stream.left and gaps.wanted):
                 return None
             await stream.aclose()
-            download = self._start(_Download(request, gaps, rest.holder, rest.zone, position))
-            return replace(rest, positions=download.positions, body=download)
+            download = self._start(_Download(request, gaps, template.holder, template.zone, position))
+            return replace(template, positions=download.positions, body=download)
 
         content.successor, gaps.on_wanted = in_pieces, stream.leave
         if gaps.wanted:
@@ -211,7 +217,8 @@ class PieceDownloader:
         while downloads := self._unfinished(zone):
             self._changed.clear()
             downloader.allowance_s = paths.health.allowance_s(clock())
-            # A leader sends no requests, so its name would otherwise drop out of every node's contacts.
+            # Keep the entry of each idle download among the contacts. Nodes learn names from requests, and a leader
+            # sends none, so other names would displace it.
             entries = (each.entry for each in downloads if not (each.gaps.pieces.coming or each.rest.failure))
             downloader.contacts.hear(entry for entry in entries if not paths.health.reason(entry))
             wanted = ((each, self._pace.wanted(each.gaps.pieces, clock())) for each in downloads)
@@ -223,6 +230,7 @@ class PieceDownloader:
             if member_or_time in self._unanswered:  # another request would only add to its backlog
                 downloader.refused(clock())
                 continue
+            # Ask the member, and wait until it answers or is late. Without a member, wait for that time or a change.
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(
                     clock() + downloader.late_s if isinstance(member_or_time, str) else member_or_time
@@ -369,7 +377,10 @@ class PieceDownloader:
 
     @asynccontextmanager
     async def _until_overdue(self, arrival: Arrival) -> AsyncGenerator[None, None]:
-        """Raises `TimeoutError` once a piece is overdue. The usual time changes while the piece arrives."""
+        """Raise `TimeoutError` in the block once a piece is overdue.
+
+        The deadline depends on how long pieces usually take. That changes meanwhile, so each check computes it anew.
+        """
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -389,12 +400,13 @@ class PieceDownloader:
             timer.cancel()
 
     def _lose(self, name: str, error: UnavailableError) -> None:
-        """Handle a member that does not respond: end the downloads that it seems to lead, so that they find a new
-        leader.
+        """Handle a member that does not respond. The downloads that it seems to lead may need a new leader.
 
-        A member seems to lead a download if it is the entry, or an origin of a blob that has no holder. A leader's link
-        is the busiest of all, so a timeout may only mean that it is busy. In that case the download is marked
-        (`_Download.doubted`) and continues while pieces arrive.
+        A member seems to lead a download if it is the entry, or an origin of a blob that has no holder.
+
+        - If the member is gone, those downloads fail, so that their requests ask the coordinator again.
+        - If it may only be busy, as after a timeout, they continue while pieces arrive (`_Download.doubted`). A
+          leader's link is the busiest of all.
         """
         timed_out, is_member = isinstance(error.__cause__, TimeoutError), self._index.member(name) is not None
         may_be_busy = is_member and (timed_out or not self._peers.paths.is_open(name))
@@ -423,6 +435,7 @@ class _Download:
         self.zone = zone
         self.positions = range(start, gaps.pieces.size)
         self.rest = PieceMapChunk(gaps, len(self.positions))
+        """The body's only chunk. Its `failure` says why the download has failed, if it has."""
         self.active_at = asyncio.get_running_loop().time()
         self.doubted = ""
         """The name of a leader that did not respond in time, or ""."""

@@ -1,22 +1,22 @@
-"""Repeats a pull's request and runs the probes, until there is an answer or enough evidence for a verdict.
+"""Finds out whether a registry has an outage, when a pull's request fails or gets no answer.
 
-A *probe* is an anonymous request for a tag that does not exist. The *verdict* says whether the registry has an outage,
-so that the pull may get the tag's last known image.
-
-One failed request does not show that a registry is down. So `Outages.ask` collects evidence in these steps:
+During an outage, a pull may get the tag's last known image. But one failed request does not show that a registry is
+down: the failure may be brief, or affect only the agent. So `Outages.ask` collects more *evidence*:
 
 1. It repeats the request for as long as a runtime might still succeed (`needs_retry`). The pull is *trying* meanwhile.
-2. When the pull stops trying, or after `CHECK_AFTER_S`, it starts a *check*: one probe of the registry by the agent and
-   one by the runtime. Pulls with the same *symptom* (how and at which server their requests fail) can share a check
-   (`mirror.pull.outages.checks`).
-3. It stops when no running probe could change the verdict, or when the pull's *wait* is over. The wait is the time
-   limit that `mirror.upstream.health` sets for the server. A pull that has used it up is *overdue*.
+2. When the pull stops trying, or after `CHECK_AFTER_S`, it starts a *check*. The agent and the runtime each send the
+   registry a *probe*, an anonymous request for a tag that does not exist.
+3. `mirror.pull.outages.verdict` turns the evidence into a *verdict*, such as "outage". The pull ends as soon as no
+   running probe could change the verdict.
 
-`mirror.pull.outages.verdict` judges the evidence. An outage is recorded in `mirror.upstream.health`, which holds the
-state that the operator sees.
+A pull also ends when it is *overdue*: it has used up its *wait*, the time limit that `mirror.upstream.health` sets for
+the server. That module also records the outage for the operator.
 
-A pull can end before its probes do. A background task, the check's *follow-up*, waits for both probes and records
-whether the agent is *cut off*: whether only the runtime reaches the registry.
+A pull's *symptom* is how and at which server its requests fail. Pulls with the same symptom can share a check
+(`mirror.pull.outages.checks`).
+
+A pull can end before its probes do. A background task, the check's *follow-up*, therefore waits for both probes. If
+only the runtime reaches the registry, the follow-up records that the agent is *cut off*.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ Send = Callable[[], asyncio.Task[T]]
 PAUSES_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
 """The pauses between the repetitions of a pull's request. The last value applies to all further ones.
 
-None is shorter than the pauses of containerd, which last 50 ms at most.
+No pause is shorter than those of containerd, which last 50 ms at most.
 """
 CHECK_AFTER_S: Final = {Server.REGISTRY: 5.0, Server.TOKENS: 0.7}
 """How long a pull waits for an answer from each kind of server before it starts a check.
@@ -133,9 +133,8 @@ class Outages:
 
     Without `registries` there are no probes.
 
-    `pulled_directly` returns whether a runtime has pulled from a registry while no agent could reach it. Its arguments
-    are the registry and the seconds for which this agent has been failing there, or None if the agent has never reached
-    it.
+    `pulled_directly(registry, failing_s)` returns whether a runtime has pulled from the registry while no agent could
+    reach it. `failing_s` is how long this agent's requests have been failing, or None if it never reached the registry.
     """
 
     def __init__(
@@ -167,7 +166,7 @@ class Outages:
         registry, server = pull.repository.registry, pull.server
         request: asyncio.Task[T] | None = first
         # `request` is None between a failure and its repetition, which is due when `waited_s` reaches `repeat_at_s`.
-        repeat_at_s, judged = 0.0, None
+        repeat_at_s, last_progress = 0.0, None
         while True:
             if request and request.done():
                 if not isinstance(error := request.exception(), UnavailableError):
@@ -177,15 +176,15 @@ class Outages:
             is_trying, wait_s = pull.is_trying, self.condition.wait_s(registry, server)
             if not is_trying or pull.waited_s >= CHECK_AFTER_S[server] * wait_s / WAIT_S:
                 self._start_check(pull)
-            # A short wait is extended up to `CHECK_S` while the runtime has not begun its probe.
+            # The wait is over. But a busy runtime that has not begun its probe gets until `CHECK_S` to do so.
             if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
                 raise self._time_out(pull, request, repeat)
-            # End early if there is nothing to wait for, or if no result of the probes could change the verdict. The
-            # second test is expensive, so it runs only if `progress` has changed since it was last `judged`.
+            # End early if the pull is not trying and has no check, or if the probes cannot change the verdict.
+            # `is_settled` is expensive, so it runs again only after a request has failed or the check has progressed.
             progress = len(pull.failures), pull.check is None, len(pull.probes)
-            if not (is_trying or pull.check) or (progress != judged and is_settled(self._evidence(pull))):
+            if not (is_trying or pull.check) or (progress != last_progress and is_settled(self._evidence(pull))):
                 raise self._conclude(pull)
-            judged = progress
+            last_progress = progress
             if is_trying and not request and pull.waited_s >= repeat_at_s:
                 request = repeat()
             step_s = PAUSES_S[0] if is_trying and not request else STEP_S
@@ -230,17 +229,21 @@ class Outages:
         repository, registry, (outcome, _) = pull.repository, pull.repository.registry, pull.symptom
         if pull.check or not self._registries or outcome in {Outcome.RATE_LIMIT, Outcome.REFUSED}:
             return
-        old, now = self._checks_of(registry).get(pull.server), loop_time()
-        if old and outcome is Outcome.TIMEOUT and self.condition.quiet_s(registry, pull.server) < now - old.begun_at:
-            old = None  # the server has answered since that check began
-        if old and old.applies(pull.symptom, now):
-            pull.check = old
+        latest, now = self._checks_of(registry).get(pull.server), loop_time()
+        if (
+            latest
+            and outcome is Outcome.TIMEOUT
+            and self.condition.quiet_s(registry, pull.server) < now - latest.begun_at
+        ):
+            latest = None  # the server has answered since that check began
+        if latest and latest.applies(pull.symptom, now):
+            pull.check = latest
             return
         probe = Probe(repository, mirror_status=self.condition.mirrors(registry).status)
         if (url := self._registries.probe_url(repository, probe.tag)) and len(self._tasks) < TASKS_MAX:
             agent, runtime = self._registries.probe(repository, probe.tag), self.probes.ask(probe, url)
             # How long the symptom has lasted decides how long the new check may be reused.
-            since = old.since if old and old.symptom == pull.symptom else now
+            since = latest.since if latest and latest.symptom == pull.symptom else now
             pull.check = Check(probe, now, self._start(agent), self._start(runtime), since)
             self._checks_of(registry)[pull.server] = pull.check
 
@@ -250,7 +253,8 @@ class Outages:
         tls = self._registries.runtime_tls(registry) if self._registries else RuntimeTls()
         agent = classify(check.agent.result()) if check and check.agent.done() else None
         runtime = check.runtime.result() if check and check.runtime.done() else None
-        # The status that the runtime reported may be another mirror's refusal, and not the registry's answer.
+        # The runtime tries the registry's other mirrors too. If one of them refuses requests, the status that the
+        # runtime reported may be that refusal, which says nothing about the registry.
         if check and runtime is Result.ANSWERED and check.probe.prefers_status and mirrors.status:
             runtime = Result.UNKNOWN
         is_unclear = runtime in {Result.UNKNOWN, Result.LISTENING} or pull.symptom[0] is Outcome.UNTRUSTED
@@ -288,8 +292,9 @@ class Outages:
         evidence = self._evidence(pull)
         is_reached = pull.server is Server.REGISTRY and evidence.agent is Outcome.ANSWERED
         if decide(evidence) is Verdict.OUTAGE:
-            # The server hangs if it answered the probe, or if the pull has credentials and so may have been challenged.
-            # A hanging server needs a real answer to recover, whereas any answer ends a silence.
+            # A *silent* server sends nothing, and any answer shows that it has recovered. A *hanging* server still
+            # answers trivial requests, so it recovers only with a real answer. The server counts as hanging if it
+            # answered the probe. It also does if the pull has credentials, because it may have asked for them.
             contact = Contact.HANGING if is_reached or pull.authenticated else Contact.SILENT
             self.condition.timed_out(registry, pull.server, contact, pull.waited_s)
         elif is_reached or evidence.slow_mirror:
