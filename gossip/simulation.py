@@ -7,7 +7,8 @@ that compares the clocks of two nodes. Every message is encoded to count its byt
 While checks are on, the simulation keeps a *history*: the elements of every owner's set at each version. A check
 compares a replica's copy of each set with the history at the same version.
 
-A scheduled event carries the `life` of its process (`Machine.life`), and is dropped if that process has ended.
+`Machine.life` is a counter that increases when a machine's process starts or ends. An event for a process carries that
+number, and is dropped if the number has changed.
 
 Bandwidth, queues and CPU time are not modelled, except as a busy event loop (`Machine.turn_s`).
 """
@@ -286,9 +287,9 @@ class Simulation(Network):
 
     def create(self, config: Config, counter: int, rng: random.Random) -> Replica:
         """Create the replica for a starting node."""
-        ended, keys = self.hosts[config.name].saved
+        saved_counter, keys = self.hosts[config.name].saved
         # The saved keys are valid only if they are from the end of the latest epoch, which a crash prevents.
-        former = keys if ended == counter else ()
+        former = keys if saved_counter == counter else ()
         replica = Replica(config, counter=counter, rng=rng, counters=Counters(), former=former)
         if former:  # the epoch starts with these keys, in a state that `_record_version` never sees
             self._history[config.name, replica.me.epoch, len(former)] = list(enumerate(sorted(former), 1))
@@ -409,8 +410,8 @@ class Simulation(Network):
             return
         host.timer_at = inf
         # Rounding must not leave the clock just before the deadline.
-        late = host.deadline <= host.clock(self.now) + ROUNDING_S
-        self.act(host, host.replica.tick(max(host.clock(self.now), host.deadline)) if late else ())
+        is_due = host.deadline <= host.clock(self.now) + ROUNDING_S
+        self.act(host, host.replica.tick(max(host.clock(self.now), host.deadline)) if is_due else ())
 
     def _publish(self, host: Machine, sender: Sender, message: Message) -> None:
         listeners = self._listeners.get(host.port)

@@ -54,7 +54,7 @@ PUBLISHED_FRAME_BYTES_MAX: Final = 1024 * 1024
 DEALERS_MAX: Final = 64
 """The maximum number of open DEALER sockets, each for requests to one address."""
 DEALER_IDLE_S: Final = 30.0
-"""The time without use after which a DEALER socket is closed."""
+"""The time without use after which a DEALER socket is closed. That happens at the next `Transport.send`."""
 DEALER_KEEP_S: Final = 5.0
 """The time after its last use during which a DEALER socket is not evicted for a new one. With a shorter time, the
 connections of a busy machine would evict each other before any handshake completed.

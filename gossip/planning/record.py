@@ -20,7 +20,8 @@ else:
 WHEN: Final = ("quiet", "roll-out", "partition", "later")
 """The phases by which the latencies of changes are grouped. A *change* is a tracked update of one node's keys.
 
-"quiet" lasts until the first event or the rollout. "later" is any time after that outside a rollout or a partition.
+"quiet" lasts until the scenario first disturbs the cluster (`Scenario.disturbed_at_s`). "later" is any time after that
+outside a rollout or a partition.
 """
 ECHO_S: Final = 1.0
 """The time after a rollout in which changes still count as part of it, because nodes are still batching and forwarding.

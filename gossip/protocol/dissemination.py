@@ -113,10 +113,11 @@ class Dissemination:
         change = self._changes.get(owner)
         if change is None and heard_by_all:
             return
+        # Only an `Interval` lists what it removes. After any other change, the removals are unknown (None).
         removals = delta.removals if isinstance(delta, Interval) else None
         if change is None:
-            known = None if removals is None else list(removals)
-            self._changes[owner] = _Change(*before, known)
+            copied = None if removals is None else list(removals)
+            self._changes[owner] = _Change(*before, copied)
         elif removals is None:
             change.removals = None
         elif change.epoch not in (before[0], BOTTOM):

@@ -102,17 +102,20 @@ async def put_layers(
 
     - `agent` is a connection to this agent's own mirror, from which the image `name` is read.
     - `snapshotters` are those that will unpack the image, by default all installed ones. If there is none, or one of
-      them loads layers lazily, nothing is fetched and the result is None.
+      them is not in `EAGER_SNAPSHOTTERS`, nothing is fetched and the result is None.
     - `control` lets the prefetch worker pause the downloads.
-    - `unpacking` unpacks each layer as it arrives. Without it, objects that another pull is writing are skipped.
+    - `unpacking` unpacks each layer as it arrives, so the call then waits for every blob. Without it, the call skips a
+      blob that another pull is writing, or that the agent cannot write (`_Writer.put`).
 
     Raises `mirror.core.errors.UnavailableError`, `mirror.prefetch.pullers.PullFailedError`, and ValueError for an
     invalid manifest or configuration. With `unpacking`, it also raises ValueError for an artifact that is not a
     container image, and for a blob that has no size or does not use `HASH`.
     """
-    # Skip layers that are already unpacked: containerd may have deleted their blobs, and would not fetch them again.
-    # Each snapshotter has its own count of unpacked layers. Snapshotters that the caller names all need the image, so
-    # the lowest count applies. Without names, it is unknown which one will be used, and the highest count applies.
+    # The lowest layers may be unpacked already. They are skipped, because containerd's own pull would not fetch them
+    # either. Each snapshotter has its own count of such layers, and `choose_count` picks one:
+    #
+    # - If the caller names the snapshotters, all of them need the image, so the lowest count applies.
+    # - Otherwise it is unknown which one will be used, and the highest count applies.
     choose_count = max if snapshotters is None else min
     snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
     if not snapshotters or not EAGER_SNAPSHOTTERS.issuperset(snapshotters):

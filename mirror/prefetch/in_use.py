@@ -50,11 +50,13 @@ RETRY_S_MAX: Final = 300.0
 
 
 class ImagesInUse:
-    """Lists the containers whenever they change, and calls `used` with all images in use.
+    """Lists the containers after they have changed, and calls `used` with all images in use.
 
-    `started` is called for the containers that appear after the first listing (see `images_were_present`), with True if
-    the image was on the node before the pod. In a `namespace` other than `k8s.io`, containerd's own container records
-    are read instead of the CRI's, and `started` is not called.
+    `started` is called for a container that has appeared since the previous listing. Its argument is True if the image
+    was on the node before the pod. `images_were_present` says which containers are left out.
+
+    In a `namespace` other than `k8s.io`, containerd's own container records are read instead of the CRI's, and
+    `started` is not called.
     """
 
     def __init__(
@@ -65,11 +67,11 @@ class ImagesInUse:
         namespace: str = NAMESPACE,
     ) -> None:
         self._namespace = namespace
-        self._known: dict[str, Use] = {}
+        self._known: dict[str, Use] = {}  # the image of each container ID, for `_list_records`
         self._socket = socket
         self._used = used
         self._started = started
-        self._seen: set[str] | None = None
+        self._seen: set[str] | None = None  # the container IDs of the previous listing, for `_list_containers`
         self._pause_s = RETRY_S_MIN
 
     async def run(self) -> NoReturn:
@@ -149,7 +151,7 @@ def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[
     roots, names = _roots(images), dict[Digest, list[str]]()
     for image in images:
         with suppress(InvalidReferenceError):
-            if "/" in image.name:
+            if "/" in image.name:  # a real name, not the record that is named after the image ID
                 names.setdefault(Digest.parse(image.target.digest), []).append(image_name(image.name))
     found = set()
     for container in containers:

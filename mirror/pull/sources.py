@@ -25,7 +25,7 @@ The first row that applies is taken:
 | a complete holder serves the object | that holder | a relay |
 | otherwise | the planned source | a transfer |
 
-When a source breaks off, the same response continues from another one (`mirror.core.content.resuming`).
+When a source breaks off, the same response normally continues from another one (`mirror.core.content.resuming`).
 """
 
 from __future__ import annotations
@@ -77,9 +77,10 @@ class Pull:
 
     - `quarantine` tracks which blobs are in doubt, and which nodes sent their bytes.
     - `verify_all` makes the agent also hash the blobs that the runtime verifies anyway.
-    - `relayed` is called for a blob in doubt. It asks the nodes that passed the blob on where they got its bytes, and
-      returns those *origins* and whether the list is complete.
-    - `audit` is called for a blob in doubt, and starts to verify the copies from which those bytes came.
+    - `relayed` traces a blob in doubt. Some nodes (the quarantine's `relays`) passed it on while they were still
+      downloading it, and `relayed` asks them where they got it. It returns those *origins*, and whether the list is
+      complete.
+    - `audit` starts to verify the copies from which the bytes of a blob in doubt came.
     - `holds`, `check` and `in_step` are passed to `ReadAhead`, which starts downloads before the runtime requests them.
     """
 
@@ -132,8 +133,9 @@ class Pull:
         await self._ahead.aclose()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. A manifest that no node serves is downloaded at once, because the client asks for it
-        next.
+        """Describe an object.
+
+        A manifest that no node has is downloaded at once, because the client will ask for its bytes next.
         """
         if request.kind is not Kind.MANIFEST:
             known = find_empty_config(request)
@@ -169,8 +171,8 @@ class Pull:
         elif self._is_shared(request) or is_hashed_in_transit(request, request.size):
             content = resuming(self._alone, request, await self._transfer(request))
         else:
-            relayed = await self._transfers.join(request) or await FirstOf([self._holders, self._shared]).open(request)
-            content = resuming(self._alone, request, relayed)
+            opened = await self._transfers.join(request) or await FirstOf([self._holders, self._shared]).open(request)
+            content = resuming(self._alone, request, opened)
         size = content.descriptor.size
         if commit_is_visible and content.positions and size is not None and size > VERIFY_FIRST_BYTES_MAX:
             content.body = _Delivery(content, self._quarantine, verified=doubted or self._verify_all)
@@ -189,6 +191,7 @@ class Pull:
         """Open a transfer. If enough nodes have the object and the store does not save it, try a holder first."""
         if self._is_shared(request):
             return await self._shared.open(request)
+        # The first source fills the transfer. The second serves the request if it cannot be part of a transfer.
         holder, alone = FirstOf([self._holders, self._herd]), FirstOf([self._holders, self._alone])
         return await self._transfers.open(request, holder, alone, verify=False)
 

@@ -1,9 +1,12 @@
 """The records of pushed images that nodes gossip, and which record wins for a name. Nothing here does I/O.
 
 A *record* maps a name to a digest. The record with the highest version is the name's *winner*. Every node remembers the
-winner even when no copy is left, so an older image is never served in place of a newer one. A removal or an expiry is a
-record without a digest (a *tombstone*). An image stays valid past its expiry date until its tombstone is written. An
-*offer* is a record that has no version yet: it announces a push or a removal that is not committed.
+winner even when no copy is left, so that an older image is not served in place of a newer one. There are two special
+kinds of records:
+
+- A *tombstone* has no digest, and stands for a removal or an expiry. An image stays valid past its expiry date until
+  its tombstone is written. Old tombstones are forgotten (`TOMBSTONE_S`, `TOMBSTONES_MAX`).
+- An *offer* has no version yet. It announces a push or a removal that is not committed.
 
 A version is a hybrid logical clock (Kulkarni et al., 2014). It is the time of the push in milliseconds, raised if
 necessary above the highest version that the node knows for the name. So a push beats every push that its node knows of,
@@ -13,7 +16,7 @@ A node gossips *reports*: statements such as "this node holds this record" (see 
 it has. It uses these keys:
 
 - A report is `H` followed by the JSON array `[state, member, reason, record]`. All reports are in one gossip group.
-- A blob that the node has is `h` followed by the digest, encoded as in `mirror.p2p.cluster.keys`.
+- An object that the node has is `h` followed by the digest, encoded as in `mirror.p2p.cluster.keys`.
 - A manifest has a second key, which starts with `m`, once the node has the objects that the manifest lists.
 
 Agents of all releases compare whole records, so a record cannot get new fields. Further facts about an image are
@@ -240,7 +243,7 @@ class Copies:
 
 
 class Catalog:
-    """The current reports, including those of members that are down, and the newest record that each name ever had.
+    """The current reports, including those of members that are down, and the winner of each name.
 
     It changes in place, so a caller must not iterate over its attributes across an `await`.
     """
@@ -265,7 +268,7 @@ class Catalog:
         return self._copies.get(record.name, {}).get(record) or Copies()
 
     def find(self, name: Name) -> Record | None:
-        """Return the current record of a name, or None if it was never pushed, was removed or has expired."""
+        """Return the winner of a name, or None if it has none or the winner is a tombstone."""
         record = self.winners.get(name)
         return record if record is not None and record.digest is not None else None
 
@@ -282,9 +285,10 @@ class Catalog:
         return list(self._repositories.get(repository, {}).values())
 
     def replaced_in(self, repository: Repository) -> list[Record]:
-        """The images of a repository whose tag has moved to another image, unless their digest was removed since.
+        """The images of a repository whose tag has moved to another image.
 
-        An image is listed for `REPLACED_S` after the move, and also while a member reports `RETAINS` for it.
+        An image is listed for `REPLACED_S` after the move, and also while a member reports `RETAINS` for it. It is not
+        listed if a client has since removed it by its digest.
         """
         recent = (each for each in self._replaced | self._retained if each.name.repository == repository)
         return [each for each in recent if not self.is_removed_by_digest(each)]
@@ -420,13 +424,14 @@ class Catalog:
         self._marks = {key: record for key, record in self._marks.items() if key[1:] in images}
         tombstones = [each for each in self.winners.values() if each.digest is None]
         dates = sorted((each.pushed_at for each in tombstones), reverse=True)
-        # The horizon is `TOMBSTONE_S` ago, or the date of the `TOMBSTONES_MAX`-th newest tombstone if that is later.
-        # The slice is empty if there are fewer tombstones.
+        # Tombstones from before the horizon are forgotten. The horizon is normally `TOMBSTONE_S` ago. With too many
+        # tombstones, it is the date of the `TOMBSTONES_MAX`-th newest one. The slice has that date, or is empty.
         previous_horizon, self._horizon = (
             self._horizon,
             max([now - TOMBSTONE_S, *dates[TOMBSTONES_MAX - 1 : TOMBSTONES_MAX]]),
         )
         for record in tombstones:
+            # The tombstone is forgotten, or was until now, so the reports about its name may have to change.
             if record.pushed_at < max(previous_horizon, self._horizon):
                 self._changed[record.name] = None
             if self.is_forgotten(record) and record.name not in self._copies:

@@ -73,7 +73,7 @@ class Replicator:
                 if self._pending or now - checked_at >= self._timing.members_s:
                     checked_at, placement = now, self._reports.placement()
                     self._handover.observe(placement)
-                    # If an input of all placements has changed, every name needs a review.
+                    # `basis` and `empties` affect the placement of all names. If either has changed, review every name.
                     if reviewed_inputs != (reviewed_inputs := (placement.basis, self._handover.empties)):
                         self._pending |= dict.fromkeys(catalog.names())
                     awaited = [name for name in changed if catalog.offers(name)]  # a client waits for these
@@ -103,7 +103,11 @@ class Replicator:
         self._copier.copy_only(name, wanted, offers, tasks)
 
     async def _drop(self, name: Name, placement: Placement) -> None:
-        """Delete this node's copy of a name if the placement says so, or if the copy lacks a blob and is superseded."""
+        """Delete this node's copy of a name in one of two cases.
+
+        - The placement says that this node should drop it.
+        - The copy lacks a blob (`Directory.broken`), and is not worth repairing because another record has won.
+        """
         winner, held = placement.catalog.winners.get(name), self._directory.records.get(name)
         if winner is None:
             return
@@ -124,6 +128,7 @@ class Replicator:
         """
         catalog, reports = placement.catalog, []
         if (winner := catalog.winners.get(name)) is not None and not catalog.is_forgotten(winner):
+            # An agent of 0.2.0 serves the image in all repositories. The mark keeps that so after an upgrade.
             if placement.is_held_by_0_2(winner):
                 catalog.mark(State.SHARED, winner)
             if not (holders := placement.holders(winner)):

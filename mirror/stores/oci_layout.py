@@ -159,7 +159,8 @@ class OciLayout:
 
         Returns None in these cases:
 
-        - The object is too large for the store or for the disk, or the disk cannot be measured.
+        - The object is too large for the store or for the disk.
+        - The disk cannot be measured, or the file cannot be created.
         - The object is already stored for this repository, or is already being written.
         - `INGESTS_MAX` other objects are being written.
         """
@@ -448,7 +449,10 @@ class OciLayout:
         return opened
 
     def _schedule_check(self, digest: Digest) -> None:
-        """Hash a file in the background after a short or failed read, and remove it if it is damaged."""
+        """Hash a file in the background, and remove it if it is damaged.
+
+        This follows a short or failed read, or a request that expects another size.
+        """
         if digest not in self._being_checked:
             self._being_checked.add(digest)
             task = asyncio.create_task(self._inspect(digest))

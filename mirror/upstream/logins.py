@@ -3,8 +3,8 @@
 A runtime answers the challenge that the agent relays, and then sends the token without saying who issued it. The agent
 therefore assigns a token to the first endpoint that it sends the token to, and shows it to no other endpoint.
 
-A password is different, because the runtime chooses it by the image's name. It goes to every endpoint that asks for
-one, as it would without the agent.
+A password is not assigned to an endpoint. The runtime chooses it by the image's name, and without the agent would send
+the same one to the registry and to its caches. `mirror.upstream.mirrors` decides which mirrors get credentials at all.
 """
 
 from __future__ import annotations

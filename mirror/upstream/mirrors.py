@@ -1,15 +1,18 @@
 """Asks a registry's other mirrors, such as a company's cache, and then the registry.
 
-A mirror that fails is normally skipped. A *cache* is a mirror that the runtime's own files name
+A mirror that fails is normally skipped. In this module, a *cache* is a mirror that the runtime's own files name
 (`Endpoint.lets_log_in`). Without the agent, the runtime would use that cache, perhaps with a login that the agent never
-sees. So the agent does not skip a cache in the cases in which the runtime would not:
+sees. So the agent treats a cache much as the runtime would:
 
 | the cache | the agent |
 |---|---|
 | challenges an anonymous client | relays the challenge, so that the runtime logs in there (`mirror.upstream.logins`) |
-| still answers 401 or 403 | leaves the request to the runtime |
-| answers 429 | repeats the request |
-| is late with a tag, and answers `/v2/` | waits, because it may be copying the image |
+| still answers 401 or 403 | stops, and normally leaves the request to the runtime (`Mirrors._skip_or_raise`) |
+| answers 429 | repeats the request a few times |
+| is late with a tag, but answers `/v2/` | keeps waiting, because the cache may be copying the image |
+
+The first two rows do not apply to podman and other clients that take a whole image from one server
+(`Request.all_or_nothing`). For them, a cache that answers 401 or 403 is skipped.
 """
 
 from __future__ import annotations
@@ -98,14 +101,15 @@ class Mirrors:
             raise not_allowed(registry)
         if read_host(itself.url).endswith(".invalid"):  # `skvaller doctor` pulls such a name
             raise NotFoundError(f"{registry} does not exist, by RFC 6761 section 6.4")
-        # The client's token may have been issued for a cache. The registry must not see such a token, and is then asked
+        # The client's token may have been issued for a cache, and the registry must not see such a token. The usual
+        # case comes first: there is no cache, or the token is not a cache's. Otherwise the registry is asked
         # anonymously.
         if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
             return await self._ask_itself(itself, request, ask)
         try:
             return await self._ask_itself(itself, replace(request, authorization=None), ask)
         except RefusedError as refusal:
-            # the runtime already has a cache's challenge, and would ignore a second one
+            # The runtime has already answered a cache's challenge, and would ignore a second one.
             raise refusal.without_challenge() from refusal
 
     async def _ask_itself(self, itself: Endpoint, request: Request, ask: Ask[T]) -> T:
@@ -127,7 +131,7 @@ class Mirrors:
         return answer
 
     def _skip_or_raise(self, mirror: Endpoint, request: Request, error: Exception) -> None:
-        """Record a mirror's failure, and raise the client's error if the next endpoint must not be asked."""
+        """Record a mirror's failure. Return if the next endpoint may be asked, and otherwise raise."""
         registry = request.repository.registry
         if not isinstance(error, RefusedError):
             if mirror.resolves and lacks_ca(error):
@@ -141,17 +145,22 @@ class Mirrors:
         self._reached(registry, mirror.url)
         if error.status == 404 and is_signature_lookup(request):
             raise error  # Docker without the agent would also stop at this 404
-        # Other refusals skip the mirror. So does any refusal for a client that takes whole images from one server.
+        # The rest is about logins, so it applies only to a 401 or 403, and not to clients such as podman.
         if error.status not in {401, 403} or request.all_or_nothing:
             return
         may_log_in = request.authorization is None and _offers_login(mirror, request, error)
         has_served = self._caches.refused(registry, mirror, is_final=not may_log_in)
-        if may_log_in:  # relay the challenge, so that the runtime logs in at the cache
+        # Relay the challenge, so that the runtime logs in at the cache. If the cache has never served the agent,
+        # `LoginMissingError` keeps the refusal from being taken for an outage.
+        if may_log_in:
             raise error if has_served else LoginMissingError(error.status, error.headers, error.body)
         if self._registries.is_runtimes(registry, mirror):
-            # "Not found" leaves the request to the runtime, which may have a login for this cache. But a cache that has
-            # served before may now be broken. Its refusal is passed on, so that the rule `refused = "keep"` can serve
-            # the last known image.
+            # A login through the agent has failed or is impossible, but the runtime itself would use this mirror.
+            #
+            # - If the mirror has never served the agent, answer "not found". The runtime then goes there with its own
+            #   login.
+            # - If it has, it may be broken now. Pass its refusal on, so that the rule `refused = "keep"` can serve the
+            #   last known image.
             lacks_login = NotFoundError(f"the agent has no login for {read_host(mirror.url)}")
             raise error.without_challenge() if has_served else lacks_login
 
@@ -167,9 +176,11 @@ class Mirrors:
             self._health.reached(registry)
 
     async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
-        """Ask a mirror. A tag request to one of the runtime's caches gets the timeout `MIRROR_S_MAX` here.
+        """Ask a mirror, and give one of the runtime's caches more time for a tag if it is up.
 
-        That timeout is lifted if the cache answers a ping, unless it has been failing real requests for a long time.
+        Such a request starts with the timeout `MIRROR_S_MAX`. After `PING_AFTER_S` without a response, the cache is
+        pinged. If it answers the ping, the timeout is lifted, and only the timeouts of `ask` remain. The exception is a
+        cache that has been slow for a long time (`RegistryHealth.hangs`), which keeps the timeout.
         """
         registry = request.repository.registry
         if not may_be_slow(mirror, request):
@@ -196,7 +207,7 @@ class Mirrors:
                 raise
             finally:
                 lifting.cancel()
-                # undoes the increment in `lift_limit`, if the timeout was lifted
+                # `limit.when()` is None if the timeout was lifted. In that case, undo the increment in `lift_limit`.
                 health.slow_requests -= limit.when() is None
 
     async def _ask(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
@@ -207,7 +218,10 @@ class Mirrors:
         return await self._ask_once(mirror, request, ask)
 
     async def _ask_once(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
-        """Ask a mirror anonymously, and with the client's credentials if it requires them and may see them."""
+        """Ask a mirror anonymously first, and again with the client's credentials if it requires them and may see them.
+
+        A token that is already assigned to this mirror is sent at once.
+        """
         if self._logins.place(request.authorization) != mirror.url:
             try:
                 return await ask(mirror, replace(request, authorization=None))

@@ -172,8 +172,8 @@ def text_with_mirror(
         prefixes = sorted({registry, *(prefix for prefix in all_prefixes if prefix.startswith(f"{registry}/"))})
         # If a table such as *.example.com covers the registry, a new table of ours would hide its settings.
         wildcard = next((each for each in all_prefixes if each.startswith("*.") and registry.endswith(each[1:])), None)
-        # Signatures are an obstacle only if the mirror is reached through a path, so a port counts as `unsigned`.
-        unsigned = registry in with_port or not any(f"{name}/".startswith(f"{registry}/") for name in signed)
+        # A registry's signatures are not found if the mirror is reached through a path. With a port they are.
+        signatures_ok = registry in with_port or not any(f"{name}/".startswith(f"{registry}/") for name in signed)
         for prefix in prefixes:
             table = known.get(prefix, {})
             mirror_location = _mirror_location(str(table.get("location") or prefix), mirror, ports)
@@ -181,22 +181,22 @@ def text_with_mirror(
                 skipped[prefix] = f"{overridden[prefix]} overrides it; rename that file so that it sorts earlier"
             elif not table and wildcard is not None:
                 skipped[prefix] = f"{wildcard} covers it; give it a [[registry]] of its own"
-            elif reason := _why_skip(registry, table, mirror_location, mode, unsigned=unsigned):
+            elif reason := _why_skip(registry, table, mirror_location, mode, unsigned=signatures_ok):
                 skipped[prefix] = reason
             else:
-                ours = {"location": mirror_location} | ({"insecure": True} if mirror.startswith("http:") else {})
-                parts.append(_table(prefix, table, ours, mode))
+                entry = {"location": mirror_location} | ({"insecure": True} if mirror.startswith("http:") else {})
+                parts.append(_table(prefix, table, entry, mode))
                 repeated.pop(prefix, None)
     parts += [_table(prefix, table, None, mode) for prefix, table in sorted(repeated.items())]
     return "\n".join(parts), skipped
 
 
 def _merged(documents: Iterable[Table], *, alone: bool) -> tuple[dict[str, Table], dict[str, Table]]:
-    """Return the table that applies to each prefix, and the tables that the drop-in must repeat.
+    """Return the table that applies to each prefix, and the tables that the drop-in must repeat even without a mirror.
 
-    `alone` is true if the main file is podman's only file so far. If that file has two tables with the same prefix,
-    podman uses the first. As soon as any drop-in exists, podman uses the last instead. So our drop-in must repeat the
-    first table to keep it in effect.
+    Normally the last table with a prefix applies, and nothing has to be repeated. But if the main file is podman's only
+    file (`alone`), podman uses the first of two tables with the same prefix. Adding our drop-in would make it use the
+    last, so the drop-in must repeat the first.
     """
     known: dict[str, Table] = {}
     repeated: dict[str, Table] = {}
@@ -210,7 +210,10 @@ def _merged(documents: Iterable[Table], *, alone: bool) -> tuple[dict[str, Table
 
 
 def _why_skip(registry: str, table: Table, mirror_location: str | None, mode: Mode, *, unsigned: bool) -> str:
-    """Why the mirror cannot be added to a table; empty if it can."""
+    """Why the mirror cannot be added to a table; empty if it can.
+
+    `unsigned` is true if the registry's signatures are no obstacle: it has none, or it has a port of its own.
+    """
     if table.get("blocked"):
         return "it is blocked"
     if registry in {"localhost", "127.0.0.1"}:
@@ -244,6 +247,7 @@ def _text(ours: Path, options: RegistriesConf, old: str | None) -> tuple[str, di
     others = [options.file.absolute(), *(file for file in sorted(ours.parent.glob("*.conf")) if file != ours)]
     documents = [(file, _parse(file, text)) for file in others if (text := read(file)) is not None]
     entries = signatures.entries_in(options.file.absolute())
+    # The paths sort in the order in which podman reads the files: the main file, then the drop-ins by name.
     tables, skipped = text_with_mirror(
         [document for file, document in documents if file < ours],
         options.mirror,

@@ -1,12 +1,14 @@
 """Parses the per-registry tables of the settings file, such as `[registries."docker.io"]`.
 
-A table has two kinds of keys. `POLICY_KEYS` declares the rules, such as what is mirrored and who may pull.
-`LOCATION_KEYS` declares the keys that say how to reach the registry, such as its URL and certificates. The parser and
-the JSON schema both use these declarations. A table is named after a registry or a pattern of registries
-(`*.corp.example`, `*`). Only a table for a single registry can have `LOCATION_KEYS`.
+There are two kinds of patterns:
 
-The patterns in `include`, `exclude` and `tag_rules` match repository names. Such a pattern may start with a registry,
-as in `quay.io/team/*`, and then applies only to that registry.
+- A *registry pattern*, such as `*.corp.example` or `*`, names a table that applies to several registries.
+- An *image pattern*, in `include`, `exclude` or `tag_rules`, matches `repository` or `repository:tag`. It may start
+  with a registry, as in `quay.io/team/*`, and then applies only to that registry.
+
+A table has two kinds of keys. `POLICY_KEYS` declares the rules, such as what is mirrored and who may pull.
+`LOCATION_KEYS` declares how to reach the registry, such as its URL and certificates, so a table with a registry pattern
+cannot have those. The parser and the JSON schema both use these declarations.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ _OPENS_FILES: Final = ContextVar("opens_files", default=True)
 
 
 class TableError(ValueError):
-    """A table is invalid. `keys` is the path to the wrong value, and the message says what is allowed there."""
+    """A table is invalid. `keys` is the path to the wrong value.
+
+    The message is not a whole sentence. It says what is allowed there, as in "a list of tables, each with a url".
+    """
 
     def __init__(self, keys: tuple[str, ...], message: str) -> None:
         super().__init__(message)
@@ -82,18 +87,19 @@ def without_files() -> Iterator[None]:
 
 
 def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
-    """Parse the value of `registries` into settings by registry name or pattern. Raises `TableError`.
+    """Parse the value of `registries` into settings by registry name or registry pattern. Raises `TableError`.
 
-    A table inherits the keys that it does not set from the table `*`. It can also inherit its protection from another
-    pattern (`_inherited_protection`).
+    A table inherits the keys that it does not set from the table `*`. Only `authorize` and `unreachable` can also come
+    from another registry pattern (`_inherited_protection`).
     """
     if not isinstance(tables, Mapping):
         raise TableError((), 'tables, such as [registries."docker.io"]')
     values = {name: _read_table((name,), table, {**POLICY_KEYS, **LOCATION_KEYS}) for name, table in tables.items()}
     _check_patterns(values)
     values = _by_name(values)
-    # A registry that is named only in an image pattern gets its own copy of the table that covers it. `_settings` can
-    # then turn that pattern into one for the registry's repositories: `quay.io/team/*` becomes `team/*`.
+    # Give each registry that an image pattern names a table of its own. For example, the table `*` may exclude
+    # `quay.io/team/*`. If `quay.io` has no table, it gets a copy of the one that covers it, in which `_settings`
+    # shortens that pattern to `team/*`.
     for name in _named_in_patterns(values):
         values.setdefault(name, values[find_rule(name, values)])
     shared = values.get("*", {})
@@ -153,6 +159,7 @@ def _check_patterns(tables: Mapping[str, Mapping[str, Any]]) -> None:
 
 
 def _check_image_pattern(keys: tuple[str, ...], table: str, pattern: str) -> None:
+    """Raise `TableError` if an image pattern can match no image. `table` is its table's name, and `keys` its path."""
     registry = _registry_in(pattern) if is_pattern(table) else table
     if not matches_some_image(_repository_pattern(registry, pattern) if registry else pattern):
         allowed = "patterns of the form repository or repository:tag, with the repository in lower case"
@@ -186,9 +193,10 @@ def _by_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any
 
 
 def _named_in_patterns(tables: Mapping[str, Mapping[str, Any]]) -> set[str]:
-    """Return the registries that are named in the image patterns of a pattern's table.
+    """Return the registries that image patterns name, in the tables that have a registry pattern.
 
-    For example, `exclude = ["quay.io/team/*"]` in the table `*` names `quay.io`.
+    For example, `exclude = ["quay.io/team/*"]` in the table `*` names `quay.io`. A registry that no table covers is
+    left out.
     """
     patterns = [
         pattern
@@ -200,7 +208,10 @@ def _named_in_patterns(tables: Mapping[str, Mapping[str, Any]]) -> set[str]:
 
 
 def _repository_pattern(name: str, pattern: str) -> str:
-    """Convert an image pattern to a repository pattern of this registry. Docker Hub's `nginx` is `library/nginx`."""
+    """Return an image pattern in the form in which it is matched against the repositories of the registry `name`.
+
+    That registry's name is removed from its start, and Docker Hub's `nginx` becomes `library/nginx`.
+    """
     if _registry_in(pattern) == name:
         pattern = pattern.partition("/")[2]
     repository = pattern.partition(":")[0]

@@ -42,8 +42,10 @@ READ_AHEAD_BYTES: Final = 1024 * 1024
 connection needs only a part of the total TCP window.
 """
 PARTIAL_RECORD_BYTES: Final = 20 * 1024
-"""How many of a body's remaining bytes may already have been read from the socket, as an incomplete TLS record. A read
-must not wait for those.
+"""The most bytes of a body that may be held in an incomplete TLS record.
+
+Those bytes have left the socket, but the body does not have them yet. A read that waited for the socket to hold all
+remaining bytes would wait in vain, so it waits for this many fewer.
 """
 
 
@@ -219,11 +221,13 @@ class Response:
         return cast("AsyncGenerator[bytes, None]", self.pieces())
 
     async def _read_gathered(self, left: int | None) -> bytes:
-        """Wait until many bytes have arrived, and read them together.
+        """Return the next bytes of the body, of which `left` remain. Raises `UnavailableError`.
 
-        If the length is unknown, read as soon as any arrive. Otherwise the last bytes of the body would be delayed.
+        To save wake-ups, first wait briefly until many bytes are in the socket (`GATHER_BYTES`). If `left` is None,
+        read as soon as any arrive, because waiting would delay the last bytes of the body.
         """
         size_max = READ_AHEAD_BYTES if self.is_read_ahead else GATHER_BYTES
+        # `size` is how many bytes to wait for. `worth_waking` lowers it near the start and the end of the body.
         size = min(left - PARTIAL_RECORD_BYTES, size_max) if left else 0
         if self._wanted and left and not self.is_read_ahead:
             size = min(size, worth_waking(self._wanted - left, left - PARTIAL_RECORD_BYTES))

@@ -49,5 +49,5 @@ class Index(Protocol):
         ...
 
     def member(self, name: str) -> Holder | None:
-        """Return how to reach a member, or None if it is unknown."""
+        """Return how to reach a member, or None if it is unknown, is hidden or has no peer port."""
         ...

@@ -1,20 +1,21 @@
 """Shows a rollout: which node downloads a blob from which, and how far each is.
 
-A member's *part* is its own report of what it is doing with the blob (`messages.Part`). It knows only its own uploaders
-and its *readers*, the members that download from it. So a *survey* collects the parts of this node, the blob's
-coordinators and some holders, and then those of the members that these parts name. The request goes to the peer
-listener, with a MAC as for content:
+A member's *part* is its own report of what it is doing with the blob (`messages.Part`). A part names only the member's
+*uploaders*, from which it downloads, and its *readers*, which download from it. So no single node sees the whole
+rollout. A *survey* first collects the parts of this node, the blob's coordinators and some holders. It then asks the
+members that those parts name, and so on. The request goes to the peer listener, with a MAC as for content:
 
     GET /-/herd?digest=sha256:...&registry=docker.io    the member's part, as JSON
 
-A survey asks each member once, `AT_ONCE` at a time, and stops after `ASKED_MAX` members or `SURVEY_S_MAX`. A node
+A survey asks each member once, `AT_ONCE` at a time, and stops after about `ASKED_MAX` members or `SURVEY_S_MAX`. A node
 starts at most one survey every `SURVEY_INTERVAL_S`, however many clients watch.
 
-`mirror.p2p.peers.quarantine` uses the same request to trace bytes that may be wrong. It needs their *origins*, the
-holders or the registry that first sent them. To learn those, this node asks the *relays*, which here are the members
-that passed the bytes on while they were still downloading them.
+The same request has two other uses:
 
-`mirror.p2p.coordination.layer_order` uses the request to learn the progress of this node's neighbours in a chain.
+- `HerdWatch.relayed` traces bytes that may be wrong, for `mirror.p2p.peers.quarantine`. It finds their *origins*, the
+  holders or the registry that first sent them. To do so it asks the *relays*, which here are the members that passed
+  the bytes on while they were still downloading them.
+- `HerdWatch.part_of` gets the progress of a neighbour in a chain, for `mirror.p2p.coordination.layer_order`.
 """
 
 from __future__ import annotations
@@ -69,7 +70,10 @@ class PeerRequests(Protocol):
     """What a survey needs from the peers."""
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:
-        """Return a member's response to a request for `path`. Raises `UnavailableError`."""
+        """Return a member's response to a request for `path`. Raises `UnavailableError`.
+
+        With `anyway`, the member is asked even if it counts as down.
+        """
         ...
 
 
@@ -85,8 +89,9 @@ class Members(Index, Protocol):
 class Parts:
     """Reports this node's part in a rollout.
 
-    `leaders` returns the leaders that this node knows as a coordinator. `given` returns a blob's origins and relays,
-    from `mirror.p2p.peers.quarantine`.
+    - `journal` has the responses that this node is sending, and `transfers` its downloads.
+    - `leaders` takes a blob's `object_name`, and returns the leaders that this node knows as its coordinator.
+    - `given` returns the origins and relays of the bytes that this node's runtime got (`mirror.p2p.peers.quarantine`).
     """
 
     node: Node
@@ -107,6 +112,7 @@ class Parts:
             givers=tuple(islice(given.givers, NAMES_MAX)),
             relays=tuple(islice(given.relays, NAMES_MAX)),
         )
+        # An unfinished transfer of the blob shows the progress. Its lineage starts with the uploader.
         for transfer in (each for _, each in self.transfers if each.content.descriptor.digest == digest):
             part.size = transfer.size
             if transfer.fetched < transfer.size:
@@ -139,10 +145,12 @@ class HerdWatch:
     async def look(self, registry: str, digest: Digest) -> dict[str, Any]:
         """Survey a blob's rollout, and return it as JSON. A recent survey of the same blob is reused.
 
-        `unasked` counts the listed nodes that the survey's limits left unasked. `nodes` is sorted by name. Each entry
-        has the node's `name` and `zone`, `taking`, `held` and `done` as in `Part`, and these keys:
+        `nodes` is sorted by name, and `unasked` counts its entries that were not asked because the survey reached a
+        limit. An entry has the node's `name` and `zone`, and these keys:
 
-        - `giver`: the node's uploader, or "" for the registry, or if none is known.
+        - `taking`, `done`: whether the node is downloading the blob, and how many bytes it has so far.
+        - `held`: whether it has the whole blob.
+        - `giver`: its uploader, or "" for the registry, or if none is known.
         - `in_pieces`: the members that are sending it pieces.
         - `answers`: false if the node did not answer or was not asked. It is then listed only because another node
           named it as a reader or an uploader, and its progress is unknown.

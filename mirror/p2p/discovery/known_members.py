@@ -56,8 +56,8 @@ class KnownMembers:
     async def note(self, members: Sequence[Member]) -> None:
         """Replace the stored addresses with a random sample of these members, if the stored ones are outdated.
 
-        They are outdated unless enough of them still belong to members: more than half as many as a new sample would
-        have.
+        They are outdated if at most half of a full sample is left. For example, a large cluster has a sample of 16,
+        which is replaced once 8 or fewer of its addresses belong to members.
         """
         addresses = [address for each in members if _is_address(address := _address(each))]
         wanted = min(KEPT_MAX, len(addresses))

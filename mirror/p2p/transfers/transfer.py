@@ -10,19 +10,22 @@ store, because the store wants the whole blob even without a reader.
   this limit.
 - The transfer stops `LINGER_S` after its last reader has left.
 
-The file of a large blob may be a window, which holds only the newest bytes (`mirror.p2p.transfers.spool_window`).
+The file usually has space for the whole blob. Otherwise it is a *window*, which holds only the newest bytes
+(`mirror.p2p.transfers.spool_window`). There are two kinds:
+
+- A plain window *waits for its readers*: the writer pauses so that a slow reader can catch up.
+- A *backed* window need not wait for slow peers. They read older bytes from the runtime's own copy of the blob.
 
 If the file is hashed, its last `HELD_BACK_BYTES` are withheld until the hash has been verified, so that a response with
-a wrong blob never completes. There is one exception: a peer that requests a range within one piece gets it without
-waiting for the hash (`_PieceBody`), so that the last piece spreads like any other. That peer or its runtime verifies
-the whole blob.
+a wrong blob never completes. The exception is a peer that requests a range within one piece (`_PieceBody`). It does not
+wait for the hash, so that the last piece spreads like any other. That peer or its runtime verifies the whole blob.
 
 A failed transfer must not make a pull fail. Its readers get an `UnavailableError` at the offset where it ended, and
-continue from another source (`mirror.core.content.resuming`). What happens to the transfer depends on the failure:
+continue from another source (`mirror.core.content.resuming`).
 
-- If no source was left, the transfer is *paused*. It keeps its bytes until `LINGER_S` after its last reader has left. A
-  client's request in that time resumes the download, with that request's credentials.
-- Any other failure ends the transfer.
+A failure normally ends the transfer. But if the failure is that no source was left, the transfer is *paused*, and keeps
+its bytes until `LINGER_S` after its last reader has left. A client's request in that time resumes the download, with
+that request's credentials.
 """
 
 from __future__ import annotations
@@ -101,13 +104,14 @@ them, and a second download would slow it down further.
 QUEUED_S: Final = 2.5
 """How long a new reader waits for its first byte if the blob arrives in pieces, or the request is an open-ended range.
 
-After this time the response starts without that byte, because a runtime waits only 30 s for the headers. The value must
-exceed `mirror.p2p.transfers.single_flight.PENDING_S`, so that a peer's wait times out first and the peer is told to
-retry.
+After this time the response starts without that byte, because a runtime waits only 30 s for the headers.
+
+The value must exceed `mirror.p2p.transfers.single_flight.PENDING_S`. That timeout then ends a peer's wait first, and
+the peer is told to retry instead of getting a response without bytes.
 """
 VERIFIED_S: Final = 5.0
-"""How long a local client waits for a small blob to arrive completely and be verified. After that the blob is streamed,
-because the runtime would otherwise time out and start again at the registry.
+"""How long a local client waits for a mid-sized blob (`is_hashed_in_transit`) to arrive completely and be verified.
+After that the blob is streamed, because the runtime would otherwise time out and start again at the registry.
 """
 WINDOW_CHUNK_BYTES: Final = 1024 * 1024
 """The maximum size of a chunk from a window that waits for its readers. It is small because the window can free a
@@ -185,13 +189,14 @@ class Transfer:
         self._linger()
 
     async def open(self, request: Request, *, verified: bool) -> Content | None:
-        """Open the requested range, and wait for its first bytes. Return None if the caller should use another source.
+        """Open the requested range, and wait for its first bytes.
 
-        That is the case if the transfer has failed, has dropped the first requested byte, or is too far from that byte.
+        Returns None if the caller should use another source. That is the case if the transfer has failed or is closing,
+        or if the first requested byte has been dropped, is too far ahead, or does not arrive in time.
 
-        `verified` is true for a local client, and false for a peer. For a local client, a small blob opens only when it
-        is complete and its hash is right. If that takes longer than `VERIFIED_S`, the blob is streamed, and only its
-        last `HELD_BACK_BYTES` wait for the hash.
+        `verified` is true for a local client, and false for a peer. For a local client, a mid-sized blob
+        (`is_hashed_in_transit`) opens only when it is complete and its hash is right. If that takes longer than
+        `VERIFIED_S`, the blob is streamed, and only its last `HELD_BACK_BYTES` wait for the hash.
         """
         positions = request.range.resolve(self.size) if request.range else range(self.size)
         content = self.content
@@ -250,10 +255,11 @@ class Transfer:
         return replace(self.content, positions=positions, body=body, source="in_flight", givers=uploaders)
 
     async def _reach_start_in_time(self, position: int, *, is_open_ended: bool) -> None:
-        """Wait for a new reader's first byte. Raises `TimeoutError` as `FIRST_BYTES_S` describes.
+        """Wait for a new reader's first byte. The first case that applies sets the time limit:
 
-        For an open-ended range, or a blob that arrives in pieces, wait at most `QUEUED_S` and then return without an
-        error.
+        - For an open-ended range, or a blob that arrives in pieces, return after `QUEUED_S` even without the byte.
+        - For a reader in the middle of the blob, raise `TimeoutError` after `FIRST_BYTES_S`.
+        - A reader at the start waits without a limit.
         """
         limit_s = QUEUED_S if is_open_ended or self._comes_in_pieces() else FIRST_BYTES_S if position else None
         try:
@@ -374,7 +380,8 @@ class Transfer:
     def unread(self) -> None:
         """Make the metrics count the next request as the first one. Call this if the first one did not read the blob.
 
-        The first request is counted under the blob's real source, and later ones as `in_flight`.
+        A transfer's first request is counted under the blob's real source, such as a peer. Later ones are counted as
+        `in_flight`, because they cause no download.
         """
         self._next_label = self.content.source
 
@@ -499,7 +506,9 @@ class Transfer:
             await self._window.make_room(self.written, length, self.written - self.readable)
 
     def _has_client(self) -> bool:
-        """Whether a local client is reading. In a file with a runtime's copy, those are the readers that gather."""
+        """Whether a local client is reading. This is for a backed window, where just those readers have
+        `gathers` set.
+        """
         return any(isinstance(reader, TransferBody) and reader.gathers for reader in self._readers)
 
     def gather_s(self) -> float:

@@ -4,15 +4,16 @@ When a request to a registry fails, a check finds out whether the registry is do
 The agent probes with a request of its own, and the runtime by pulling a tag that does not exist. A pull's *symptom* is
 the way in which its request failed, such as a timeout.
 
-The runtime counts every probe as a failed pull, so pulls share checks, in two ways:
+The runtime counts each of its probes as a failed pull, so probes should be rare. Pulls therefore share checks:
 
-- A pull can join a check that has just begun, or whose runtime probe is still running.
-- A check that found an outage or a failing token server is reused by later pulls that fail in the same way. The longer
-  the outage has lasted, the longer the reuse: a check that began 40 s into an outage is reused for 40 s. The time is at
-  least `TAG_MOMENT_S` and at most `REUSE_S_MAX`.
+- A pull can usually *join* a check that has just begun, or whose runtime probe is still running.
+- A later pull *reuses* a check that found an outage or a failing token server, if the pull has the same symptom.
 
-A check that found the agent *cut off* (only the runtime reaches the registry) is not reused in the second way. The
-agent would otherwise miss the start of a real outage.
+The longer an outage has lasted, the longer a check is reused. One that began 40 s into the outage is reused for 40 s.
+That time is at least `TAG_MOMENT_S` and at most `REUSE_S_MAX`.
+
+A check that found the agent *cut off* (only the runtime reaches the registry) is not reused. The agent would otherwise
+miss the start of a real outage.
 """
 
 from __future__ import annotations
@@ -68,9 +69,11 @@ class Check:
         age_s = now - self.begun_at
         if symptom == self.symptom and age_s < min(max(self.begun_at - self.since, TAG_MOMENT_S), REUSE_S_MAX):
             return True
-        # The check cannot be reused, so see whether the pull can join it. If the agent's probe has finished, it cannot
-        # in two cases. The registry answered the probe, but the agent may have been cut off since. Or the pull timed
-        # out, and an earlier failure of the probe says nothing about that.
+        # The check cannot be reused, so see whether the pull can join it. A finished probe of the agent is no use in
+        # two cases:
+        #
+        # - The registry answered it. The agent may have been cut off since.
+        # - The pull timed out. A probe that failed earlier says nothing about that timeout.
         if self.agent.done() and (self.agent.result() is None or symptom[0] is Outcome.TIMEOUT):
             return False
         return age_s < TAG_MOMENT_S or not self.runtime.done()

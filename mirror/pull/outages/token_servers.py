@@ -1,18 +1,19 @@
 """Finds the outage behind a 401 or 403: a token server that is down, or a registry that refuses everyone.
 
-A runtime that gets a challenge goes to the token server by itself, and does not come back if that fails. So the agent
-must know whether that server works before it relays the challenge. It *tests* the server by requesting an anonymous
-token.
+A registry usually answers an anonymous request with a *challenge*, a 401 that names its token server. A runtime that
+gets the challenge goes to that server by itself, and does not come back if that fails. The agent could then not serve
+the last known image. So before it relays a challenge, it may *test* the token server by requesting an anonymous token.
 
-Token servers have rate limits, so tests are rationed:
+Token servers have rate limits, so a server normally gets only *routine* tests, a few times a minute (`TEST_INTERVAL_S`,
+`TESTS_BURST`). A *suspect* server is tested at the next challenge, whatever that limit says. A server becomes suspect
+in these cases:
 
-- A server is *suspect* if a challenge was relayed more than `TAG_MOMENT_S` ago and no client has come back with
-  credentials, or if its last test found an outage. A suspect server is tested at the next challenge.
-- Any other server gets only *routine* tests, a few times a minute (`TEST_INTERVAL_S`, `TESTS_BURST`).
+- A challenge was relayed more than `TAG_MOMENT_S` ago, and no client has come back with credentials.
+- Its last test found an outage, or a test in `TokenServers.greet` failed.
 
 By default, any status below 500 shows that the token server works, because many servers refuse or limit anonymous
-clients. With `refused = "keep"` (`kept` in the code), a refusal by the registry or its token server counts as an outage
-too.
+clients. With the registry's rule `refused = "keep"` (`kept` in the code), a refusal by the registry or its token server
+counts as an outage too.
 
 Nothing here applies to a protected registry.
 """
@@ -66,9 +67,10 @@ to fail, as it would without the mirror.
 
 @dataclass(slots=True)
 class _Logins:
-    """What is known about the logins at one registry. All fields are times of the event loop.
+    """What is known about the logins at one registry. All fields are times of the event loop, and infinite until set.
 
-    - `challenged_at`: the oldest challenge that no credentials have followed. It is -inf to force a suspicion.
+    - `challenged_at`: the oldest challenge that no credentials have followed, or inf if there is none. Setting it to
+      -inf makes the token server suspect at once.
     - `worked_at`: the latest successful test, or request with credentials.
     - `failed_at`: the start of the latest failed test.
     - `test_at`: when the next routine test is due. Up to `TESTS_BURST` tests may run ahead of it.
@@ -86,15 +88,15 @@ class _Logins:
         return loop_time() - self.challenged_at > TAG_MOMENT_S
 
     def withholds_basic(self, *, is_fresh: bool) -> bool:
-        """Whether a Basic challenge counts as a refusal, although the client might answer it with a password.
+        """Whether to treat a Basic challenge as a refusal, instead of relaying it to the client.
 
-        A registry that sends a Basic challenge has no token server to test. So the challenge counts as a refusal in
-        only two cases:
+        A Basic challenge asks for a password, so there is no token server to test. It is normally relayed, because the
+        client may have a password. It is withheld in two cases, in which the client probably has none:
 
-        - The pull is a retry of one that was challenged and brought no password. This applies once for each challenge,
-          because this call clears the suspicion.
-        - The tag is fresh, and this node has never seen credentials for the registry. That avoids failing a pull only
-          to learn that the client has no password.
+        - An earlier pull was challenged and brought no password, so this pull is probably its retry. This case applies
+          once for each challenge, because this call clears the suspicion.
+        - The tag is fresh (`FRESH_S`), and this node has never seen credentials for the registry. That avoids failing a
+          pull only to learn that the client has no password.
         """
         is_retry = self.is_suspect and loop_time() - self.challenged_at < RETRY_S_MAX
         if self.is_suspect:
@@ -127,7 +129,10 @@ class TokenServers:
     async def examine(
         self, request: Request, refusal: RefusedError, *, is_known: bool, is_fresh: bool, is_anonymous: bool
     ) -> UnansweredError | None:
-        """Look for an outage behind a refusal. Return an error with the evidence to judge, or None if there is none.
+        """Look for an outage behind a registry's refusal.
+
+        Returns None if nothing points to an outage, so that the refusal stands. Otherwise returns an error with
+        evidence, from which `mirror.pull.outages.verdict` decides whether there is one.
 
         - `is_known` means that the agent could answer in an outage. Only such a pull waits for a test.
         - `is_fresh` means that the registry resolved the tag for some node within `FRESH_S`.
@@ -144,10 +149,12 @@ class TokenServers:
             if kept and is_known and logins.withholds_basic(is_fresh=is_fresh):
                 return self._apply_rule(request, as_unanswered(str(refusal), kept=kept))
         elif (is_known or logins.is_suspect) and self._is_due(registry, challenge, kept=kept):
+            # Wait for the test if its result could help this pull, unless it would only repeat a recent failure.
             if is_known and (logins.is_suspect or not self._fails_agent(registry)):
                 unanswered = await self._test(repository, challenge, kept=kept)
             else:  # test in the background, so that the pull does not wait
                 self._outages.diagnose(("token", registry), lambda: self._test(repository, challenge, kept=False))
+        # The client may now go to the token server. If no client comes back, that server becomes suspect.
         if is_anonymous:
             logins.challenged_at = min(logins.challenged_at, loop_time())
         if is_known and unanswered and unanswered.evidence.last is Outcome.REFUSED:
@@ -157,7 +164,8 @@ class TokenServers:
     async def greet(self, registry: str, authorization: str | None) -> None:
         """Answer `/v2/` for podman and Docker's classic store, which get their token before they name an image.
 
-        While the token server fails, these clients get no challenge. They then go on to request the tag, and `examine`
+        Normally this raises the registry's `RefusedError`, which has the challenge. If a test of the token server
+        fails, it returns instead, as if no login were needed. The client then goes on to request the tag, and `examine`
         decides whether there is an outage.
         """
         try:
@@ -179,10 +187,15 @@ class TokenServers:
             raise
 
     def _is_due(self, registry: str, challenge: Challenge, *, kept: bool) -> bool:
-        """Whether the token server should be tested now. A routine test is charged to the budget of tests."""
+        """Whether the token server should be tested now. A result of True for a routine test uses up one of those
+        tests.
+
+        A test that is already running costs nothing, because the caller shares it.
+        """
         logins, now = self._logins_of(registry), loop_time()
         if logins.is_suspect or self._tests.find(_key(registry, challenge, kept=kept)):
             return True
+        # No test is needed if the server has just worked, and none is allowed if the burst is used up.
         if now - logins.worked_at < TAG_MOMENT_S or logins.test_at - now > (TESTS_BURST - 1) * TEST_INTERVAL_S:
             return False
         logins.test_at = max(logins.test_at, now) + TEST_INTERVAL_S
@@ -225,11 +238,17 @@ class TokenServers:
         return self._tests.send(_key(registry, challenge, kept=kept), request)
 
     def _keeps(self, registry: str, refusal: RefusedError) -> bool:
-        """Whether the rule `refused = "keep"` applies. It does not if a cache only lacks the agent's login."""
+        """Whether the rule `refused = "keep"` applies. It does not if the refusal only means that a cache needs a
+        login.
+        """
         return self._policy().of(registry).refused is Refused.KEEP and not isinstance(refusal, LoginMissingError)
 
     def _apply_rule(self, request: Request, refusal: UnansweredError) -> UnansweredError:
-        """With `refused = "keep"`, report the refusal as an outage. Otherwise suggest that rule in the log at times."""
+        """Return the error for a refused tag that the agent could serve.
+
+        With `refused = "keep"`, the registry is also reported as down. Otherwise the log suggests that rule now and
+        then.
+        """
         registry = request.repository.registry
         if refusal.evidence.kept:
             reason = f"{refusal}, which counts as an outage because of {rule_text(registry)}"
