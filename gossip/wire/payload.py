@@ -3,13 +3,16 @@
 An owner gives each key that it adds a *sequence number*. Lists of these are stored as differences from the previous
 number. A difference is at least 1, so the numbers always ascend. There are three kinds of frame:
 
-- A *delta* (`gossip.state.or_set`) starts with the number of added keys. For each follow its sequence number, the key's
-  length and the key. A `Snapshot` ends there. The other deltas continue with a count and that many sequence numbers:
-  those of the removed keys in an `Interval`, and those of the remaining older keys in a `LiveSet`.
-- The keys of a *part*, which is one message of a state transfer (`gossip.wire.messages.Part`). The frame has their
-  count, then for each its length and the key. A transfer sends each key once, and afterwards refers to it by number.
-- A *piece*, which is the share of one owner's snapshot that a part carries. The frame has the count of its keys, then
-  for each the pair of its sequence number and its number in the transfer.
+    delta             count, count x (sequence number, length, key), [count, count x sequence number]
+    keys of a part    count, count x (length, key)
+    piece             count, count x (sequence number, the key's number in the transfer)
+
+A *delta* (`gossip.state.or_set`) first lists the added keys. A `Snapshot` ends there. The second list has the removed
+keys in an `Interval`, and the older keys that remain in a `LiveSet`.
+
+A *part* is one message of a state transfer (`gossip.wire.messages.Part`), and a *piece* is the share of one owner's
+snapshot that a part carries. Many owners have the same keys, so a transfer sends each key once, and its pieces refer to
+the keys by number.
 """
 
 from __future__ import annotations

@@ -58,6 +58,7 @@ def create_client_listeners(
     settings, counters = agent.settings, agent.metrics.face("client")
     observer = sources.pods.face(sources.journal.face("client", counters))
     push, mirror = sources.push, AllOrNothing(sources.admission, sources.upstream, sources.upstream.condition.is_down)
+    # `mirror` serves real registries, subject to the rules. Pushed images use `sources.pull`, which applies none.
     source, lists = push.for_clients(sources.pull or mirror, mirror, sources.admission)
     loopback = [
         Middleware(LoopbackMiddleware, observer=counters),
@@ -78,6 +79,7 @@ def create_client_listeners(
         prefetching, lambda request: proves_secret(agent, request) or push.may_prefetch(request)
     )
     main_app.routes.extend([*probe_routes(agent.stopping), *command_routes, *shown, Route("/", redirect_to_page)])
+    # On a registry's own port, requests name no registry (`itself`), and `/v2/` is checked at that registry (`greet`).
     apps = {settings.client_port: main_app} | {
         each.port: create(
             [*loopback, *push.guard_token(sources.upstream, each.registry)],

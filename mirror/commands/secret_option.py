@@ -55,7 +55,7 @@ def environment_token() -> str:
 
 
 def make_proof(agent: str, secret_file: Path | None) -> Callable[[str, str], Mapping[str, str]] | None:
-    """Return a function that signs a command with the cluster secret, or None if the user cannot read the secret.
+    """Return a function that signs a command with the cluster secret, or None if no secret is configured or readable.
 
     The function takes a request's method and path, and returns the headers to add. Raises `AgentError` if `secret_file`
     is passed and cannot be used.

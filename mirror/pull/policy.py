@@ -53,7 +53,9 @@ class Authorize(Enum):
     """Which clients get the images that nodes hold."""
 
     OPEN = "open"
-    """All clients, by digest. Also by tag, if the answer is shared or cached, or if the registry is down."""
+    """Any client gets an image by digest. It also gets one by tag whenever the registry is not asked for that pull: if
+    the tag's digest is cached or comes from another node, or if the registry is down.
+    """
     UPSTREAM = "upstream"
     """Clients that the registry authorizes, under the image's own repository only (`mirror.pull.authorization`)."""
 
@@ -174,7 +176,7 @@ class Policy:
         return bool(self.protection)
 
     def opens_unasked(self, registry: str) -> bool:
-        """Whether all clients are served during an outage of a protected registry."""
+        """Whether this node's own rules protect the registry, but serve all clients while it is down."""
         rules = self.of(registry)
         return rules.authorize is Authorize.UPSTREAM and rules.unreachable is Unreachable.OPEN
 

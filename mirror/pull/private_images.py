@@ -8,7 +8,7 @@ A client's credentials do not show that an image is private: public images need 
 credentials, the agent requests the manifest once more without any. This *check* runs in the background, so it never
 delays a pull, and it usually takes three small requests.
 
-Each repository is checked once, unless the check gets no clear answer. A registry's checks stop when one of its
+A repository is checked a second time only if its check got no clear answer. A registry's checks stop when one of its
 repositories is found to be private.
 """
 

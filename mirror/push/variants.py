@@ -91,7 +91,8 @@ def kept_variants(old: Sequence[Variant], new: Sequence[Variant]) -> list[Varian
     platforms stay. For example, loading arm64 onto a tag that has amd64 keeps amd64.
 
     A different manifest for one of the same platforms indicates a new build. Then no old variant stays, because
-    otherwise some nodes would keep running the old build.
+    otherwise some nodes would keep running the old build. None stays either if one of the two images has no platform,
+    like an artifact.
     """
     new_digests, new_platforms = {each.digest for each in new}, {each.platform for each in new} - {""}
     kept = [each for each in old if each.is_present and each.digest not in new_digests]

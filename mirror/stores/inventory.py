@@ -37,11 +37,10 @@ _PLATFORM: Final = re.compile(r"[a-z0-9_./-]{1,20}")
 class Inventory(NamedTuple):
     """What a store has of an image.
 
-    - `platforms` has names such as `linux/amd64`. It is empty if the image runs anywhere, or on too many to list. For
-      an image index, it has the platforms whose images are complete. If none is, it has those whose manifests are in
-      the store, or else all that the index lists.
-    - `complete` tells whether the store has the image's config and every layer without external `urls`. It is false
-      if the manifest cannot be read.
+    - `platforms` has names such as `linux/amd64`. It is empty if the image runs anywhere, runs on too many platforms to
+      list, or cannot be read.
+    - `complete` says whether the store has the image's config and every layer without external `urls`. It is false if
+      the manifest cannot be read.
     - `parts` are the objects that the image refers to. If one is added or removed, the inventory is out of date.
     """
 
@@ -53,8 +52,12 @@ class Inventory(NamedTuple):
 def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory:
     """Read the manifests of the image `root`, and check which of its objects exist. Blocks.
 
-    `file_of` returns the path of an object. An image index counts as complete if its image for this machine's platform
-    is complete. If the store has no manifest for this platform, a complete image for any platform is enough.
+    `file_of` returns the path of an object. An image index lists an image for each platform, so two more rules apply:
+
+    - The index is complete if its image for this machine's platform is. If the store has no manifest for this platform,
+      a complete image for any platform is enough.
+    - Its platforms are those with a complete image. If there is none, they are those whose manifests are in the store.
+      If there is none of those either, they are all that the index lists.
 
     Raises `OSError` only if the process temporarily lacks resources, such as file descriptors or memory.
     """
@@ -97,6 +100,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
     complete = [each for each in present if has_all(images[each.digest])]
     return Inventory(
         _names(map(_platform, complete or present or entries)),
+        # This machine's platform decides, or any platform if the store has no manifest for it.
         any(has_all(images[each.digest]) for each in best_first(present)[:1] or present),
         frozenset(each.digest for some in (entries, *images.values()) for each in some),
     )

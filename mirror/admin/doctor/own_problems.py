@@ -75,6 +75,7 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     # refusals are reported from `refused` below.
     current = {**agent, "refused_connections": 0, "refused_peers": 0, "dropped_messages": {}}
     runtime = Runtime(Path(agent["containerd_socket"]))
+    # The checks below need only the agent's report. The other facts would take I/O, and are left empty.
     facts = NodeFacts("", current, "", foreign=False, runtime=runtime, config=None, config_error="", certs_dir=Path(),
                   hosts=None, probe=Probe(None))  # fmt: skip
     yield from check_switches(agent["mirroring"])

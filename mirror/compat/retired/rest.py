@@ -15,5 +15,6 @@ async def open_rest(source: Source, request: Request) -> Content:
     content = await source.open(request.behind_pieces())
     if request.gaps is None or not content.positions:
         return content
+    # `only_reader` would allow a relay, which keeps no copy. This blob already has a file, which the rest must fill.
     content.only_reader = False
     return resuming(source, request, content, request.range.first if request.range else 0)

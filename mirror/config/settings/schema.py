@@ -61,6 +61,7 @@ def _described(setting: Field[Any]) -> dict[str, Any]:
 
 
 def _kind(setting: Field[Any]) -> Mapping[str, Any]:
+    """The part of a setting's schema that says which values are valid."""
     parse = setting.metadata["parse"]
     if setting.name == "registries":
         return {"type": "object", "additionalProperties": _table()}
@@ -74,6 +75,7 @@ def _kind(setting: Field[Any]) -> Mapping[str, Any]:
 
 
 def _table() -> dict[str, Any]:
+    """The schema of one registry's table, `[registries."<name>"]`."""
     keys = {**POLICY_KEYS, **LOCATION_KEYS}
     return {
         "type": "object",

@@ -74,7 +74,8 @@ class AdvertisedKeys:
         changed, self._changed = self._changed, {}
         if not changed:
             return [], []
-        # Below the limit, no key is left out now, and none will be even if every change adds one.
+        # The usual case: the advertised keys stay below the limit even if every change adds one. So none is left out,
+        # and priorities do not matter.
         if self._published and len(self._published) + len(changed) < self._elements_max:
             return self._incremental_changes(changed)
         previous, self._published = self._published, {}

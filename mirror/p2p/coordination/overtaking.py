@@ -199,13 +199,17 @@ class Overtaking:
         self._is_left_to_runtime = False
 
     def watch(self, content: Content) -> Content:
-        """Return `content`. If it streams the rest of a blob from a peer, also have its rates reported to `compare`."""
+        """Return `content`, and have its rates reported to `compare` if the download can be moved.
+
+        It can be moved if it streams from a peer up to the blob's end, and is not going to continue in pieces.
+        """
         self._content, self._size = None, content.descriptor.size or 0
         is_rest = bool(content.positions) and content.positions is not None and content.positions.stop == self._size
+        # If the peer is still downloading the blob itself, a request that accepts pieces may switch to them.
         may_become_pieces = self._request.gaps is not None and content.source != "peer"
         if content.stream is None or not is_rest or may_become_pieces:
             return content
-        self._content = replace(content)
+        self._content = replace(content)  # a copy, which keeps the `successor` that is replaced below
         self._received, self._compared_rate = (0, -inf), inf
         content.successor = self._successor
         if isinstance(content.stream, PeerBody):
@@ -231,7 +235,8 @@ class Overtaking:
         node_rate = self._measure_node_rate(now)
         is_due = now >= self._compare_at or rate < self._compared_rate / 2
         is_short_of_cpu = routes.pace.cpu.is_short
-        # Compare only if this agent's CPU or the peer may be the bottleneck. No other source helps a slow runtime.
+        # Compare if this agent is short of CPU, or if the peer may be the bottleneck. The peer is not blamed if the
+        # download recently waited for this node's runtime, because no other source helps a slow runtime.
         if not (
             is_due and (is_short_of_cpu or (waits_for_peer and now - routes.waited_at(self._request) >= KEPT_UP_S))
         ):
@@ -317,6 +322,7 @@ class Overtaking:
         async def sample_there(request: Request) -> Content:
             nonlocal peers
             sample = await open_there(request)
+            # If the download moves, it should move to the peer that sent the sample.
             peers = [peer for peer in peers if peer.target.name == sample.holder] or peers
             return sample
 
@@ -340,8 +346,8 @@ class Overtaking:
         """
         routes, claims = self._routes, self._routes.claims
         claim = Claim(Scope.CLUSTER, self._name, download.position, known=True, slow=download.content.holder)
-        # A trial claim asks only for permission to sample. A coordinator of 0.4.0 does not limit samples and answers
-        # `Wait`, so that answer counts as permission too.
+        # A trial claim asks only for permission to sample, which a plain `Lead()` grants. A coordinator of 0.4.0 does
+        # not limit samples and answers `Wait`, so that answer counts as permission too.
         match await claims.claim(replace(claim, trial=True)):
             case Follow(leader):
                 await self._try_peers([*filter(None, [routes.index.member(leader)])], download)
@@ -350,8 +356,10 @@ class Overtaking:
                 return
         if not await self._is_registry_faster(download, factor) or download.has_recovered():
             return
+        # The claim may take the lease from a slow leader that has not reached `slow_below`.
         claim = replace(claim, slow_below=download.position + int(self._size * FETCHED_TWICE_SHARE_MAX))
-        # Leave a slow leader only if this node got its lease. Leave a slow holder anyway: a new plan finds the leader.
+        # Now claim the lease. Without it, stay with an uploader that leads. But leave an uploader that has the whole
+        # rest anyway, because a new plan then finds the leader.
         if await claims.claim(claim) != Lead() and not has_all:
             return
         if claims.roster().zoned:
@@ -426,8 +434,8 @@ class Overtaking:
             raise NoSourceLeftError(REASON)
         faster, self._faster = self._faster, None
         if faster is None:
-            other = self._content and self._content.successor
-            return await other(position) if other else None
+            original = self._content and self._content.successor
+            return await original(position) if original else None
         rest = None
         with suppress(SourceError, OSError):
             part = ByteRange.starting_at(position)

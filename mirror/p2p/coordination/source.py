@@ -1,7 +1,7 @@
 """The source that downloads a blob together with the other nodes that want it.
 
-A `Plan` decides where the bytes come from, and this module carries out its actions. It also connects the download to
-two other rules:
+A `Plan` is a state machine without I/O that decides where a blob's bytes come from. This module carries out its
+actions, such as asking a coordinator or opening the blob at a peer. It also connects the download to two other rules:
 
 - `overtaking` replaces a slow peer with a faster source.
 - `direct_download` *leaves a blob to the runtime* if the agent is short of CPU. The agent stops serving the blob, and
@@ -154,11 +154,12 @@ class Herd:
         return await self._alone.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        """Open the whole object, or its rest from an offset, through a plan.
+        """Open an object. For the whole object, or its rest from an offset, a plan picks the source.
 
-        Any other range needs no lease, and comes from a holder or the registry. Holders that are known to be much
-        slower than the registry are skipped for up to `AVOIDING_S`. Raises `NotFoundError` for a blob that is left to
-        the runtime.
+        Any other range needs no lease, and comes from a holder or the registry.
+
+        If some holders are known to be much slower than the registry, a first plan leaves them out. If that plan fails
+        or takes `AVOIDING_S`, a second one may use them. Raises `NotFoundError` for a blob that is left to the runtime.
         """
         self._direct.check(request)
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
@@ -185,8 +186,9 @@ class Herd:
         return overtaking.watch(await holders.open(request))
 
     def _slow_holders(self, request: Request) -> set[str]:
-        """The holders to avoid: they were recently too slow, the registry is much faster, and it has no rate
-        limit now.
+        """The holders to avoid, because they were recently much slower than the registry.
+
+        The set is empty while the registry's rate limit keeps this node from asking it.
         """
         registry, size, now = request.repository.registry, request.size or 0, _now()
         if not self._rates.has_slow_peers(now) or self._rate_limits.left_s(request) > 0:
@@ -214,8 +216,8 @@ class Herd:
             self._claims.closed_s,
             self._out_of_reach,
             partial(self._rate_limits.left_s, request),
-            lambda: max(offset, request.gaps.come) if request.gaps else offset,
-            partial(_gets_pieces, request.gaps, request.gaps.pieces.here) if request.gaps else bool,
+            lambda: max(offset, request.gaps.come) if request.gaps else offset,  # `have`
+            partial(_gets_pieces, request.gaps, request.gaps.pieces.here) if request.gaps else bool,  # bool() is False
         )
         blob_plan = Plan(wanted, view, asyncio.get_running_loop().time(), self._rng, self._timing)
         overtaking = Overtaking(request, self._routes)
@@ -235,9 +237,9 @@ class Herd:
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
         if blob_plan.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
-            # The bytes come from the registry, and a peer may take over later (`successor`). A download that resumed at
-            # an offset does not switch to a rival, which may lack those bytes, unless the blob comes in pieces or is
-            # large.
+            # The bytes come from the registry, and a peer may take over later (`successor`). That peer can be a rival
+            # if this download starts at the first byte, comes in pieces or is large. Otherwise it resumes at an offset
+            # that a rival may not have reached.
             follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
             content.successor = partial(_switch, driver, overtaking, content.positions.stop, follows_rival)
         else:
@@ -254,6 +256,7 @@ class Herd:
             overtaking.unshare()
             release()
 
+        # Tie the leases to the response, so that they end with it.
         led(content, list(driver.leases.values()), start, hands_over=wanted.is_public, measured=measured)
         content.unshared = partial(unshared, content.unshared)
         return content
@@ -293,7 +296,11 @@ class Unshared:
 
 
 class _Driver:
-    """Carries out the actions of one plan, and feeds their results back to it as events."""
+    """Carries out the actions of one plan, and feeds their results back to it as events.
+
+    `name` is the blob's name at the coordinators. `have` returns how many bytes this node has from the blob's start.
+    `leases` are the leases that this node holds for the blob.
+    """
 
     def __init__(
         self,
@@ -326,7 +333,7 @@ class _Driver:
         self._claims = claims
         self._rate_limits = rate_limits
         self._opened: Content | None = None
-        self._rest: range | None = None  # what a peer has to serve in place of the registry
+        self._rest: range | None = None  # set by `successor`: the bytes that a peer must send to replace the registry
         self._progress_at = float("-inf")
 
     async def run(self, event: plan.Event) -> Content | None:
@@ -363,7 +370,10 @@ class _Driver:
         return rest
 
     async def _check_cpu(self, position: int, stop: int, now: float) -> None:
-        """Raise `NoSourceLeftError` if the runtime is to download the rest itself."""
+        """If this agent is short of CPU, try to leave the rest to the runtime. Raises `NoSourceLeftError` if it did.
+
+        A node that holds a lease needs the coordinators' permission, because other nodes may follow it.
+        """
         checked_at, checked_position = self._checked = self._checked or (now, position)
         if now - checked_at >= CPU_CHECK_S and self._pace.cpu.is_short and position > checked_position:
             self._checked = now, position
@@ -377,7 +387,10 @@ class _Driver:
             raise NoSourceLeftError(direct_download.REASON)
 
     def _check_overload(self) -> None:
-        """Raise `NotFoundError` if this agent is overloaded, and leaves the blob to the runtime (`OVERLOADED_S`)."""
+        """Before the registry is asked, leave the blob to the runtime if this agent is overloaded (`OVERLOADED_S`).
+
+        Raises `NotFoundError` if it did.
+        """
         is_late = self._plan.state is State.FALLBACK and not self.leases and _now() - self._began_at >= OVERLOADED_S
         if is_late and self._pace.is_overloaded() and self._direct.is_possible(self._request):
             self._direct.leave(self._request)
@@ -440,12 +453,15 @@ class _Driver:
         return plan.PeersAnswered(search, content.holder)
 
     async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
-        size, crowd = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
-        # A `patient` claim waits longer for a late coordinator, because giving up means an extra copy from the
-        # registry. That is worth it for a large blob. In a large zone (`crowd`) every node would take a copy, so it is
+        size, in_large_zone = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
+        # A `patient` claim waits longer for a late coordinator, because giving up costs an extra copy from the
+        # registry. That is worth it for a large blob. In a large zone every node would take such a copy, so there it is
         # worth it for all but small blobs.
-        is_costly = crowd if size is None else size > (SMALL_BYTES_MAX if crowd else VERIFY_FIRST_BYTES_MAX)
+        is_costly = (
+            in_large_zone if size is None else size > (SMALL_BYTES_MAX if in_large_zone else VERIFY_FIRST_BYTES_MAX)
+        )
         patient = self._plan.state is State.CLAIMING and is_costly
+        # Tell the coordinator if a CPU limit would slow this node's download of a large blob (`mirror.core.cpu`).
         is_limited = self._pace.cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN
         try:
             async with asyncio.timeout(ask.timeout_s):

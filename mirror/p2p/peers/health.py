@@ -11,9 +11,9 @@
 `mirror.p2p.coordination.claims` reports on coordinators. A peer *trickles* if it responds but sends very few bytes.
 
 A low rate alone does not show that a peer is slow: a whole rollout may wait for its registry, or share a slow network.
-So in a rollout the downloader asks the uploader. The uploader is too slow only if it has many bytes that it has not
-sent yet, and the last downloads of either node were much faster. If there is no rate to compare with, or the uploader
-does not answer, the fixed minimum `Timing.floor_bytes_s` applies.
+So in a rollout the downloader reports its rate to the uploader, which decides (`Health.too_slow`). It calls itself too
+slow if it has many bytes that it has not sent yet, and recent downloads of either node were much faster. If there is no
+rate to compare with, or the uploader does not answer, the fixed minimum `Timing.floor_bytes_s` applies.
 
 An agent that gets little CPU reads responses late, and the other nodes of a busy pool are usually just as late. So the
 deadlines for responses and probes grow with the recent lag of this agent's own event loop. The extra time is the
@@ -72,8 +72,8 @@ class Timing:
     hedge_s_max: float = 1.0
     """The longest wait before a second peer is asked too. With a higher value, a hung peer delays each pull more."""
     hops_s: float = 1.5
-    """The time limit for a search among peers once one of them had no free slot or no bytes yet. After this time
-    another node may be the leader, so the coordinator should be asked again.
+    """The time limit for a *search* (asking one peer after another for a blob), once a peer had no free slot or no
+    bytes yet. After this time another node may be the leader, so the coordinator should be asked again.
     """
     hops_s_max: float = 10.0
     """The time limit for any other search among peers."""
@@ -148,10 +148,10 @@ class Timing:
     steady_factor: float = 3.0
     """A rate is steady enough to compare if two measurements in a row differ by less than this factor."""
     fair_s: float = 5.0
-    """How long an uploader keeps accepting new downloaders, despite complaints, after it served one fast enough.
+    """How long an uploader does not mark itself as slow after it served some downloader fast enough.
 
-    A downloader that complains in this time probably has a bad route or a saturated link, so only that downloader
-    leaves. Each downloader reports its rate at least twice in this time.
+    A downloader that reports a low rate in this time probably has a bad route or a saturated link. That downloader
+    leaves, and the uploader keeps accepting others. Each downloader reports its rate at least twice in this time.
     """
 
     answer_s: float = 0.5
@@ -170,7 +170,7 @@ class Timing:
     """The interval at which an unresponsive coordinator is checked for recovery."""
 
     avoid_s: float = 10.0
-    """How long a peer counts as slow after a failed download, and this node after it proved to be a slow uploader."""
+    """How long a peer counts as slow after a failed download. Also how long `Health.is_slow_itself` stays true."""
     avoid_corrupt_s: float = 300.0
     """How long a peer counts as slow after a download with wrong bytes."""
     forget_s: float = 60.0
@@ -248,6 +248,8 @@ class Health:
         self._needed_until: dict[str, float] = {}
         self._probed_at: dict[tuple[str, int], float] = {}  # by name and size
         self._down_in_a_row = 0
+        # When evidence was last dropped, when a downloader was last served fast enough, and until when this node
+        # counts as a slow uploader.
         self._swept_at = self._fair_at = self._slow_until = NEVER
         self.pace = 0.0
         """The moving average of this node's download rates in rollouts, in bytes per second. It starts at 0."""
@@ -306,7 +308,7 @@ class Health:
         `counts` is False for a probe that immediately repeats another. Its failure does not count towards `stays_down`.
         """
         before = self._down.get(name)
-        self._down_in_a_row += before is None
+        self._down_in_a_row += before is None  # a peer that is already down is not counted again
         self._go_down(name, reason, began_at, trickles=False, failures=int(counts or before is None))
 
     def probe_trickled(self, name: str, reason: str, began_at: float, now: float) -> None:
@@ -376,10 +378,14 @@ class Health:
     # Downloads.
 
     def progressed(self, download: Download, came: int, now: float) -> Probe | None:
-        """Record that `came` bytes have arrived in total. Return the probe to send if the download trickles or stalls.
+        """Record that `came` bytes have arrived in total. Return the probe to send, or None as long as all is well.
 
-        A download trickles if it has less than a `Probe.COMPARE` sample at the first check. It stalls if no bytes
-        arrive for `Timing.stall_s`. The caller sends the probe only if the peer has the whole blob.
+        - `Probe.COMPARE`: the download trickles, which means that it has fewer bytes than that sample at its first
+          check. A peer that was recently `needed` is exempt.
+        - `Probe.SAMPLE`: the download stalls, which means that no bytes arrived for `Timing.stall_s` plus the
+          allowance.
+
+        The caller sends the probe only if the peer has the whole blob.
         """
         is_first = download.moved_at == NEVER
         if is_first or came != download.came:
@@ -394,27 +400,31 @@ class Health:
     def rate(self, download: Download, now: float, *, reader_is_slow: bool, can_ask: bool) -> float | None:
         """Return the download's rate once every `Timing.rate_s`, and None in between.
 
-        The result is also None if the reader was slow or this agent lags, because the rate then says nothing about the
-        peer. But if nothing arrived and the uploader can be asked (`can_ask`), even a lagging agent returns the rate,
-        so that it leaves an uploader that neither sends nor answers.
+        A rate that says nothing about the peer is dropped, and the result is None too. That happens in two cases:
+
+        - This node's reader was slow during the measurement.
+        - This agent lags. But a rate of 0 is still returned if the uploader can be asked about it (`can_ask`), so that
+          even a lagging agent leaves an uploader that neither sends nor answers.
         """
         download.reader_was_slow |= reader_is_slow
         if download.rate_since is None or now - download.rate_since < self.timing.rate_s:
             return None
-        rate, counts = (download.came - download.rate_from) / (now - download.rate_since), not download.reader_was_slow
+        rate, usable = (download.came - download.rate_from) / (now - download.rate_since), not download.reader_was_slow
         download.rate_since, download.rate_from, download.reader_was_slow = now, download.came, False
         if self.is_lagging(now) and (rate or not can_ask):
-            download.slow_rates, counts = 0, False
-        return rate if counts else None
+            download.slow_rates, usable = 0, False
+        return rate if usable else None
 
     def measured(self, rate: float) -> None:
         """Add the rate of a download in a rollout to the average `pace`."""
         self.pace = (self.pace + rate) / 2 if self.pace else rate
 
     def should_leave(self, download: Download, rate: float, says_slow: bool | None, now: float) -> bool:
-        """Record a measured rate, and return whether to end the download.
+        """Record a measured rate. Return whether to end the download, because too many rates in a row were too low.
 
-        `says_slow` is the result of the uploader's own `too_slow`, or None if it was not asked or did not answer.
+        Usually the uploader judges the rate: `says_slow` is the result of its `too_slow`. A True does not count while
+        this agent lags. If the uploader was not asked or did not answer, `says_slow` is None, and a rate below
+        `Timing.floor_bytes_s` is too low.
         """
         is_slow = rate < self.timing.floor_bytes_s if says_slow is None else says_slow and not self.is_lagging(now)
         download.slow_rates = download.slow_rates + 1 if is_slow else 0
@@ -437,7 +447,8 @@ class Health:
     def too_slow(self, ahead: float, rate: float, their_pace: float, now: float) -> bool:
         """Return whether a downloader should leave this node for another source.
 
-        `rate` is the download's rate, and `their_pace` the downloader's `pace`. `ahead` is the number of bytes that
+        It should if its `rate` is too low and this node is the bottleneck (`holds_back`). The rate is compared with
+        this node's `pace` or the downloader's (`their_pace`), whichever is higher. `ahead` is the number of bytes that
         this node has and the downloader has not received.
 
         If the result is True and no downloader was served fast enough within `Timing.fair_s`, this node also marks

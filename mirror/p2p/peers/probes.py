@@ -83,10 +83,9 @@ class Paths:
         self._fetch_sample = fetch_sample
         self._members = members
         self._paths: dict[str, _Path] = {}
-        # The waits for peers' responses, the waits for coordinators, and the recent response times.
-        self._requests = Waits(self.health.reason)
-        self._questions = Waits(self.health.reason)
-        self._answers = HedgeDelay()
+        self._requests = Waits(self.health.reason)  # the waits for peers' responses
+        self._questions = Waits(self.health.reason)  # the waits for coordinators
+        self._answers = HedgeDelay()  # the recent response times
 
     async def aclose(self) -> None:
         """Stop probing."""
@@ -122,14 +121,14 @@ class Paths:
         return self.health.down_s(name, _now())
 
     def is_dead(self, name: str) -> bool:
-        """Whether a peer failed more than one probe."""
+        """Whether a peer is down and has failed more than one probe."""
         return self.health.stays_down(name)
 
     def connected(self, name: str, took_s: float) -> None:
         """Record how long a new connection to a peer took. If round trips are slow, a running probe gets more time."""
         path = self._paths.get(name)
         if path is not None and path.deadline is not None:
-            deadline, path.deadline = path.deadline, None
+            deadline, path.deadline = path.deadline, None  # each probe is extended only once
             deadline.change(deadline.seconds + min(self._timing.round_trips * took_s, self._timing.round_trips_s_max))
 
     def knock(self, names: Iterable[str]) -> None:
@@ -137,7 +136,11 @@ class Paths:
         self.look(names, Probe.CONNECT)
 
     def look(self, names: Iterable[str], size: int = Probe.SAMPLE) -> None:
-        """Probe these peers in the background, except those that are being probed or just were."""
+        """Probe these peers in the background, unless they just were. `size` is the kind of `Probe`.
+
+        A peer that is already being probed gets no second probe at the same time, but its next one has at least this
+        size.
+        """
         for name in names:
             is_due = self.health.start_probe(name, size, _now())
             if path := self._paths.get(name):
@@ -175,7 +178,11 @@ class Paths:
         return DownloadWatch(name, answer, self.health, partial(self._doubt, name) if complete else None)
 
     async def reopen(self, names: Iterable[str]) -> bool:
-        """Probe these peers early, for a request that has no other source. Returns whether one of them is not down."""
+        """For a request that has no other source: return whether one of these peers can be asked after all.
+
+        A peer that is down only for being slow is accepted at once. The others that are down are probed early, unless
+        they just were.
+        """
         names, now = list(names), _now()
         for name in names:
             self.health.needed(name, now)
@@ -197,7 +204,10 @@ class Paths:
             path.cuts.append(cut)
 
     async def _watch(self, path: _Path) -> None:
-        """Probe a peer until it passes. While the peer is down, the pauses between the probes double, up to a limit."""
+        """Probe a peer until it passes, which is usually at the first try.
+
+        While the peer is down, the pauses between the probes double, up to a limit.
+        """
         name, timing, health = path.name, self._timing, self.health
         pause_s, probed_size = timing.reprobe_s_min, -1
         try:
@@ -206,9 +216,8 @@ class Paths:
                 within_s = None if probed_size == Probe.COMPARE else timing.probe_factor * self.late_s
                 await self._probe(path, probed_size, within_s, self.late_s)
             failed_at = _now()
-            # If the probe took a while to fail, the peer may only be busy, so try again at once with a new timeout.
-            # When a rollout starts, links are full and nodes are busy. While such a peer counts as down, this node may
-            # take an extra copy from the registry.
+            # A probe that failed slowly may only mean that the peer is busy, as is usual when a rollout starts. Try
+            # again at once, because this node may take an extra copy from the registry while the peer counts as down.
             if health.reason(name) and not health.trickles(name) and failed_at - path.probed_at > timing.late_s_min / 2:
                 await self._probe(path, path.size, timing.reprobe_s_min, counts=False)
             while health.reason(name):
@@ -216,7 +225,7 @@ class Paths:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(failed_at + pause_s):
                         await path.recovered.wait()
-                        continue
+                        continue  # woken before the pause ended, so no probe is due
                 await self._probe(path, path.size, timing.probe_s_max)
                 failed_at, pause_s = _now(), min(2 * pause_s, timing.reprobe_s_max)
         finally:
@@ -234,11 +243,12 @@ class Paths:
     async def _run_probe(
         self, path: _Path, size: int, within_s: float | None, connect_s: float, *, counts: bool
     ) -> None:
-        """Run one probe, and record its result in `health`.
+        """Run one probe, and record its result in `health`. It has up to two steps:
 
-        It downloads a sample of at most `Probe.SAMPLE` bytes within `within_s`, or skips that step if `within_s` is
-        None. If `size` is `Probe.COMPARE`, it then compares the peer's speed with another's. `connect_s` is the timeout
-        for connecting. `counts` says whether a failure counts towards `is_dead`.
+        1. Unless `within_s` is None, download `size` bytes, but at most `Probe.SAMPLE`, within that time.
+        2. If `size` is `Probe.COMPARE`, compare the peer's speed with another peer's.
+
+        `connect_s` is the timeout for connecting. `counts` says whether a failure counts towards `is_dead`.
         """
         name, health = path.name, self.health
         began = path.probed_at = _now()
