@@ -2,8 +2,11 @@
 
 Each live member has a hash of its name, its incarnation and status, and the version of its set. The members are divided
 into 256 *buckets* by name. A bucket's hash is the XOR of its members' hashes, and the *fingerprint* is the XOR of all
-buckets. Updating the tree costs time only for the members that changed. Two replicas find their differences with a
-fingerprint of 16 bytes, 2 KB of bucket hashes, and about 60 bytes for each member in a bucket that differs.
+buckets. Updating the tree costs time only for the members that changed.
+
+Two replicas first compare their fingerprints (16 bytes), and then their bucket hashes (2 KB). For the buckets that
+differ, one replica lists its members in a `Versions` message (about 60 bytes each). `difference` compares that list
+with the other replica's state.
 
 Members that are DOWN or LEFT have no hash and their sets are not compared, because replicas forget them at different
 times. A replica that still lists such a member as live is sent the newer record, as long as that record is still
@@ -172,8 +175,8 @@ def difference(
     `accuser` returns the member that first suspected a given member. The result has three items:
 
     1. The records that the other replica lacks.
-    2. The other replica's version of each set of which this replica has a newer version.
-    3. Whether the other replica has a record or a set version that this replica lacks.
+    2. The sets in which the other replica is behind, each with the version that it has.
+    3. Whether this replica is behind in any record or set.
     """
     newer_records: list[Claim] = []
     their_outdated: list[Standing] = []

@@ -5,8 +5,8 @@ that this replica cannot apply. A gap is closed as follows:
 
 - The missing delta is usually in transit, so the first pull is delayed briefly.
 - The first pull goes to the member that revealed the gap, because that member has the data. Retries go to the owner.
-- If a member replies `Busy`, the next member that revealed the gap is asked. A large set thus spreads through the
-  replicas that already have it.
+- A member that already serves too many others replies `Busy`. Another member that revealed the gap is then asked, so a
+  large set spreads through the replicas that already have it.
 - After `PULLS_MAX` pulls the gap is left to anti-entropy. A `Busy` restarts the count.
 
 Deltas that arrive out of order are not buffered, because the response to the pull contains them again. Pulling is as
@@ -78,18 +78,19 @@ class Gaps:
 
         If `whole` is true, a snapshot is pulled instead of a delta.
         """
-        want = self._gaps.get(owner)
-        if want is None:
+        gap = self._gaps.get(owner)
+        if gap is None:
             self._gaps[owner] = _Gap(epoch, version, source, now + self.delay_s(), now, whole)
             return
-        want.whole |= whole
-        if (epoch, version) >= (want.epoch, want.version):
-            want.epoch, want.version = epoch, version
-            if source not in (want.source, want.asked) and len(want.others) < OTHERS_MAX:
-                want.others[source] = None
-            # After a `Busy`, try the member that has just revealed the gap, instead of waiting for the retry.
-            if want.pulls and not want.asked:
-                self._ask_another(want, now)
+        gap.whole |= whole
+        if (epoch, version) >= (gap.epoch, gap.version):
+            gap.epoch, gap.version = epoch, version
+            if source not in (gap.source, gap.asked) and len(gap.others) < OTHERS_MAX:
+                gap.others[source] = None
+            # The last pull got a `Busy`, and no other member was left to ask. Ask `source` soon, instead of waiting for
+            # the retry.
+            if gap.pulls and not gap.asked:
+                self._ask_another(gap, now)
 
     def refused(self, by: str, now: float) -> None:
         """Handle a `Busy`, with which the member `by` declines a pull because it already serves too many others.
@@ -97,12 +98,12 @@ class Gaps:
         Each gap that was pulled from `by` goes to another member that revealed it, or else to the owner at the next
         retry.
         """
-        for want in self._gaps.values():
-            if want.asked == by:
+        for gap in self._gaps.values():
+            if gap.asked == by:
                 # Restart the count at 1 rather than 0, so that the retry goes to the owner and not to the busy member
                 # again.
-                want.asked, want.pulls = "", 1
-                self._ask_another(want, now)
+                gap.asked, gap.pulls = "", 1
+                self._ask_another(gap, now)
 
     def forget(self, owner: str) -> None:
         """Drop the gap in an owner's set."""
@@ -121,26 +122,26 @@ class Gaps:
         transfer runs at a time, and the running one may contain those sets.
         """
         asked: dict[str, list[Standing]] = {}
-        for owner, want in list(self._gaps.items()):
-            if want.due > now:
+        for owner, gap in list(self._gaps.items()):
+            if gap.due > now:
                 continue
             epoch, version = held.at(owner)
-            if (epoch, version) >= (want.epoch, want.version) or want.pulls == PULLS_MAX:
+            if (epoch, version) >= (gap.epoch, gap.version) or gap.pulls == PULLS_MAX:
                 del self._gaps[owner]
                 continue
-            if receiving and (want.whole or epoch != want.epoch):
-                want.due = now + WHOLE_RETRY_S
+            if receiving and (gap.whole or epoch != gap.epoch):
+                gap.due = now + WHOLE_RETRY_S
                 continue
-            source = want.source if want.pulls == 0 and want.source in members else owner
-            want.pulls += 1
-            want.asked = source
-            want.due = now + PULL_RETRY_S
-            asked.setdefault(source, []).append((owner, epoch, 0 if want.whole else version))
+            source = gap.source if gap.pulls == 0 and gap.source in members else owner
+            gap.pulls += 1
+            gap.asked = source
+            gap.due = now + PULL_RETRY_S
+            asked.setdefault(source, []).append((owner, epoch, 0 if gap.whole else version))
         return asked
 
     def behind(self, now: float) -> tuple[int, float]:
         """Return the number of sets with a gap, and the age of the oldest gap in seconds."""
-        return len(self._gaps), max((now - want.since for want in self._gaps.values()), default=0.0)
+        return len(self._gaps), max((now - gap.since for gap in self._gaps.values()), default=0.0)
 
     def delay_s(self) -> float:
         """Return a randomized time to wait for a message that may still be in transit."""
@@ -155,7 +156,7 @@ class Gaps:
     @property
     def deadline(self) -> float:
         """The time of the next pull, or infinity if there are no gaps."""
-        return min(want.due for want in self._gaps.values()) if self._gaps else inf
+        return min(gap.due for gap in self._gaps.values()) if self._gaps else inf
 
     def check(self, members: Container[str]) -> None:
         """Assert that every gap belongs to a known member."""

@@ -1,15 +1,15 @@
-"""Transfers the records, deltas and snapshots that a replica lacks, as a series of small `Part` messages.
+"""Sends the records, deltas and snapshots that a replica lacks as a *transfer*: a series of small `Part` messages.
 
-A *delta* has the changes to one owner's set since a version, and a *snapshot* has the whole set.
+A *delta* has the changes to one owner's set since a version, and a *snapshot* has the whole set. A snapshot is cut into
+one or more `Piece`s, which the parts carry. The receiver collects them in a *staged* cell, which queries do not see
+until it is complete.
 
-Members mostly hold the same keys, so a transfer sends each key once and then refers to it by number. A million (key,
-holder) pairs over 20,000 keys take about 4 MB instead of 36 MB. Building or applying a part takes at most a few
-milliseconds, and the receiver requests each part with `More`, so neither event loop is blocked for longer.
+Members mostly hold the same keys, so the snapshots of a transfer send each key once and then refer to it by number. A
+million (key, holder) pairs over 20,000 keys take about 4 MB instead of 36 MB.
 
-A snapshot is cut into one or more `Piece`s, which the parts carry. The receiver collects them in a *staged* cell, which
-queries do not see until it is complete.
-
-The size of a part is measured in units of *work*. One unit is the time to process one key of a snapshot.
+Building or applying a part takes at most a few milliseconds, and the receiver requests each part with `More`, so
+neither event loop is blocked for longer. The size of a part is therefore measured in units of *work*. One unit is the
+time to process one key of a snapshot.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ class Incoming:
     """The receiving side of a transfer from the member `source`.
 
     `expires` is the time at which the transfer is abandoned, unless another part arrives. `whole` is false if the
-    anti-entropy round left some differences for a later transfer.
+    anti-entropy round compared only some of the buckets that differ (`gossip.protocol.comparison`).
     """
 
     def __init__(self, source: str, held: ORSet, expires: float, *, whole: bool = True) -> None:

@@ -1,29 +1,28 @@
 """The replicated data type: a delta-state OR-set in which each element has a single writer.
 
 An element is a pair (key, owner), and only its owner adds or removes it. The owner numbers its operations 1, 2, 3 and
-so on, both additions and removals. The *version* of its set is the number of the last operation. An element's *dot* is
-(owner, epoch, the sequence number of its addition).
+so on, both additions and removals. The *version* of its set is the number of the last operation. An owner starts a new
+*epoch* when it restarts, and numbers its operations from 1 again. An element's *dot* is (owner, epoch, the sequence
+number of its addition).
 
-A general OR-set has to remember which dots it has seen, to merge concurrent changes. With one writer, changes are
-never concurrent. An owner's states form a chain that is indexed by `(epoch, version)`, and the join of two states is
-the higher one. `(epoch, version)` is therefore the owner's whole causal context. There are no tombstones and no sets of
-seen dots, so nothing grows with history.
+A general OR-set has to remember which dots it has seen, to merge concurrent changes. With one writer, changes are never
+concurrent: of two states of a set, the one with the higher `(epoch, version)` is simply the newer. So a *join*, or
+merge, takes that state. There are no tombstones and no sets of seen dots, so nothing grows with history.
 
 For each owner, a replica holds a *cell*: the result of the owner's operations from the first up to some version, with
 none left out. It merges only deltas that continue this prefix (the causal delta-merging condition). For example, a cell
 at version 5 can merge operations 4 to 8, but not 7 to 8. The latter reveals a gap, and the missing operations are
-pulled. Replicas exchange four kinds of value:
+pulled. Replicas exchange four kinds of value, of which the first three are *deltas*:
 
-- `Interval`: a delta interval, with the operations between two versions.
-- `LiveSet`: the surviving old dots and the new elements. It is sent when the sender does not know which dots were
-  removed, because a node logs only its own recent operations. It replaces tombstones, at about one byte for each
-  surviving element.
+- `Interval`: the additions and removals between two versions.
+- `LiveSet`: the additions since a version, and the older dots that still exist. It is sent if the sender does not know
+  what was removed, because a node logs only its own recent operations. It takes about one byte for each older dot.
 - `Snapshot`: the full state of one owner, which replaces the cell.
 - `Head`: a version and an audit hash, without elements.
 
-An owner starts a new *epoch* when it restarts, and numbers its operations from 1 again. The first operations add its
-initial keys in sorted order, and are called the *base*. A replica that has the same keys from the previous epoch can
-therefore build the new cell from the head alone (`ORSet.rebase`).
+The first operations of an epoch add the owner's initial keys in sorted order. These keys are called the *base*. A
+replica that has the same keys from the previous epoch can therefore build the new cell from the head alone
+(`ORSet.rebase`).
 
 Invariants, asserted by `ORSet.check` or the simulation:
 
@@ -307,7 +306,8 @@ class ORSet:
     def diff(self, owner: str, epoch: Epoch, after: int) -> Delta | None:
         """Return the delta from `(epoch, after)` to this replica's version, or None if this replica is not ahead.
 
-        Any replica can compute it for any owner.
+        Any replica can compute a delta for any owner. Only the owner has a log, so only the owner returns an
+        `Interval`.
         """
         cell = self.cells.get(owner)
         if cell is None or (epoch, after) >= (cell.epoch, cell.version):

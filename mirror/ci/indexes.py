@@ -1,17 +1,19 @@
-"""Refuses an image index if the registry's rate limit would keep a CI job from getting its platform's manifest next.
+"""Refuses an image index to a CI job if the job could not get its platform's manifest afterwards.
 
 An *index* here is an OCI image index, which lists one manifest for each platform. Buildah, podman and skopeo request
-the rest of an image from the host that served the index, so after the index they can no longer fall back to the
-registry. They do not say which platform they want. The agent cannot fetch every platform's manifest in advance, because
-the registry counts each as one pull. So before it serves an index, the agent fetches:
+the rest of an image from the host that served the index. So if the agent then hits the registry's rate limit, the job
+fails. A job that is refused the index instead falls back to the registry, with its own login.
 
-- the manifests for the platforms of the cluster's nodes, on which the jobs run;
-- up to `MISSED_MAX` manifests that a job recently failed to get because of the rate limit. For example, a build for
-  arm64 on amd64 nodes fails once, and its retry is refused the index and falls back.
+These clients do not say which platform they want. The agent cannot fetch every platform's manifest in advance, because
+the registry counts each as one pull. So before it serves an index, the agent fetches the likely ones:
 
-If the rate limit blocks one of these manifests, the job gets an error for the index, and falls back to the registry
-with its own login. If a manifest is unavailable for another reason, such as an outage, falling back would not help the
-job. In that case the index is refused only if all these manifests are unavailable.
+- The manifests for the platforms of the cluster's nodes, on which the jobs run.
+- Up to `MISSED_MAX` manifests that a job recently failed to get because of the rate limit. For example, a build for
+  arm64 on amd64 nodes fails once. Its retry is refused the index, and falls back.
+
+The index is refused if the rate limit blocks any of these manifests. It is also refused if all of them are unavailable
+for other reasons, such as an outage. If only some are, the index is served, because falling back would not help a job
+in an outage.
 """
 
 from __future__ import annotations

@@ -7,16 +7,12 @@ not count as a shortage here.
 A control group has a *quota*, which is the most cores that it may use, and a *weight*, which decides its share of a
 busy machine. In Kubernetes, they come from the pod's CPU limit and CPU request.
 
-The agent is *limited* if its control group would slow a download. It is limited in two cases:
+There are two states. The agent is *limited* if its control group would slow a download. It is *short* of CPU while that
+really happens, for `POLLS_MIN` polls in a row. Either the quota or the weight can be the cause:
 
-- Its quota is below `CORES_MIN`.
-- It has less than the default weight, and has recently waited for a core `WAIT_FACTOR` times as long as it ran.
-
-A limited agent is *short* of CPU while the limit really slows it down. For that, each of the last `POLLS_MIN` polls
-must have found one of these:
-
-- The quota is below `CORES_MIN`, and the agent used at least `QUOTA_USED_MIN` of it.
-- The weight limits the agent, it waited for `WAITING_SHARE_MIN` of the time or more, and it got less than `CORES_MIN`.
+- A quota below `CORES_MIN` makes the agent limited. The agent is short if it also uses most of that quota.
+- A weight below the default makes the agent limited if it has recently waited for a core much longer than it ran. The
+  agent is short if it also waits for much of the time, and gets less than `CORES_MIN`.
 """
 
 from __future__ import annotations

@@ -53,6 +53,7 @@ class Progress(Enum):
     WAITING = "waiting"
     """The job has not been sent to the node yet."""
     WORKING = "working"
+    """The job was sent. A node that does not answer stays in this state, and counts towards `at_once`."""
     DONE = "done"
     FAILED = "failed"
     LATE = "late"

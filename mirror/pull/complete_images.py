@@ -1,23 +1,19 @@
 """Answers 404 for a manifest if podman or a similar client could not get its blobs from the agent.
 
 These clients take a whole image from the host that served its manifest. If that host lacks a blob, the pull fails even
-though the registry has it. So before the agent serves a whole manifest, it resolves the blobs that the manifest lists,
-except those that clients download from elsewhere. If one is missing, it answers 404 for the manifest, and the client
-pulls the whole image from the registry. The check downloads no blob, so a source can still fail afterwards.
+though the registry has it. So the agent *checks* a manifest before it serves it: it looks for a source for each listed
+blob, except for blobs that clients download from elsewhere. If a blob has no source, the agent answers 404 for the
+manifest, and the client pulls the whole image from the registry. The check downloads no blob, so a source can still
+fail afterwards.
 
-These clients also stay with the host that served an image index. To *check* an index is to check every manifest that it
-lists, with its blobs. The agent does that only if the registry would refuse the index to this client:
+An image index is usually served unchecked. The exception is an index that did not just come from upstream, and that the
+registry would refuse to this client. The agent asks the registry to find that out. After a refusal it checks each
+manifest of the index, because these clients also stay with the host that served the index. If the registry is down or
+too slow, the index is served unchecked, because falling back to that registry could not help.
 
-- An index that has just come from upstream is served unchecked.
-- For any other index, the agent asks the registry whether it would serve that index to this client. If the registry
-  refuses, the index is served only if everything that it lists is available.
-- If the registry is down or gives no clear answer in time, the index is served unchecked. In an outage, falling back to
-  the registry could not help.
-
-Why a blob is missing does not matter: a 401, a 403 or a timeout for a blob also turns the manifest into a 404. The
-client sees the registry's refusal only if the manifest itself was refused. Passing on a blob's 401 would not make the
-client log in: these clients read challenges at `/v2/` only (`mirror.config.settings.registry_ports`), and send the
-registry's credentials only to the registry.
+A 401, a 403 or a timeout for a blob also turns the manifest into a 404. Passing on a blob's 401 would not make the
+client log in, because these clients read challenges only at `/v2/` (`mirror.config.settings.registry_ports`). A refusal
+of the requested manifest itself is passed on.
 """
 
 from __future__ import annotations

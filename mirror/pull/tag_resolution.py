@@ -1,22 +1,23 @@
 """Resolves a tag to a digest. The rest of a pull is by digest.
 
-The policy says who resolves a tag (`mirror.pull.policy.Tags`). Usually the agent asks the registry with the client's
-own credentials, and all nodes learn the answer. With `tags = "cluster"` they reuse that answer until its TTL is over,
-or until the tag is *invalidated*, which marks the earlier answers as outdated.
+The policy says who resolves a tag (`mirror.pull.policy.Tags`). Usually the agent asks the registry, and all nodes learn
+the answer. With `tags = "cluster"` they reuse that answer until its TTL is over, or until the tag is *invalidated*,
+which marks the earlier answers as outdated.
 
 If the registry gives no usable answer, the agent may serve the tag's *last known image*: the one that the tag points to
-as far as the cluster knows (`mirror.p2p.cluster.tag_precedence`). Only `Tags._serve_last_known` does this, and only if
-the pull's own requests show one of these cases (`mirror.pull.outages.verdict`):
+as far as the cluster knows (`mirror.p2p.cluster.tag_precedence`). `Tags._serve_last_known` does this in three cases
+(`mirror.pull.outages.verdict`):
 
-- The registry or its token server is down for the runtime too, or the registry keeps answering 429. For a protected
-  registry, `Authorization.admits_unasked` must also accept the client.
+- There is an outage: the registry or its token server is down for the runtime too, or the registry keeps answering 429.
+  A protected registry's client must also pass `Authorization.admits_unasked`.
 - The registry refuses the client, and the rule is `refused = "keep"` (`mirror.pull.outages.token_servers`).
 - The registry answers 404, the rule is `deleted = "keep"`, and the registry lets the client see the repository.
 
-Nodes that want the same tag share one request to the registry, unless the registry is protected
-(`mirror.p2p.coordination.tag_lookups`). Within one node, a client also joins the running request of another client with
-the same tag, Accept header and credentials. It does so only in that request's first second, and only if the tag has not
-been invalidated since the request began.
+Requests to the registry are shared in two ways:
+
+- Nodes that want the same tag share one, unless the registry is protected (`mirror.p2p.coordination.tag_lookups`).
+- Within one node, a client joins an identical request that has just begun (`SharedRequests`), unless the tag has been
+  invalidated since.
 
 A registry with a loopback name, such as `localhost:5000`, is a different one on each machine. So its tags are always
 resolved by the registry itself, and never from other nodes' answers.
@@ -197,20 +198,22 @@ class Tags:
             return await self._handle_refusal(request, refusal, authenticated=authenticated)
 
     async def _ask(self, request: Request, log_in: LogIn | None, *, authenticated: bool) -> Descriptor:
-        """Ask the registry, and repeat the request after a failure. Raises `UnansweredError` if all requests fail.
+        """Ask the registry. What happens after a failure depends on whether the tag has a last known image.
 
-        If the tag has no last known image, the first failure is raised as it is, and retrying is left to the runtime.
-        The repetitions then run in the background, only to find out whether the agent is cut off or the registry is
-        down.
+        - If it has one, the request is repeated. If that does not help, `UnansweredError` is raised with the evidence,
+          from which the caller decides whether to serve the image.
+        - If it has none, the first failure is raised as it is, and retrying is left to the runtime. Repetitions may
+          follow in the background, to find out whether the agent is cut off or the registry is down.
         """
-        # `is_waiting` is true until this call ends. `send` may still be called after that, by background tasks.
+        # `is_waiting` means that a client waits for the answer, which is true until this call ends. Background tasks
+        # may still call `send` after that.
         repository, outages, is_waiting = request.repository, self._outages, True
 
         def send(*, is_first: bool = False) -> asyncio.Task[Descriptor]:
             known = self._known(request)
             key = repository, request.reference, request.accept, request.authorization, known.invalidated_at, log_in
-            # Only the first request is shared with other nodes. Even that one is not if the registry is considered
-            # down, because the pull's wait is then too short to go through another node.
+            # The first request may use another node's answer, and repetitions are sent `alone`. If the registry is
+            # considered down, the first is sent alone too: the pull then waits too briefly to go through another node.
             alone = not is_first or outages.condition.wait_s(repository.registry) < WAIT_S
             # only the first request is traced, so that a pull counts as one miss
             sent = request if is_first else replace(request, trace=RequestTrace())
@@ -244,14 +247,17 @@ class Tags:
             is_waiting = False
 
     async def _handle_refusal(self, request: Request, refusal: RefusedError, *, authenticated: bool) -> Descriptor:
-        """The last known image, if an outage or a rule overrides a refusal. Otherwise the client gets the refusal."""
+        """Describe the last known image if an outage or a rule overrides a refusal, and otherwise raise the refusal.
+
+        One exception: in an outage, a lookup of signatures without a last known image raises the outage's error.
+        """
         if refusal.status == 404 and (deletion := await self._judge_deletion(request)):
             deleted = as_unanswered(deletion.reason, kept=deletion.kept is not None)
             return await self._serve_last_known(request, deleted, refusal, self._kept)
         if self._token_servers is None:
             raise refusal
-        # `is_lookup` means that the tag only looks for an image's signatures. In an outage, such a request can be
-        # answered even without a last known image.
+        # A *lookup* is a request for a tag under which an image's signatures are stored. In an outage it can be
+        # answered with "no signatures", so it counts as known even without a last known image.
         known, is_lookup = self._known(request), is_signature_lookup(request)
         is_known, is_fresh = is_lookup or known.last is not None, known.fresh(self._clock(), FRESH_S) is not None
         # `found` has the evidence for an outage behind the refusal, or is None.

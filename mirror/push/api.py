@@ -72,8 +72,9 @@ _CHUNK: Final = re.compile(r"(?:bytes[ =])?([0-9]{1,18})-([0-9]{1,18})(?:/.*)?")
 _WAITS_FOR_CHALLENGE: Final = re.compile("containerd|buildkit")
 """Matches the User-Agent of clients that log in only after a challenge.
 
-Such a client's first HEAD for a pushed repository gets a challenge. Otherwise a push that ends after its HEAD would
-look like a pull. Also, containerd 1.6 hangs if its first challenge is for a manifest that it is uploading.
+The agent challenges such a client at its first HEAD in a pushed repository, for two reasons. If the manifest already
+exists, that HEAD is the whole push, and without a token it would look like a pull. Also, containerd 1.6 hangs if its
+first challenge comes while it uploads a manifest.
 """
 
 log = logging.getLogger(__name__)
@@ -319,7 +320,11 @@ class PushApi:
         return _created(session.repository, "blobs", digest)
 
     async def _append(self, upload: Upload, body: AsyncGenerator[bytes]) -> None:
-        """Write a request body to an upload. With many active uploads, flush after each chunk to limit memory."""
+        """Write a request body to an upload.
+
+        `Upload.append` collects chunks in memory, and writes the rest when its input ends. So while many uploads are
+        active, each call gets only one chunk.
+        """
         has_more = True
 
         async def some_chunks() -> AsyncGenerator[bytes]:

@@ -1,15 +1,17 @@
 """Commits a push or a removal, once enough nodes are ready to store it.
 
 A *record* maps a name to an image's digest, and the record with the highest version wins. A removal writes a
-*tombstone*, which is a record without a digest. Both are committed in two steps:
+*tombstone*, which is a record without a digest. A node *keeps copies* if it is willing to store pushed images.
 
-1. This node gossips an *offer*, a record without a version, which changes no name. The nodes that are chosen to store
-   the image copy its objects, and report that they are *ready*.
-2. Once the offer is confirmed, this node gives the record a version and saves it. The ready nodes save it too, and the
-   client gets its response once the record is confirmed.
+Something is *confirmed* when enough such nodes have it. Usually that means two, in different zones if possible
+(`Placement.is_confirmed`). A commit waits for two confirmations:
 
-An offer or a record is *confirmed* when two nodes that *keep copies*, that is, are willing to store pushed images, have
-it. One is enough if only one node keeps copies (`Placement.is_confirmed`). `mirror.push` describes the whole push.
+1. This node gossips an *offer*: a record without a version, which changes no name. The nodes that are chosen to store
+   the image copy its objects, and report that they are *ready*. That confirms the offer.
+2. This node gives the record a version and saves it. The ready nodes save it too, which confirms the record. The client
+   then gets its response.
+
+`mirror.push` describes the whole push.
 """
 
 from __future__ import annotations
@@ -36,8 +38,8 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 OFFERS_PER_STEP: Final = 32
-"""Slows down polling under load. A request that waits for its confirmation polls at an interval, which grows by its
-base value for every `OFFERS_PER_STEP` names that are being pushed or removed.
+"""The number of names in progress for which the polling interval of `Commits._pause` grows by its base value. Requests
+that wait for a confirmation thus poll less often under load.
 """
 _UNCHANGED: Final = "nothing was changed"
 _CHANGED: Final = "the name has changed, but only this node is known to have it"
@@ -133,9 +135,10 @@ class Commits:
             return await self._confirmation(record, _CHANGED)
 
     async def remove(self, name: Name, only: Digest | None, after: int = 0) -> None:
-        """Remove a name. If `only` is given, remove the name only if it currently has that digest.
+        """Remove a name, and wait until the removal is confirmed. Raises `UnconfirmedError` and `NoSpaceError`.
 
-        Without `only`, the tombstone gets a version higher than `after`. Raises `UnconfirmedError` and `NoSpaceError`.
+        - Without `only`, the name is removed whatever its digest. The tombstone gets a version higher than `after`.
+        - With `only`, the name is removed only if it has that digest. A later push beats this tombstone (see `end`).
         """
         offer = Record(name, None, pushed_at=int(self._now()))
         async with self._offering(offer):
@@ -165,8 +168,8 @@ class Commits:
     async def end(self, record: Record) -> Record:
         """Save a tombstone for exactly this record.
 
-        The tombstone beats the record and its renewal, but loses to any later push, even one that this node does not
-        know yet.
+        Its version is the record's plus 2. That beats a renewal, which adds 1. It loses to a later push, which adds at
+        least `VERSION_STEP`, even if this node does not know that push yet.
         """
         return await self._save(Record(record.name, None, pushed_at=int(self._now()), version=record.version + 2), ())
 

@@ -43,7 +43,7 @@ class Loaded:
     refusal: str = ""
     """The cluster's reason for refusing the archive's own index, or "" if the index was not refused."""
     unattested: list[str] = field(default_factory=list)
-    """The platforms whose attestation the index lists and the cluster lacks."""
+    """The platforms whose attestation the index lists and the cluster lacks. Not determined if `kept` has entries."""
 
 
 def name_image(client: RegistryClient, name: Name, image: Image, earlier: Digest | None) -> Loaded:
@@ -55,8 +55,8 @@ def name_image(client: RegistryClient, name: Name, image: Image, earlier: Digest
     try:
         return _name(client, name, image, earlier, old)
     except RegistryError as error:
-        # An agent refuses an index with missing platforms if any registry is protected. Agents of 0.2.0 neither accept
-        # nor copy such an index. Retry with an index of only the platforms that are present.
+        # There are two reasons for refusing a partial image: a registry is protected, or an agent is of version 0.2.0.
+        # In both cases an index of only the present platforms is accepted, so retry with that.
         if not image.missing or error.status not in {400, 413}:
             raise
         data = index_of(image.variants)
@@ -87,7 +87,10 @@ def push_referrers(client: RegistryClient, repository: Repository, image: Image)
 
 
 def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | None, old: list[Variant]) -> Loaded:
-    """Point `name` to the image or, if some of the `old` variants stay, to an index that has those too."""
+    """Point `name` to the image or, if some of the `old` variants stay, to an index that has those too.
+
+    `earlier` is the digest that the name had so far, and `old` are the variants of that image.
+    """
     repository, kept = name.repository, kept_variants(old, image.variants)
     replaces = str(earlier or "") if isinstance(name.reference, Tag) else None
     if earlier is None or not kept:
@@ -101,8 +104,9 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
             unattested=lacking_attestations(present_variants),
         )
 
-    # Keep the new image available by digest. If a combined index takes the tag, the earlier image is pushed under its
-    # digest too. An earlier image that already has all the new variants simply keeps the tag.
+    # Some old variants stay. Usually the tag moves to a new index of the old and the new variants, and both images
+    # remain available by digest. But if the earlier image already has all the new variants, the tag stays with that
+    # image.
     _push(client, Name(repository, image.root), image)
     data, is_partial = client.read(repository, Kind.MANIFEST, earlier), not all(each.is_present for each in old)
     if not {each.digest for each in image.variants if each.is_present} <= {each.digest for each in old}:
@@ -113,7 +117,7 @@ def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | No
 
 
 def _push(client: RegistryClient, name: Name, image: Image, replaces: str | None = None) -> None:
-    """Push an image's manifests that the cluster lacks by digest, and then its root under `name`."""
+    """Push an image's manifests, and last its root under `name`. Other manifests that the cluster has are skipped."""
     for digest, data in image.manifests.items():
         if digest == image.root:
             client.push_manifest(name, data, is_partial=bool(image.missing), replaces=replaces)

@@ -155,11 +155,11 @@ def _embedded_ipv4(address: IPv4Address | IPv6Address) -> list[IPv4Address]:
 def _embedded_by_site_nat64(octets: bytes) -> list[IPv4Address]:
     """Return the IPv4 addresses that may be embedded in a local NAT64 address.
 
-    The site's prefix has 48, 56, 64 or 96 bits, and the address does not show which. So each length is tried.
+    Such an address consists of the site's prefix, the four octets of the IPv4 address, and zeros. Octet 8 is skipped
+    (RFC 6052, section 2.2). The prefix has 48, 56, 64 or 96 bits, and the address does not show which.
 
-    The IPv4 address follows the prefix, skips octet 8, and is followed by zeros (RFC 6052, section 2.2). So a shorter
-    prefix is taken as possible if its four octets end with the last one that is not 0. An IPv4 address that itself ends
-    in 0 is ambiguous, and may be read as a different address that begins earlier.
+    So the length is inferred from where the trailing zeros begin. An IPv4 address that itself ends in 0 defeats this,
+    and may be read as a different address that begins earlier.
     """
     embedded = []
     # 96 bits: no shorter prefix can fill octets 13 to 15. This length is also assumed if octets 9 to 11 are all 0.

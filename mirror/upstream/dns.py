@@ -1,8 +1,9 @@
 """A DNS cache for registry names, so that unresponsive name servers do not delay every pull.
 
-A request waits up to `ANSWER_S_MAX` for a lookup. If the lookup ends in that time, the request gets its addresses or
-its error. Otherwise the lookup continues in the background, and the request gets the last known addresses. If there are
-none, the request fails, and the runtime then uses its own resolver, which may work.
+Addresses are reused for `FRESH_S`. After that, a request waits up to `ANSWER_S_MAX` for a new lookup. If the lookup
+ends in that time, the request gets its addresses or its error. Otherwise the lookup continues in the background, and
+the request gets the last known addresses. If there are none, the request fails, and the runtime then uses its own
+resolver, which may work.
 
 Once a lookup has been too slow, further requests for that name do not wait at all until that lookup has ended.
 """

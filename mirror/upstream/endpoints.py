@@ -53,7 +53,8 @@ class Endpoint:
     lets_log_in: bool = field(default=False, compare=False)
     """Whether the agent passes this endpoint's login challenges (401) on to the runtime.
 
-    This is true if the runtime's own files name the endpoint, because the runtime would then log in there by itself.
+    This is usually true if the runtime's own files name the endpoint, because the runtime would then log in there by
+    itself. It is false for the mirrors of a protected registry.
     """
     is_proxy: bool = field(default=False, compare=False)
     """Whether this endpoint is on another host than the registry, and is used in its place. Requests must then name
@@ -171,7 +172,7 @@ class Registries:
     """The endpoints of all registries. Both arguments are keyed by the registry's name.
 
     - `configured` has the endpoints from the agent's own rules. They take precedence.
-    - `taken` has the endpoints that were read from the runtime's existing hosts.toml files.
+    - `taken` has the endpoints that were taken over from the runtime's existing hosts.toml files.
     """
 
     def __init__(
@@ -193,7 +194,10 @@ class Registries:
         self._contexts.clear()
 
     def endpoints(self, name: str) -> tuple[Endpoint, ...]:
-        """A registry's endpoints in the order in which they are asked. The last one is the registry itself."""
+        """A registry's endpoints in the order in which they are asked.
+
+        The last one is the registry itself, or the host that is used in its place (`Endpoint.is_proxy`).
+        """
         if configured := self._configured.get(name):
             return configured
         taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
@@ -212,9 +216,9 @@ class Registries:
         return (*mirrors, itself)
 
     def is_runtimes(self, name: str, mirror: Endpoint) -> bool:
-        """Whether the runtime's own files name this mirror too. Always false for a protected registry.
+        """Whether the runtime's own hosts.toml names this mirror too, even if a rule of the agent overrides that file.
 
-        The answer does not depend on whether a rule of the agent overrides those files.
+        Always false for a protected registry.
         """
         taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
         return not self._is_protected(name) and _host(mirror) in {_host(each) for each in taken.mirrors}
@@ -240,7 +244,8 @@ class Registries:
     def runtime_tls(self, name: str) -> RuntimeTls:
         """Return what the registry's hosts.toml says about TLS.
 
-        The result is the default, which means unknown, if the agent uses no such file or cannot see its certificates.
+        The result is `RuntimeTls()`, which means unknown, in three cases: there is no such file, a rule of the agent
+        overrides it, or the agent cannot see the certificates that it names.
         """
         itself = self.endpoints(name)[-1]
         if self._configured.get(name) or itself.lacks_files or self._existing_hosts.keys().isdisjoint({name, FOR_ALL}):

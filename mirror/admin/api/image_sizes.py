@@ -25,7 +25,10 @@ ignored.
 
 
 async def image_size(store: Source, digest: Digest) -> int | None:
-    """The size in bytes of an image in a store, or None if the store lacks its manifest."""
+    """The size in bytes of an image in a store, or None if the store lacks its manifest.
+
+    For an index, this is usually the size of the image for this machine's platform (see `image_objects`).
+    """
     objects = await image_objects(store, digest)
     return None if objects is None else min(sum(objects.values()), COUNT_MAX)
 

@@ -40,10 +40,11 @@ POLL_INTERVAL_S_MIN: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """The totals that an agent has served to its clients, and how much of that came from registries.
+    """What an agent has served to its clients, and what it needed registries for.
 
-    `bytes` and `pulls` count what was served. `upstream_bytes` and `upstream_pulls` count what came from registries. A
-    download that several clients share counts only once in `upstream_bytes`.
+    - `bytes` and `pulls` count what was served, from any source.
+    - `upstream_bytes` counts what was downloaded from registries, whether it was served once, often or not at all.
+    - `upstream_pulls` counts the pulls whose manifest came from a registry, wherever their layers came from.
     """
 
     bytes: int = 0

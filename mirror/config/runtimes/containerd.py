@@ -6,20 +6,22 @@ registry has no directory. So by default the mirror is added to `_default`, and 
 directory, whose pulls would otherwise bypass the mirror. The lines that are added to a file are called the *block*
 (`mirror.config.runtimes.hosts_toml`).
 
-If there are several roots, a `_default` hides the registry directories in all later roots. So a new `_default` normally
-goes into the last root that exists (see `_root_for_new_directories`). With several roots, containerd's transfer service
-reads yet another path, the *combined directory* (`mirror.config.runtimes.combined_dir`).
+Several roots bring two complications. A `_default` hides the registry directories in all later roots, so a new one
+normally goes into the last root that exists (`_root_for_new_directories`). And containerd's transfer service then reads
+none of the roots, but the *combined directory* (`mirror.config.runtimes.combined_dir`).
 
-A registry's directory is skipped if it has certificates (`*.crt`, `*.cert`) but no hosts.toml with a `host` table.
-containerd may be using such certificates implicitly, and would stop once the block added a `host` table. A registry of
-pushed images is not skipped, because the agent is its only host.
+containerd may use the certificates (`*.crt`, `*.cert`) in a registry's directory *implicitly*, that is, although no
+hosts.toml names them. It would stop doing so once the block added a `host` table. So a directory is skipped if it has
+certificates but no `host` table yet. The exception is a registry of pushed images (`Mirror.is_registry`), because the
+agent is its only host.
 
 Invariants:
 
 - A file is replaced atomically, and keeps its mode and owner. A new directory appears together with its file.
 - A second run with the same options changes nothing.
 - `cleanup` restores a file byte for byte, apart from the operator's own edits in the meantime.
-- A file that cannot be handled is reported and not changed. The other files are still handled.
+- A file that cannot be handled is reported and not changed. The other files are still handled, unless a root cannot be
+  listed.
 
 Source: containerd docs/hosts.md; core/remotes/docker/config/hosts.go (`loadHostDir`, `getSortedHosts`,
 `loadCertFiles`).
@@ -78,9 +80,9 @@ class ConfigureOptions:
 
     - `root` is containerd's `config_path`: a directory, or several separated by colons.
     - `mirror` is the URL of the agent's client port.
-    - `registries` maps each registry that gets its own directory to the URL that pulls fall back to. None means the
-      usual URL for that name, and an operator's hosts.toml keeps its own URL. If the URL equals `mirror`, pulls never
-      fall back.
+    - `registries` lists the registries that get their own directory. Each value is the URL that pulls fall back to.
+      With None, that is the URL in the operator's hosts.toml, or else the registry's usual one. For a registry of
+      pushed images the value is `mirror`, so that pulls never fall back.
     - `mode` is the mirror's position in a file that already lists other hosts.
     - `only_named` mirrors only `registries`. The mirror is then removed from `_default` and from other directories.
     - `transfer_service` creates the combined directory if `root` is a list. False removes that directory.
@@ -177,7 +179,8 @@ def _configure(roots: Sequence[Path], options: ConfigureOptions) -> list[Change]
             changes.append(guarded(file, partial(_configure_file, file, mirrors[directory], options)))
         elif (change := guarded(file, partial(_cleanup_file, file))).action is not Action.UNCHANGED:
             changes.append(change)
-    # nerdctl needs the links only if there is a `_default`, which would hide the registries' directories from it.
+    # nerdctl looks for some registries under other directory names, and would find `_default` instead. Links fix that
+    # (`mirror.config.runtimes.nerdctl`). With `only_named` no `_default` is added, so they are removed.
     return changes + (
         nerdctl.unlink(default_root) if options.only_named else nerdctl.link(default_root, names[default_root])
     )

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.deadlines import Deadline
 
 SILENT_TRIES_MAX: Final = 60
-"""The maximum number of pings to a silent coordinator. By then gossip has decided whether it is alive."""
+"""The maximum number of pings to a silent coordinator. By the last one, gossip has decided whether it is alive."""
 YOUNG_S: Final = 5.0
 """How long a coordinator counts as newly started. In this time it waits briefly before it grants a lease, because an
 existing leader may not have renewed at it yet.
@@ -69,7 +69,10 @@ class Members(Protocol):
 
 
 class Coordinator:
-    """Answers the questions that other members send to this node as a coordinator or as an uploader."""
+    """Answers the questions that other members send to this node as a coordinator or as an uploader.
+
+    `alive` returns whether a member is alive. `pace` answers the questions to an uploader.
+    """
 
     def __init__(
         self, alive: Callable[[str], bool], pace: Pace, clock: Callable[[], float], health: Health | None = None
@@ -94,9 +97,10 @@ class Coordinator:
 class Claims:
     """Claims, renews and releases this node's leases, until `aclose`.
 
-    - `closed_s` returns how long a member has been down (`mirror.p2p.peers.probes`).
-    - `late` tests the connections to members. It is called with a member whose answer is late, followed by the members
-      that may be asked next.
+    - `roster` returns the current members, from which each object's coordinators are computed.
+    - `closed_s` returns for how long a member has been down as a peer, or 0 (`mirror.p2p.peers.probes`).
+    - `late` is called when an answer is late, to test connections. Its list starts with the late member, and continues
+      with the members that may be asked next.
     - `until_unreachable` wraps a wait for a member, and raises `UnavailableError` when the member is unreachable.
     - `deadlines` limits the waits. Its `health` records which coordinators are silent.
     """
@@ -125,29 +129,31 @@ class Claims:
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
 
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
-        """Return the verdict of the first coordinator that answers, or `Lead(escape=True)` if none does.
+        """Return the verdict of the first coordinator that answers. There are up to three stages:
 
-        That verdict means that the caller fetches the object without a lease. Before it comes to that, the coordinators
-        are asked in two rounds, first with a short timeout and then with a longer one.
+        1. Only if `patient` is set, the first coordinator in rank gets a long time to answer. Set it for a large
+           object, for which waiting costs less than a second download from the registry.
+        2. Each coordinator is asked in turn, with a short timeout.
+        3. Each coordinator is asked again, with a longer timeout.
 
-        Set `patient` for a large object, for which waiting costs less than a second download from the registry. Before
-        the two rounds, the first coordinator in rank then gets `Timing.busy_answer_s` to answer. In a large zone
-        (`Claim.crowd`) it gets more, because the claims of all other nodes may be queued there too.
+        If none answers, the result is `Lead(escape=True)`: the caller fetches the object without a lease.
         """
         if releasing := self._releasing.get((claim.scope, claim.object)):
             # Otherwise the claim could arrive first, and the release would end the lease that it was granted.
             await asyncio.wait([releasing])
         began, ranked = _now() - claim.waited_s, self._coordinators(claim)
         queue_s = min(self.roster().size * self._timing.claim_s, self._timing.allowance_s_max) if claim.crowd else 0.0
-        # The time for which the first coordinator has already been silent is deducted from its timeout.
+        # In a large zone (`Claim.crowd`), the timeout includes `queue_s`, because the claims of all other nodes may be
+        # queued ahead of this one. The time for which the coordinator has already been silent is deducted.
         first, left_s = ranked[0], self._timing.busy_answer_s + queue_s - self._silent_s(ranked[0])
         if patient and left_s > 0 and not self.closed_s(first):
             with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, [] if claim.crowd else ranked):
                 return await self._ask_or_report(first, claim, left_s)
         for ask in (self._ask_briefly, lambda name, claim: self._ask(name, claim, self._timing.busy_answer_s)):
             ranked = self._coordinators(claim)
-            # A fallback coordinator lets a claim wait briefly, in case an existing leader has yet to renew there. The
-            # time for which the first coordinator has been silent counts as waited, because a leader could use it too.
+            # A fallback coordinator delays a new claim briefly, so that an existing leader has time to renew there. If
+            # the first coordinator has been silent for a while, such a leader has had that time already. So the claim
+            # reports the silence as time that it has waited.
             silent_wait_s = min(self._silent_s(ranked[0]), GRACE_S)
             unasked = list(ranked)
             while unasked:
@@ -180,8 +186,9 @@ class Claims:
     def release(self, release: Release, *, renewed: bool = False) -> None:
         """Send a release in the background. A later claim for the same object waits until the release has been sent.
 
-        If the lease was never `renewed`, only the coordinator that granted it knows it. The release then goes only to
-        the first in rank, unless one of the coordinators is silent.
+        A `renewed` lease is released at all coordinators. Any other lease is known only to the coordinator that granted
+        it, so the release goes to the first in rank. If a coordinator is silent, a fallback may have granted the lease,
+        so the release goes to all.
         """
         key, ranked = (release.scope, release.object), self._coordinators(release)
         names = ranked if renewed or any(map(self._silent_s, ranked)) else ranked[:1]
@@ -191,8 +198,9 @@ class Claims:
     async def tell(self, word: Renewal | Release, names: Sequence[str] = ()) -> str:
         """Send a renewal or release (`word`) to the members `names`, by default to all coordinators of the object.
 
-        Return the name of a rival leader, or "". Only the first member in the list that answers is believed.
-        Coordinators may disagree, and two leaders could otherwise each give way to the other.
+        Return the name of a *rival*, another node that leads the same object, or "". Of the members that answer, only
+        the earliest in the list is believed. Otherwise coordinators that disagree could make two leaders each give way
+        to the other.
         """
         names = names or self._coordinators(word)
         # The next renewal waits for this one, so a dead coordinator must not hold it up until the lease expires.
@@ -249,9 +257,9 @@ class Claims:
     async def _ask_briefly(self, name: str, question: Question) -> Verdict:
         """Ask a member, with the short timeout `Timing.answer_s`.
 
-        If the member does not answer, the other calls of this method that wait for it fail at once too, so that each
-        need not use up its own timeout. They continue if the member has answered one of them meanwhile, because then
-        only this answer was lost.
+        Several calls may wait for the same member. When one of them times out, the others fail at once, instead of each
+        using up its own timeout. The exception is when the member has answered one of them meanwhile: it is alive, so
+        the others keep waiting.
         """
         async with self._waits.of(name):
             waiting = self._waits.by_name[name]
@@ -265,11 +273,11 @@ class Claims:
             return verdict
 
     def _probe_if_late(self, late: str, ranked: list[str]) -> Deadline:
-        """Start a timer that probes the coordinators in `ranked` if the answer of the coordinator `late` is late.
+        """Start a timer for the answer of the coordinator `late`. If it fires, probe the coordinators in `ranked`.
 
-        They are probed together, so that a pull waits only once however many are down. In a large zone, the patient try
-        of `claim` passes an empty `ranked`, so that no ping is sent. Pings from all nodes would double the queue that
-        makes the answer late.
+        They are probed together, so that a pull waits only once however many are down. With an empty `ranked`, no ping
+        is sent. `claim` uses that in a large zone, where pings from all nodes would double the queue that delays the
+        answer.
         """
 
         def probe() -> None:
