@@ -1,22 +1,26 @@
 """Reads the cluster secret and derives keys from it.
 
-Every node that has the secret is trusted as a member. There is no other identity. The CURVE key pair of the gossip
-sockets is derived here, and applications can derive their own keys with `ClusterSecret.derive_all`.
+Every node that has the secret is trusted as a member. There is no other identity. The key pair for CURVE, ZeroMQ's
+encryption of the gossip sockets, is derived here. Applications can derive their own keys with
+`ClusterSecret.derive_all`.
 
 **File format.** A text file has one secret on each line: the current one first, then previous ones. A secret is any
-text of at least 32 bytes, such as the output of `openssl rand -base64 32`. Surrounding white space, empty lines and
-comments (`# ...`) are ignored. `openssl` and `base64` wrap long output, so a line that is too short for a secret
-continues a base64 line of 64 or 76 characters above it. A file that is not ASCII is a single binary secret. To put a
-binary secret on a line of a text file, write `base64:` followed by its base64 encoding.
+text of 32 to 4,096 bytes, such as the output of `openssl rand -base64 32`.
 
-A byte order mark, or a letter such as `ö` in a comment, also makes a file non-ASCII. The whole file is then the current
-secret, for compatibility with the first release. The secrets on its lines are accepted as previous secrets, so nodes
-with a plain ASCII copy of the file can be members. But those nodes cannot use a node with the non-ASCII file as their
-seed, because they lack the key with which it listens. `ClusterSecret.remark` warns about such a file.
+- Surrounding white space, empty lines and comment lines (`# ...`) are ignored.
+- A line that starts with `base64:` has a binary secret in base64 encoding.
+- `openssl` and `base64` wrap long output after 64 or 76 characters. So a line that is too short for a secret continues
+  a base64 line of that length above it.
 
 **Rotation.** A node accepts every secret in the file. It listens with the key of the current secret, and advertises
 that key in its record. To rotate without downtime, add the new secret above the old one and restart the nodes one by
 one. Then delete the old line and restart them again.
+
+**Files that are not ASCII.** The whole content of such a file is the current secret, for compatibility with the first
+release. That is right for a binary file, but it also hits a text file with a byte order mark, or with an `ö` in a
+comment. The secrets on the lines of such a text file are accepted as previous secrets, so nodes with a plain ASCII copy
+can still be members. But they cannot use this node as their seed, because they lack the key with which it listens.
+`ClusterSecret.remark` warns about this.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ suspicion of the member expires if that is earlier. In a *mass failure*, at leas
 cluster go DOWN within 10 s.
 
 A member that is DOWN or LEFT is *gone*. Its keys are dropped after at most ten minutes, and its record after
-`forget_s`, or earlier if the member list is full. Replicas forget a member at different times, so one could bring it
-back to the others. Four rules guard against that:
+`Config.forget_s`, or earlier if the member list is full. Replicas forget a member at different times, so one could
+bring it back to the others. Four rules guard against that:
 
 - R1: a DOWN or LEFT record of an unknown member is ignored.
 - R2: a member that has been gone for half of `forget_s` is no longer gossiped about.
@@ -202,7 +202,7 @@ class KnownMember:
     denials: int = 0
     denied_at: float = -inf
     corrected_elsewhere_at: float = -inf
-    """Like `corrected_at`, for corrections sent to an address or key other than that of its record."""
+    """Like `corrected_at`, for a correction that was sent to another address or server key than the record has."""
 
 
 class Membership:
@@ -243,8 +243,10 @@ class Membership:
     def learn(self, member: Member, now: float, *, witnessed: bool = False, certain_at: float = inf) -> bool:
         """Merge a record of another member, and return whether the member list changed.
 
-        `witnessed` is true if this replica itself declared the member DOWN. `certain_at` is when this replica's own
-        suspicion of the member expires, or infinity if it has none. Both shorten the `GRACE_S` of a DOWN member.
+        A member that goes DOWN is normally hidden after `GRACE_S`. Outside a mass failure, two arguments shorten that:
+
+        - `witnessed` is true if this replica itself declared the member DOWN. The member is then hidden at once.
+        - `certain_at` is when this replica's own suspicion of the member expires. The member is hidden by then.
         """
         assert member.name != self.me.name
         other = self.others.get(member.name)
@@ -357,7 +359,7 @@ class Membership:
             other.heard_at = min(other.heard_at + pause_s, now)
 
     def refute(self, accusation: Member) -> None:
-        """Raise this node's incarnation above that of a record of it from the current epoch."""
+        """Refute `accusation`, a record of this node from the current epoch, by raising the incarnation above it."""
         assert accusation.epoch == self.me.epoch
         self.me = replace(self.me, refutation=max(self.me.refutation, accusation.refutation) + 1)
 
@@ -447,7 +449,7 @@ class Membership:
         if failed < MASS_MEMBERS_MIN or failed <= MASS_SHARE * (failed + live):
             self._mass_failure = False
             return min(now + GRACE_S, max(now, certain_at))
-        if not self._mass_failure:
+        if not self._mass_failure:  # it is recognized only now, so extend the time of those that failed earlier
             self._mass_failure = True
             for name, at in self._failed_at.items():
                 earlier = self.others[name]

@@ -81,7 +81,7 @@ def _remove(options: argparse.Namespace) -> int:
             if isinstance(name.reference, Digest):
                 outcome = "without it, nodes cannot pull it for new pods"
             print(printable(f"warning: {each['name']} is in use by a container; {outcome}"), file=sys.stderr)
-        if client is None:
+        if client is None:  # a dry run
             if name not in affected:
                 raise AgentError(f"{name} was not pushed; see `skvaller images`")
             print("\n".join(f"would remove {each['name']}" for each in affected[name]))
@@ -136,7 +136,8 @@ def _skipped(
 ) -> Iterator[str]:
     """Yield messages about the images that a pattern skips only because the pattern does not name their registry.
 
-    `names` are the selected names. The first of the view's `registries` needs no naming, because it is the default.
+    For example, 'app:*' selects images of the default registry, which is the first of the view's `registries`. If a
+    second registry has matching images too, the message suggests 'REGISTRY/app:*'. `names` are the selected names.
     """
     for registry in sorted({each["name"].partition("/")[0] for each in view["images"]} - {view["registries"][0]}):
         for pattern in (f"{registry}/{each}" for each in words if _WILDCARD.search(each)):
@@ -172,12 +173,12 @@ def select_names(
     if older_than_s is not None:
         # A referrer is not selected by its own age, because it is removed together with the image that it refers to.
         # The exception is an orphan, whose image is already gone.
-        pushed_by = view["now"] - older_than_s
+        cutoff = view["now"] - older_than_s
         exempt = {n for n, e in listed.items() if e.get("in_use") or (subject_of(e) and not e.get("orphan"))}
-        old = {name for name, each in listed.items() if each["pushed_at"] <= pushed_by} - exempt
+        old = {name for name, each in listed.items() if each["pushed_at"] <= cutoff} - exempt
         named, matched = [], [name for name in (*named, *matched) if name in old]
-    # Removing an image by its digest also removes all its tags. So if one of those tags is to stay, drop the digest
-    # from the selection. A digest that the user named explicitly is still selected, unless `older_than_s` is set.
+    # Removing the name app@DIGEST also removes all tags of that image. So drop such a name from `matched` if one of the
+    # tags is not selected. `staying` has the repository and digest of each name that is not selected.
     staying = {(name.repository, listed[name]["digest"]) for name in listed.keys() - {*named, *matched}}
     matched = [name for name in matched if (name.repository, str(name.reference)) not in staying]
     return list(dict.fromkeys([*named, *matched]))
@@ -187,7 +188,7 @@ def _matches(name: Name, pattern: str, registries: Sequence[str]) -> bool:
     """Whether a name matches a wildcard pattern.
 
     A pattern without a tag or digest is compared with the repository only. A pattern without a registry is compared
-    with the repository's short names.
+    with the repository's short names, such as `app` for `skvaller.internal/app`.
     """
     full, *short = _repository_texts(name, registries)
     first, slash, _ = pattern.partition("/")

@@ -1,9 +1,10 @@
-"""Chooses the images that a new node fetches before it accepts pods: those that most similar nodes use.
+"""Chooses the images that a new node fetches before it accepts pods: those that are widely used on similar nodes.
 
-Similar nodes have the same platform and are in the same zone. The first node of a zone compares itself with the nodes
-of the other zones instead. Members that do not advertise their images, such as agents of earlier releases, are ignored.
-Members that joined recently are ignored if there are others: an autoscaler adds many nodes at once, and they have no
-pods yet.
+A member is *similar* if it advertises its images, which agents of earlier releases do not, and has the same platform.
+Two more filters follow, and each is skipped if it would leave no member:
+
+1. Members that joined recently are ignored, because an autoscaler adds many nodes at once, and they have no pods yet.
+2. Members in other zones are ignored.
 
 This module does no I/O: the time and the state of the cluster are arguments.
 """
@@ -62,10 +63,10 @@ def similar_members(me: Member, told: Iterable[Member], new: Iterable[Member]) -
 
     `told` lists the members that advertise their images, and `new` those that joined recently.
     """
-    found = [each for each in told if each.attributes.get(PLATFORM) == me.attributes.get(PLATFORM)]
+    candidates = [each for each in told if each.attributes.get(PLATFORM) == me.attributes.get(PLATFORM)]
     recent = {each.name for each in new}
-    found = [each for each in found if each.name not in recent] or found
-    return [each for each in found if each.zone == me.zone] or found
+    candidates = [each for each in candidates if each.name not in recent] or candidates
+    return [each for each in candidates if each.zone == me.zone] or candidates
 
 
 def most_used(used: Mapping[Use, Iterable[Member]], among: Collection[Member], percent: int) -> list[str]:

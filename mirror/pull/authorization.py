@@ -1,24 +1,26 @@
 """Decides whether a client may have an object of a protected registry (`authorize = "upstream"`).
 
 The agent asks the registry for the object with the client's own Authorization header, never with a login of its own,
-and relays a refusal. If a client without credentials is challenged, the agent also tries an anonymous token.
-`mirror.upstream.source.Upstream.authorize` defines which answers count as an authorization.
+and passes a refusal on to the client. If the registry answers 401 to a client without credentials, the agent also tries
+an anonymous token. `mirror.upstream.source.Upstream.authorize` defines which answers count as an authorization.
 
 To save requests, the agent serves an object without asking again if both of these hold:
 
-1. The client is *admitted* to the repository: the registry served it an object of that repository. This is cached for
-   `YES_S` under (repository, hash of the header), and not beyond the expiry of a token. If the registry serves a
+1. The client is *admitted* to the repository, because the registry has authorized it for one of the repository's
+   objects. This is cached for `YES_S`, or until the client's token expires if that is earlier. If the registry serves a
    repository anonymously, every client is admitted to it.
-2. The repository has the object. Either the registry said so or a tag of the repository resolved to it (the object is
-   then *attested*), or a manifest of the repository lists the object and some node stores it under that repository
-   (`mirror.pull.provenance`).
+2. The repository is known to have the object, in one of the two ways below.
 
-A manifest alone does not prove that the repository has an object. Its author can list any digest, and objects that are
-still being downloaded are shared between all repositories of a registry.
+An object is *attested* if the registry said that the repository has it, or a tag of the repository resolved to it. That
+is proof enough.
 
-With `unreachable = "open"`, every client is admitted during an outage. For this rule, an outage means that the registry
-does not answer at all (`mirror.upstream.error_responses`), and is down for the runtime too
-(`mirror.pull.outages.detection`).
+An object is *listed* if a manifest of the repository names it. That alone is no proof: the manifest's author can name
+any digest, and would then get a running download that belongs to another repository. So some node must also store the
+object under this repository (`mirror.pull.provenance`).
+
+With `unreachable = "open"`, the agent serves every client during an outage, without either condition. For this rule, an
+outage means that the registry does not answer at all (`mirror.upstream.error_responses`), and is down for the runtime
+too (`mirror.pull.outages.detection`).
 
 The usual cost is one or two HEAD requests for each pull, and a one-byte GET for each layer that no node stores yet.
 """
@@ -95,7 +97,7 @@ class Authorization:
         self._clock = clock
         self._key = key
         # `_admitted` has (repository, hash of the header). `_private` has the repositories that refused an anonymous
-        # token. `_attested` and `_listed` have the objects for the two cases of rule 2 in the module docstring.
+        # token. The module docstring explains `_attested` and `_listed`.
         self._admitted: _ExpiringSet[tuple[Repository, bytes]] = _ExpiringSet(CLIENTS_MAX, clock)
         self._private: _ExpiringSet[Repository] = _ExpiringSet(CLIENTS_MAX, clock)
         self._attested: _ExpiringSet[tuple[Repository, Kind, Digest]] = _ExpiringSet(OBJECTS_MAX, clock)

@@ -1,10 +1,10 @@
 """Connects the catalog to gossip: reads all members' reports, and publishes those of this node.
 
-A *report* is a statement such as "this node holds this record", encoded as one gossip key. The *catalog* is all
-members' reports together (`mirror.push.catalog`).
+A *record* maps the name of a pushed image to its digest. A *report* is a statement such as "this node holds this
+record", encoded as one gossip key. The *catalog* is all members' reports together (`mirror.push.catalog`).
 
-Only keys that have changed are parsed or published. So making one copy takes the same number of gossip updates, however
-many names the cluster has.
+Only keys that have changed are parsed or published. So making one copy of an image takes the same number of gossip
+updates, however many names the cluster has.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Reports:
         return self._catalog
 
     def placement(self) -> Placement:
-        """Return the placement for the current catalog and members."""
+        """Return the `Placement`, which chooses the nodes that hold each image. Members that rank last are left out."""
         members = [each for each in self._node.members() if not self._node.ranked_last(each.name)]
         return Placement(self.catalog, {member.name: member.zone for member in (self._node.me, *members)})
 
@@ -101,12 +101,12 @@ class Reports:
             self.publish(offer.name, mark.value, [])
 
     def accept(self, accepts: bool) -> None:
-        """Report whether this node keeps copies, and whether it is drained."""
+        """Report whether this node keeps copies. A drained node reports that it is drained instead."""
         keys = {Report(State.ACCEPTS, self.me, None, f"{KEEPS_USED} {COLLECTS}").key} if accepts else set()
         self._replace(None, "accepts", {DRAINED_KEY} if self._directory.is_draining else keys)
 
     def publish_usage(self, usage: Usage) -> None:
-        """Report how full this node is. The capacity is rounded, because the disk's free space changes all the time."""
+        """Report how full this node is. The capacity keeps two digits, because free space changes all the time."""
         capacity = round(usage.capacity, 2 - len(str(usage.capacity)))
         self.publish(None, "usage", [Report(State.FILLED, self.me, None, f"{usage.percent} {capacity}")])
 
@@ -125,7 +125,7 @@ class Reports:
         keys = {Report(State.RETAINS, "", each).key for each in replaced if each not in self._directory.removed}
         if (held := self._directory.records.get(name)) is not None:
             keys.add(Report(State.HOLDS, self.me, held).key)
-            # The rest of the agent does not read reports, so publish the tag in its format too.
+            # Tags are resolved from facts (`mirror.p2p.cluster.tags`), not from reports, so publish a fact too.
             if isinstance(name.reference, Tag):
                 fact = Fact(Origin.PUSH, held.version, held.digest)
                 keys.add(fact_key(tag_group(name.repository, name.reference), fact))
@@ -146,9 +146,10 @@ class Reports:
             self.is_index_full |= not self._node.holds(key)
 
     def _change(self, key: bytes, in_gossip: Callable[[bytes], object], in_catalog: Callable[[bytes], None]) -> None:
-        """Add or remove a key in gossip.
+        """Add or remove a key by calling `in_gossip`, and if possible apply it to the catalog with `in_catalog`.
 
-        If it is the only key that has changed, apply it directly to the catalog, which saves comparing all keys.
+        That is possible if the catalog was up to date, and this key is the only change since. Otherwise the property
+        `catalog` catches up later, which is slower because it compares all keys.
         """
         changes_before = self._node.group_changes
         in_gossip(key)

@@ -1,7 +1,8 @@
 """Builds the parts of this package, and offers them to `mirror.app`.
 
-`PushService` owns this node's directory and its replication. It provides the middleware that accepts pushes (`api` and
-`drain`), the sources that serve pushed images to clients and peers, and the list of images for the local API.
+`PushService` owns this node's *push directory*, which holds its *copies* of pushed images, and their replication to
+other nodes. It provides the middleware that accepts pushes (`api`) and that moves all copies off this node (`drain`).
+It also provides the sources that serve pushed images to clients and peers, and the list of images for the local API.
 """
 
 from __future__ import annotations
@@ -207,11 +208,14 @@ class PushService:
     def _view(self, ending: set[Record]) -> list[dict[str, Any]]:
         """Describe each image for the API.
 
-        `ending` has the referrers of replaced images, which are shown as expiring in `REPLACED_S`.
+        `ending` has the referrers of replaced images, which are shown as expiring in `REPLACED_S`. These keys of the
+        result need explaining:
 
-        `holders` has only the nodes that count towards `copies_wanted`, and so omits one that is shutting down. `lost`
-        means that no running node has the image. `declined` maps each node that cannot make a copy to its reason.
-        `follows_subject` means that the image is a referrer that is removed together with its subject.
+        - `holders` has only the nodes that count towards `copies_wanted`, and so omits one that is shutting down.
+        - `declined` maps each node that cannot make a copy to its reason.
+        - `lost` means that no running node has the image.
+        - `follows_subject` means that the image is a referrer that is removed together with its subject.
+        - `orphan` means that it is a referrer that stays although its subject is gone.
         """
         soon = int(time.time() + REPLACED_S)
         placement = self.replica.reports.placement()

@@ -1,25 +1,29 @@
 """The health of each registry: whether it answers, how fast it sends, and whether only this agent cannot reach it.
 
-The operator sees a registry's `State`. How long a pull waits depends mainly on the `Contact` with each of the
-registry's *servers*: the registry itself, its token server, and its *other mirrors*, which the runtime uses besides
-this agent.
+The operator sees a registry's `State`, such as up or down. One state is *cut off*: the runtime reaches the registry,
+but this agent does not.
 
-The table applies to a *known* tag: one whose last known image can be served when the wait ends. A *probe* is a request
-that only tests whether a server is up. A *real* answer is any response except a challenge (401) or the response to a
-probe. A wait *ends in an outage* if `mirror.pull.outages.verdict` finds that a direct pull would fail too.
+This module also decides how long a pull of a *known* tag waits for the registry. A tag is known if its last known image
+can be served when the wait ends. The wait depends on the `Contact` with a *server*. Each registry has three servers:
+the registry itself, its token server, and its *other mirrors*, which the runtime uses besides this agent.
 
-| contact | begins when | a pull of a known tag waits | ends with |
-|---|---|---|---|
-| answering | | `WAIT_S` | |
-| failed | a request gets no answer | `WAIT_S` | any answer |
-| silent | a pull's wait ends in an outage | `SHORT_WAIT_S` | any answer |
-| slow | a pull's wait ends, but probes are answered | `WAIT_S`; after `HANGS_S`, `SHORT_WAIT_S` | a real answer |
-| hanging | an outage, although probes or challenges are answered | `SHORT_WAIT_S` | a real answer |
+A *probe* is a request that only tests whether a server is up. A *real* answer is any response except a challenge (401)
+or the response to a probe. A wait ends in an *outage* if a direct pull would fail too (`mirror.pull.outages.verdict`).
 
-`SHORT_WAIT_S` applies only within `SILENT_S` of the last failure. It never applies while the agent is *cut off*, which
-means that the runtime reaches the registry and the agent does not.
+The contact with a server is one of these:
 
-Without further failures, silent turns into failed after `SILENT_S`, and slow and hanging do so after `LATELY_S`.
+- *answering*: the usual case. A pull waits `WAIT_S`.
+- *failed*: a request got no answer. A pull still waits `WAIT_S`.
+- *silent*: a pull's wait ended in an outage. Later pulls wait only `SHORT_WAIT_S`.
+- *hanging*: like silent, but the server answers probes, or may have sent a challenge.
+- *slow*: a pull's wait ended without an outage, and the server answers probes. Later pulls wait `WAIT_S` at first, and
+  `SHORT_WAIT_S` once the server has been slow for `HANGS_S`.
+
+Any answer makes a failed or silent server answering again. A slow or hanging one needs a real answer. Without further
+failures, silent falls back to failed after `SILENT_S`, and slow and hanging do so after `LATELY_S`.
+
+There are two exceptions to `SHORT_WAIT_S`. A pull waits the full `WAIT_S` if the last failure is older than `SILENT_S`,
+or if the agent is cut off.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ log = logging.getLogger("mirror.outages")
 WAIT_S: Final = 20.0
 """How long a pull of a known tag normally waits for a registry.
 
-The rest of `mirror.pull.oci_api.endpoints.ANSWER_S_MAX` is needed to find the last known image.
+It is shorter than `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`, which leaves time to find the last known image.
 """
 SHORT_WAIT_S: Final = 2.0
 """How long a pull of a known tag waits for a server that is considered down.
@@ -65,8 +69,8 @@ WAITED_S: Final = 4.0
 IN_VAIN_S: Final = 60.0
 """The minimum backoff for downloads once errors have lasted for `WAITED_S`.
 
-A *backoff* is the time until the registry is asked again. No client waits this long, so runtimes fall back to the
-registry at once.
+A *backoff* is the time until the registry is asked again. No client waits as long as this one, so runtimes fall back to
+the registry at once.
 """
 MIRROR_S: Final = 25.0
 """How long a response from a registry's mirror counts as recent. It is longer than a pull waits for a tag."""
@@ -83,7 +87,7 @@ class Server(Enum):
 
 
 class Contact(Enum):
-    """How well one server responds to this agent. The table in the module docstring defines the values."""
+    """How well one server responds to this agent. The module docstring defines the values."""
 
     ANSWERING = auto()
     FAILED = auto()
@@ -225,7 +229,7 @@ class RegistryHealth:
             self.report(name, State.UP)
 
     def silent(self, name: str, why: str, server: Server = Server.REGISTRY) -> None:
-        """Record that a request got no answer."""
+        """Record that a request got no answer. An answering server becomes failed, not silent (see `timed_out`)."""
         each = self._server(name, server)
         if each.contact is Contact.ANSWERING:
             each.contact, each.since = Contact.FAILED, self._clock()
@@ -239,8 +243,8 @@ class RegistryHealth:
         each, now = self._server(name, server), self._clock()
         if contact is Contact.SILENT and each.answered_at > now - waited_s:
             return
-        # `since` moves to the start of this wait in two cases: the server was answering until now, or it turns from
-        # failed or silent to slow or hanging. In the second case, `HANGS_S` thus counts from that change.
+        # Restart `since` if the server was answering until now. Also restart it if the server only now becomes slow or
+        # hanging, so that `HANGS_S` counts from this wait.
         if each.contact is Contact.ANSWERING or not (each.needs_real_answer or contact is Contact.SILENT):
             each.since = now - waited_s
         each.contact, each.failed_at, each.why = contact, now, each.why or "it did not answer in time"

@@ -183,6 +183,7 @@ class Speeds:
         """
         seconds, own_bytes, node_bytes, blocked_s = progress.since(self._period_start)
         if seconds >= SLOWER_S:
+            # The ranges are slow if they received less than the stream would have in this share of the period.
             allowed_s = SLOWER_SHARE * seconds
             is_slow = own_bytes < self._rate * allowed_s and node_bytes < self._node_rate * allowed_s
             is_reader_slow = blocked_s > seconds * BLOCKED_SHARE_MAX

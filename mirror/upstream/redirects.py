@@ -1,11 +1,15 @@
 """Decides which server gets a client's credentials when a registry redirects.
 
-The registry itself gets them, also after a redirect from http to https. Another server never gets a password.
+The registry itself gets them, also after a redirect from http to https. Another server, such as a blob store, normally
+gets none, and never gets a password.
 
-Another server gets a token only if the token must be meant for it. That is so if this server has *challenged* an
-anonymous request, that is, answered it with a 401, and the registry itself never has. For example, a custom domain
-redirects to a public registry, which challenges the client, so the client's token is for that public registry. A blob
-store behind a registry gets no credentials.
+The exception is a token that must be meant for that other server. For example, a custom domain redirects to a public
+registry. The public registry *challenges* the client (it answers with 401), so the client gets a token for the public
+registry. The token follows the redirect if all of these hold:
+
+- The server has challenged a request that had no credentials.
+- Neither the registry itself nor any other server has challenged the registry's clients.
+- The redirect does not lead from https to http.
 """
 
 from __future__ import annotations

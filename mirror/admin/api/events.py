@@ -50,7 +50,7 @@ class EventStream:
     async def _events(self) -> AsyncIterator[bytes]:
         self._listeners += 1
         sent: dict[str, bytes] = {}
-        number = -1
+        last_pull_number = -1
         try:
             while not self._stopping():
                 views = {"status": self._views.status(), "members": self._views.members()}
@@ -60,8 +60,8 @@ class EventStream:
                     if sent.get(name) != data:
                         sent[name] = data
                         yield _event(name, data)
-                if pulls := self._views.pulls(number):
-                    number = pulls[0]["number"]
+                if pulls := self._views.pulls(last_pull_number):
+                    last_pull_number = pulls[0]["number"]
                     yield _event("pulls", orjson.dumps(pulls))
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:

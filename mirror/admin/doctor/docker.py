@@ -63,7 +63,7 @@ class DockerFacts:
 
     @property
     def alone(self) -> bool:
-        """Whether containerd serves only Docker on this machine."""
+        """Whether Docker is the only user of containerd on this machine."""
         return self.machine is not None and self.machine.docker_only
 
 
@@ -102,11 +102,14 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
 
 
 def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
-    """Whether a change that `skvaller configure` would make means that the file is out of date.
+    """Whether a change that `skvaller configure` would make means that the hosts.toml file is out of date.
 
-    The operator may have run that command with other flags, such as `--mode`, so the mirror's lines may differ for a
-    good reason. A plain change (one without a `detail`) therefore counts only if the file lacks the mirror, or if its
-    capability `referrers` differs from the argument `referrers`.
+    Most changes do. The exception is a plain edit of an existing file (`CHANGED`, without a `detail`). The operator may
+    have run the command with other flags, such as `--mode`, so the lines may differ for a good reason. Such an edit
+    counts only in two cases:
+
+    - The file does not list the agent as a mirror.
+    - The mirror's capability "referrers" is wrong. It should be present exactly if `referrers` is true.
     """
     if change.action is Action.CHANGED and not change.detail:
         text = read(change.path) or ""
@@ -117,7 +120,7 @@ def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
 def _is_pushed(change: Change, agent_url: str) -> bool:
     """Whether the file is for a registry of pushed images, which has the agent as its server.
 
-    Docker's own settings for such a registry name do not apply.
+    Such a file is never reported as out of date, because Docker's own settings for that registry do not apply.
     """
     with suppress(FileTextError, OSError):
         return f'\nserver = "{agent_url}"\n' in (read(change.path) or "")

@@ -111,7 +111,7 @@ async def gather(places: DoctorPaths) -> NodeFacts:
     connectivity = await _ask_reach(places.agent_url) if agent is not None else {}
     questions = ("same-registries", "pushed", "disks", "private-images")
     answers = await asyncio.gather(*(_ask_more(places.agent_url, agent, each) for each in questions))
-    same, pushed, disks, private = answers
+    same_registries, pushed, disks, private_images = answers
     return NodeFacts(
         agent_url=places.agent_url,
         agent=agent,
@@ -130,9 +130,9 @@ async def gather(places: DoctorPaths) -> NodeFacts:
         settings_error=_settings_error(places.settings) if agent is None else "",
         docker=await gather_docker(places.agent_url, agent) if places.docker else None,
         old_layout=_old_layout(agent or {}),
-        unknown_images=tuple(same.get("unknown", ())),
+        unknown_images=tuple(same_registries.get("unknown", ())),
         pushed=pushed,
-        unprotected=private.get("unprotected", {}),
+        unprotected=private_images.get("unprotected", {}),
         full_directories=tuple(disks.get("full", ())),
         **(connectivity or await _probe_members(agent or {})),
     )
@@ -220,10 +220,9 @@ async def _probe(
 
     The runtime asks its mirrors before the registry, so the result is usually known before the pull fails.
 
-    The pull names a registry that does not exist, so only the hosts.toml in `_default`, which applies to all registries
-    without their own, can send it to the agent. Without that directory or without an agent, the pull cannot show
-    whether the mirror is used. The function still waits briefly for it, because the pull's error reveals a missing CRI
-    plugin.
+    The test needs a running agent, and a hosts.toml in `_default`. The pull names a registry that does not exist, so
+    only that file can send it to the agent. If either is missing, the result is unknown. The function then still waits
+    briefly for the pull, because its error would reveal that containerd has no CRI plugin.
     """
     if agent_url is None or (hosts is not None and not any(file.directory == DEFAULT_DIRECTORY for file in hosts)):
         await asyncio.wait([pull], timeout=PROBE_S_STEP)

@@ -1,8 +1,11 @@
 """The *piece map* of a transfer: it records which parts of the file are filled when a blob arrives in any order.
 
+A blob arrives either in *pieces*, which are numbered parts that peers send in any order, or as a *stream*, which is one
+response with all the remaining bytes. A download can switch between the two.
+
 A *gap* is a part that is still missing. Ordinary readers see only the bytes before the first gap
-(`IncomingFile.written`). The piece map also knows the pieces after that gap. Those are served to other nodes that
-download pieces, and count as written once the gap is filled.
+(`IncomingFile.written`). The piece map also knows the pieces after that gap, so that they can be served to other nodes
+that download pieces.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class PieceMap:
     """
 
     wanted = False
-    """Whether many nodes want the blob, so that pieces are better than a *stream*: one response with all the rest."""
+    """Whether other nodes want the blob too, so that pieces are better than a stream."""
     starved = False
     """Whether the last wait for a piece failed, and no piece has arrived since."""
 
@@ -47,9 +50,7 @@ class PieceMap:
         self.closed = False
         """Whether the download has ended, so that no piece will arrive any more."""
         self.in_order = False
-        """Whether no pieces are requested, because a single response delivers the rest of the blob or the map is
-        closed.
-        """
+        """Whether requests for pieces are stopped, because a stream delivers the rest or the download has ended."""
         self.on_wanted: Callable[[], None] = lambda: None
         self.sources: dict[int, str] = {}
         """For each piece that is arriving, the peer that sends it."""
@@ -84,13 +85,14 @@ class PieceMap:
         return min(pieces.first, pieces.count - 1) * pieces.piece_bytes
 
     def has(self, position: int) -> int:
-        """Return the position of the first missing byte from `position` on, but at most the end of the piece that
-        contains `position`.
+        """Return the position up to which the file can be read from `position` on, without leaving that piece.
+
+        The result is `position` itself if the byte there is missing.
         """
         return max(position, self._has(position // self.pieces.piece_bytes))
 
     def written(self, size: int) -> None:
-        """Record that the first `size` bytes have been written in order.
+        """Record that a stream has filled the file up to its first `size` bytes.
 
         The pieces within those bytes become complete. The next piece is marked as arriving, with the bytes that it has
         so far.
@@ -124,8 +126,9 @@ class PieceMap:
         await self._changed.wait()
 
     async def stop(self, *, for_good: bool = False) -> None:
-        """Cancel the tasks that write pieces, and accept no pieces until `resume`. With `for_good`, close the piece
-        map.
+        """Cancel the tasks that write pieces, and accept no pieces until `resume`.
+
+        `for_good` means that the download has ended, and also sets `closed`.
         """
         self.in_order = True
         if for_good:

@@ -153,6 +153,7 @@ class _Server(Server):
 
     async def main_loop(self) -> None:
         await self._stopped.wait()
+        # uvicorn closes the port when this method returns. So drain first, and leave it the rest of the grace period.
         if self._pulls is not None and (grace_s := self.config.timeout_graceful_shutdown):
             deadline = time.monotonic() + grace_s
             with contextlib.suppress(TimeoutError):

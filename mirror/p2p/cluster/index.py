@@ -40,10 +40,11 @@ STEP_EVENTS: Final = 256
 """The number of store changes that are handled before other tasks may run. They take a few milliseconds."""
 
 ROSTER_S: Final = 0.0001
-"""The result of `Cluster.roster` is cached for this time multiplied by the number of members: 0.1 s for 1,000.
+"""The time for which `Cluster.roster` is cached, for each member: 0.1 s for 1,000 members.
 
-Building it takes 2 µs per member. The cache must expire soon, because nodes keep addressing a failed coordinator until
-then. Its successor must learn of all leaders within `mirror.p2p.coordination.leases.GRACE_S`.
+The cache saves CPU, because building the roster takes 2 µs per member. But nodes keep addressing a failed coordinator
+until their cache expires. So the time should be short: the next coordinator waits only
+`mirror.p2p.coordination.leases.GRACE_S` to hear from existing leaders.
 """
 
 PEER_PORT: Final = "peer_port"
@@ -89,7 +90,7 @@ class Cluster:
         return _target(self._node.me)
 
     def holders(self, digest: Digest) -> list[Holder]:
-        """Return other visible members that have the object, up to gossip's default limit of 64."""
+        """Return up to 64 other members that have the object (`gossip.Node.holders`)."""
         members = self._node.holders(content_key(digest))
         holders = (self._holder(member) for member in members)
         return [holder for holder in holders if holder is not None]
@@ -195,9 +196,12 @@ class Cluster:
     def hands_over(self, registry: str, protection: Protection) -> bool:
         """Whether members may pass each other small objects of a registry without authorizing the client.
 
-        `protection` says which registries are protected. The result is False if this registry is one of them. It is
-        also False if another registry is protected and some member lacks the attribute `PROTECTS`. Such a member does
-        not check where objects came from, so it could pass on an object of the protected registry.
+        `protection` says which registries are protected.
+
+        - If none is protected, they may.
+        - If this registry is protected, they may not.
+        - If only other registries are protected, they may if all members have the attribute `PROTECTS`. A member
+          without it does not check where an object came from, so it could pass on one from a protected registry.
         """
         if not protection:
             return True

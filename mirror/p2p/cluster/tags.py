@@ -87,12 +87,15 @@ class ClusterTags:
         return tags
 
     def pulled_directly(self, registry: str, failing_s: float | None, now: float) -> bool:
-        """Whether a runtime pulled from a registry without its agent, while the agents got no answer from that
-        registry.
+        """Whether a runtime has pulled from a registry without its agent, while the agents got no answer from it.
 
-        `failing_s` is how long this agent has had no answer, and only pulls in that time count. It is None if this
-        agent never had an answer. The pulls since the registry last answered any agent count then. At most `GROUPS_MAX`
-        tags are examined.
+        Such a pull suggests that the registry is up, and that only the agents cannot reach it. `failing_s` selects the
+        pulls that count:
+
+        - Normally it is how long this agent has had no answer, and the pulls in that time count.
+        - It is None if this agent never had an answer. The pulls since any agent's last answer count instead.
+
+        At most `GROUPS_MAX` tags are examined.
         """
         prefix = f"{registry}/".encode()
         groups = islice((each for each in self._node.groups() if each.startswith(prefix)), GROUPS_MAX)
@@ -122,8 +125,8 @@ class ClusterTags:
     def verified(self, repository: Repository, tag: Tag, digest: Digest, at: float, old_s: float) -> None:
         """Publish that the registry returned `digest` for a tag at the time `at`.
 
-        Nothing is published if a node has verified the same digest within `old_s` seconds before `at`, because each key
-        costs every node a message and some memory.
+        Each key costs every node a message and some memory. So nothing is published if the tag is still fresh: a node
+        has verified the same digest within `old_s` seconds before `at`.
         """
         group = tag_group(repository, tag)
         own = self._published.get((TagFact.VERIFIED, group))
@@ -179,7 +182,10 @@ class ClusterTags:
         return self._read(group, now)[0]
 
     def _read(self, group: bytes, now: float) -> tuple[list[Fact], tuple[int, Digest | None]]:
-        """Return the facts about a tag, and the time and digest of its newest verification."""
+        """Return the facts about a tag, and the time and digest of its newest verification, or (0, None).
+
+        Verifications and invalidations are left out if they have expired, or are dated too far in the future.
+        """
         facts, verified = [], []
         for key in self._node.keys_in_group(group):
             if parsed := parse_fact(key):
@@ -195,9 +201,11 @@ class ClusterTags:
     def _known(self, group: bytes, now: float) -> TagStatus:
         (facts, (verified_at, digest)), now_ms = self._read(group, now), int(now * 1000)
         deciding, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
-        # The newest verification counts only if the deciding fact has the same digest.
+        # `deciding` is the fact that gives the tag its digest. A verification of another digest is outdated, so ignore
+        # it.
         if deciding is None or deciding.digest != digest:
             verified_at, digest = 0, None
+        # For a verified tag, `stored` is what the image names in the stores alone would give (see `TagStatus`).
         stored = deciding
         if digest is not None:
             stored = decide([each for each in facts if each.origin is Origin.NAME], self._platform, now_ms)

@@ -18,7 +18,7 @@ RECENT_S: Final = 60.0
 MEASURED_BYTES_MIN: Final = 2_000_000
 """The size from which a download has a meaningful rate. Below it, buffers and round trips dominate the time."""
 AVOIDED_S_MIN: Final = 0.5
-"""The download time up to which a slow holder is still preferred to a faster registry."""
+"""A slow peer is avoided only if the download from it would take longer than this."""
 ENTRIES_MAX: Final = 256
 """The maximum number of registries, and of slow peers. The oldest entry is dropped first."""
 
@@ -61,8 +61,13 @@ class Rates:
         That is so if the peer was recently slow, the registry was recently at least `FACTOR` times as fast, and the
         peer would need more than `AVOIDED_S_MIN`.
         """
-        slow, fast = _recent(self._slow_peers, peer, now), self.recent_registry_rate(registry, now)
-        return slow is not None and fast is not None and fast >= FACTOR * slow and size > AVOIDED_S_MIN * slow
+        peer_rate, registry_rate = _recent(self._slow_peers, peer, now), self.recent_registry_rate(registry, now)
+        return (
+            peer_rate is not None
+            and registry_rate is not None
+            and registry_rate >= FACTOR * peer_rate
+            and size > AVOIDED_S_MIN * peer_rate
+        )
 
 
 def _record(rates: dict[str, tuple[float, float]], name: str, rate: float, now: float) -> None:

@@ -1,4 +1,4 @@
-"""Waiting for requests to a registry, and sharing them between pulls."""
+"""Waits for requests to a registry in short steps (`wait_step`), and shares those requests between pulls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 STEP_S: Final = 0.1
 """The default duration of one step of a wait."""
 STEPS_MIN: Final = 10
-"""Limits how much of a wait one late step uses up: the whole wait divided by this, or `2 * STEP_S` if that is more."""
+"""A step that ends late counts as at most the whole wait divided by this, or as `2 * STEP_S` if that is more."""
 
 
 def loop_time() -> float:

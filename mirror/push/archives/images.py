@@ -3,8 +3,8 @@
 An archive has one of two formats:
 
 - An OCI image layout, as a directory or a tar file, lists its images in `index.json`. Docker 25 and later, podman,
-  buildx, `ctr export`, oras and `cosign save` write it. The images keep their digests. Their manifests are verified
-  here, and their blobs by the agent that receives them.
+  buildx, `ctr export`, oras and `cosign save` write it. The images normally keep their digests. Their manifests are
+  verified here, and their blobs by the agent that receives them.
 - The older format of `docker save` lists its images in `manifest.json`. crane, ko, kaniko, Jib and Bazel write it too.
   It has no OCI manifests, so this module hashes the layers and builds a manifest for each image.
 
@@ -195,7 +195,10 @@ class _Reader:
         return images
 
     def _select(self, image: Image, digest: Digest | None) -> bool:
-        """Whether an image is wanted. Unless its digest matches, the names and tags that do not match are dropped."""
+        """Return whether an image is wanted, by its digest or by one of its names or tags.
+
+        An image that is wanted by its digest keeps all names and tags. Otherwise the unwanted ones are removed from it.
+        """
         if self._wanted is None or (digest and self._wanted(str(digest))):
             return True
         image.names, image.tags = list(filter(self._wanted, image.names)), list(filter(self._wanted, image.tags))
@@ -206,9 +209,11 @@ class _Reader:
     def _from_layout(self, entries: list[Any]) -> list[Image]:
         """Return the wanted images among the `entries` of `index.json`.
 
-        An image is *incomplete* if the archive lacks objects that it needs, and is never returned. A wanted one raises
-        `_MissingError`, unless it has no name or tag and the archive has complete images. It is then taken for a
-        platform or an attestation that the tool listed but did not export.
+        An image is *incomplete* if the archive lacks objects that it needs. It is never returned, and raises
+        `_MissingError` if it is wanted.
+
+        The exception is an incomplete entry without a name or tag, in an archive that also has complete images. It is
+        skipped, because it is probably a platform or an attestation that the tool listed but did not export.
         """
         listed = _listed(entries)
         incomplete: dict[Digest, _MissingError] = {}
@@ -229,9 +234,11 @@ class _Reader:
     def _add(self, image: Image, digest: Digest, depth: int, listed: Budget) -> Digest | None:
         """Add a manifest and all objects that it lists to `image`. Return the manifest's subject.
 
-        Raises `_MissingError` if the archive lacks the manifest or one of its blobs, or if an index lacks some
-        platforms and has no complete one. `depth` is the number of nesting levels that are still allowed, and `listed`
-        counts the entries of the image's indexes.
+        An index may lack some platforms, which are recorded in `image.missing`. Raises `_MissingError` if the archive
+        lacks the manifest or one of its blobs, or if none of an incomplete index's platforms is complete.
+
+        `depth` is the number of nesting levels that are still allowed. `listed` limits the total number of entries in
+        the image's indexes.
         """
         data = self._read(blob_path(digest))
         if not digest.matches(data) or not depth:
@@ -398,18 +405,20 @@ def _listed(entries: list[Any]) -> dict[Digest, Image]:
 def _with_referrers(listed: list[Image]) -> list[Image]:
     """Return the images to load among a layout's entries, with their referrers attached.
 
-    oras also lists each platform of an index, and each referrer, as an entry of its own. A platform is returned as a
-    separate image only if it has a name or a tag. A referrer is returned as one only if it has a name of its own, or if
-    its subject is not in the archive.
+    Not every entry is an image of its own, because oras also lists each platform of an index, and each referrer:
+
+    - A platform of an index is returned only if it has a name or a tag.
+    - A referrer is attached to the image that it refers to. It is also returned if it has a name of its own.
+    - A referrer whose subject is not in the archive is returned like any other image.
     """
-    nested = {digest for each in listed for digest in each.manifests if digest != each.root}
-    present = {digest for each in listed for digest in each.manifests}
+    in_an_index = {digest for each in listed for digest in each.manifests if digest != each.root}
+    in_archive = {digest for each in listed for digest in each.manifests}
     # Drop the unnamed entries that only repeat a platform of an index.
-    listed = [each for each in listed if each.names or each.tags or each.subject or each.root not in nested]
+    listed = [each for each in listed if each.names or each.tags or each.subject or each.root not in in_an_index]
     by_subject: dict[Digest | None, list[Image]] = {}
     for each in listed:
         by_subject.setdefault(each.subject, []).append(each)
-    images = [each for each in listed if each.subject not in present]
+    images = [each for each in listed if each.subject not in in_archive]
     referrer_budget = Budget(limits.LISTED_MAX, "referrers")
     for image in images:
         subjects, seen = list(image.manifests), {image}
@@ -422,7 +431,7 @@ def _with_referrers(listed: list[Image]) -> list[Image]:
                     image.referrers.append(referrer)
                     subjects += referrer.manifests
     repositories = {_REFERENCE_AT_END.sub("", name) for each in images for name in each.names}
-    for referrer in (each for each in listed if each.subject in present):
+    for referrer in (each for each in listed if each.subject in in_archive):
         for name in list(referrer.names):
             repository, _, tag = name.rpartition(":")
             # A name such as app:sha256-HEX.sig only links the referrer to its subject. Keep just the tag, so that the
