@@ -52,7 +52,9 @@ class Counters:
     refused_keys: int = 0
     """Keys of this node that exceed a limit and are not advertised."""
     refused_connections: int = 0
-    """Connections without one of the cluster's keys, including those that a non-member closed during the handshake."""
+    """Connections that did not prove the cluster secret, including those that a non-member closed during the
+    handshake.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,10 +46,12 @@ class FormerPaths(MetaPathFinder, Loader):
         for name, value in list(vars(successor).items()):
             path = f"{former}.{name}"
             if path in self._modules:
-                # The name is also that of a former submodule. The first import of a submodule binds it in its package,
-                # and would overwrite a function of the same name that is copied below. So import it now.
+                # The successor has a name that was also a submodule of the former package. Importing a submodule for
+                # the first time sets it as an attribute of its package. If that happened later, it would overwrite the
+                # value that is copied below. So import it now.
                 import_module(path)
-                # The submodule keeps the name, unless the successor is a package that exports something else under it.
+                # Usually the name then refers to the submodule. But if the successor is a package that exports, say, a
+                # function under this name, that function replaces it.
                 if isinstance(value, ModuleType) or not hasattr(successor, "__path__"):
                     continue
             # A name in `_names` is not copied, so that `__getattr__` finds it at its new place.

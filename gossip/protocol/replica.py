@@ -73,9 +73,11 @@ publication is work for eight other nodes.
 SLOWDOWN_MAX: Final = 10.0
 """The largest factor by which a node that is short of CPU slows down (see `LATE_S`)."""
 JOINING_S: Final = 10.0
-"""The time after its start during which a node does not forward the sets that it receives in parts. The other members
-already have those sets. Joining then takes a sixth less time on the node's event loop (`python -m
-tests.benchmark.gossip_join`).
+"""The time after its start during which a node counts as joining.
+
+A joining node downloads the other members' sets (in `Part` messages). It does not forward them, because the other
+members already have them. Joining then takes a sixth less time on the node's event loop (`python -m
+tests.benchmark.gossip_join`). `AWAITED_KEYS` makes an exception for large sets.
 """
 
 AWAITED_KEYS: Final = 8192
@@ -88,11 +90,11 @@ last of them has the keys after 5.4 s instead of 9.6 s.
 class Replica:
     """The state and the protocol of one node.
 
-    Keys that are added before `start` are the initial keys of the epoch, called its *base*. A node that restarts with
-    the same keys need not send them again.
+    Keys that are added before `start` are the initial keys of the epoch, called its *base*. If a node restarts with the
+    same keys, the other members keep their copies, and it need not send the keys again.
 
     - `counter` is the last stored epoch counter, or 0.
-    - `group_of` maps a key to its group in the index, or to None.
+    - `group_of` returns the group under which the index lists a key, or None if the key has no group.
     - `former` lists the keys with which the previous epoch ended (`SaveKeys`). If it is given, only the changes since
       then are sent, unless there are too many to save anything.
     """
@@ -126,8 +128,10 @@ class Replica:
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
         self._links = Links(self.membership)
-        # `_flush_at` is the earliest time for the next publication. `_hold_s` is how much longer deltas wait while the
-        # node is short of CPU, and `_late_s` is the average delay of ticks (`LATE_S`).
+        # The times that follow:
+        # - `_flush_at` is the earliest time for the next publication.
+        # - `_hold_s` is how much longer deltas wait while the node is short of CPU.
+        # - `_late_s` is the average delay of ticks (`LATE_S`).
         self._joining_until = self._flush_at = self._hold_s = self._heartbeat_at = self._visibility_at = (
             self._late_s
         ) = 0.0
@@ -220,8 +224,9 @@ class Replica:
         if not self._running:
             return []
         if self._records.estranged(now):
-            # Nothing has arrived for so long that this node may know members that the others have forgotten. Running
-            # the timers forgets all members, in steps. Until that is done, drop messages; their senders send again.
+            # Nothing has arrived for so long that this node may know members that the others have forgotten. It must
+            # not spread those again, so the timers make it forget all members, in steps. Until that is done, messages
+            # are dropped. Their senders will send again.
             self._advance(now)
             if self.membership.others:
                 return self._take(now)
@@ -230,8 +235,9 @@ class Replica:
         elif self._records.meet(sender, message, now):
             self._handle(sender, message, now)
         elif isinstance(message, Join):
-            # The sender lost its epoch file, and joins with an old epoch. Send it the newer record as a reply, because
-            # it may not be reachable at the address in that record.
+            # The sender's record here has a later epoch or is LEFT, for example because the sender lost its epoch file.
+            # Show it that record, so that it can choose a later epoch. Send it as a reply, because the address in the
+            # record may be outdated.
             self._reply([Members((Claim(self.membership.others[sender.name].member),))])
         return self._take(now)
 
@@ -338,8 +344,9 @@ class Replica:
             case Pull(have):
                 me = self.me.name  # looked up once, because the list can be long
                 for owner, epoch, version in have:
-                    # A member that already has this node's current version has nothing to pull. Such a request reports
-                    # that the audit hash of its copy differs, or that it has a version that this node has lost.
+                    # Normally a member pulls because its copy is behind. A `Pull` for this node's own set that is not
+                    # behind is a complaint: either the copy has another audit hash (see `_settle`), or it has a version
+                    # that this node has lost.
                     if owner == me and (epoch, version) >= self.set.at(owner):
                         self._records.shown(sender.name, epoch, version, disputed=True)
                 self._reply(self._anti_entropy.pulled(sender.name, have, now))
@@ -349,15 +356,15 @@ class Replica:
                 self._reply(self._anti_entropy.more(sender.name, now))
 
     def _take_part(self, source: str, part: Part, now: float) -> None:
-        taken = self._anti_entropy.part(source, part, now)
-        if taken is None:
+        received = self._anti_entropy.part(source, part, now)
+        if received is None:
             self.counters.dropped["part"] += 1
             return
         for claim in part.claims:
             self._records.learn(claim, now, source=source)
         for delta in part.deltas:
             self._owner_sets.apply(delta, source, now)
-        cells, answer = taken
+        cells, answer = received
         for owner, cell in cells:
             self._owner_sets.install(owner, cell)
         # A joining node does not forward what it has just received, except for large sets (`JOINING_S`).
@@ -390,7 +397,8 @@ class Replica:
         self._outputs.extend(self._links.tick(now))
         self._records.tick(now)
         self._detector.tick(now)
-        # If this tick is one of the regular ones, start a periodic round a little early, which saves a wake-up.
+        # Updating the visibility is the regular wake-up. On such a tick, also start an anti-entropy round that is due
+        # soon, so that the round needs no wake-up of its own.
         self._anti_entropy.tick(now, now + REVISE_S / 2 if visibility_due else now)
         self._pull(now)
         self.set.sweep()
@@ -415,9 +423,10 @@ class Replica:
         if self.membership.revise(now + TICK_S_MIN):
             return  # more members are due, so continue in the next tick
         unlinked, more = self._records.forget(now)
-        # If there are `more` members to forget, run again at once. Otherwise run together with the detector's next
-        # check, which saves a wake-up. If that check is due in this tick, its next time is not known yet, so wait
-        # `REVISE_S`.
+        # Choose the time of the next run:
+        # - now, if there are `more` members to forget;
+        # - usually the time of the detector's next check, which saves a wake-up;
+        # - after `REVISE_S`, if that check is due in this tick, so that its next time is not known yet.
         check_at = self._detector.check_at
         self._visibility_at = now if more else check_at if check_at > now + TICK_S_MIN else now + REVISE_S
         self._outputs.extend(map(Unlink, unlinked))
@@ -469,7 +478,7 @@ class Replica:
         return Sender(self.me.name, self.me.epoch, 0, self._links.protocol)
 
     def _take(self, now: float) -> list[Output]:
-        """Collect the outputs of all components, and return them."""
+        """End an input: let the components act on it (`_settle`), and return the outputs that have accumulated."""
         if self._running:
             self._settle(now)
         outputs, self._outputs = self._outputs, []
@@ -505,7 +514,8 @@ class Replica:
         moved, self._records.moved = self._records.moved, []  # neighbours with a new epoch, address or key
         self._outputs.extend(map(Link, moved))
         disputes, self._owner_sets.disputes = self._owner_sets.disputes, []
-        # Report each copy with a wrong audit hash to its owner. The report is a `Pull` from the owner's own version.
+        # Tell the owner of each copy whose audit hash was wrong. There is no message type for that. A `Pull` that names
+        # the owner's current version serves instead (see `_handle`).
         for standing in disputes:
             self._send(self.membership.others[standing[0]].member, Pull((standing,)))
         for part in (self._records, self._detector, self._anti_entropy):

@@ -41,9 +41,9 @@ def mesh(members: int) -> bool:
 def neighbours(me: str, names: Sequence[str]) -> Generator[None, None, list[str]]:
     """Find the roughly 2 K neighbours of `me` among the other members, `names`. The result is their sorted names.
 
-    This takes linear time. It is a generator that yields between steps of 2 to 3 ms, so that the event loop is not
-    blocked. In a large cluster, the first and the last step are left almost empty, because the caller uses those steps
-    for its own passes over all members.
+    This takes linear time, so it is a generator. With more than `AT_ONCE_MAX` members it yields after each ring, about
+    every 2 to 3 ms, so that the event loop is not blocked. It then also yields before the first ring, because the
+    caller has just made its own pass over all members.
     """
     if mesh(len(names) + 1):
         return sorted(names)

@@ -2,8 +2,13 @@
 
 This module formats the agent's JSON response (`mirror.admin.api.explain.Explanation`). In it, a `part` is one object of
 the image, and `last` is the last request for an object or for the image's name (`mirror.core.observability.journal`).
-In a request, `seconds` is the time until the first byte, and `duration_s` the time until the last. The source `aside`
-means that the agent sends the runtime to the registry.
+These fields of a request need an explanation:
+
+- `at` is the Unix time at which it began.
+- `seconds` is the time until the first byte, and `duration_s` the time until the last.
+- `source_s` is the time that the body spent waiting for its source.
+- `digest` is empty if the response had no content.
+- `source` is `aside` if the agent sent the runtime to the registry.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ if TYPE_CHECKING:
 HOLDERS_NAMED_MAX = 8
 """The maximum number of holders that are listed by name for one object."""
 PULL_GAP_S_MAX = 120.0
-"""The longest pause within one pull. A request that ended longer than this before the next belongs to another pull."""
+"""The longest pause within one pull. Requests that are further apart belong to different pulls."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:

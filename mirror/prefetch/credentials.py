@@ -46,8 +46,8 @@ class Login:
 def find_login(file: Path | None, repository: Repository, setting: str = "prefetch_auth_file") -> Login | None:
     """Return the credentials for a repository, or None. This blocks while it reads the file.
 
-    A warning is logged if the file cannot be used, or if it mentions the registry but has no usable entry for it.
-    `setting` is the name of the setting that names the file, for that warning.
+    A warning is logged if the file cannot be used, or if it has keys that match the repository but none with a usable
+    login. `setting` is the name of the setting that names the file, for that warning.
     """
     document = None if file is None else _read(file, setting)
     if document is None:

@@ -76,10 +76,9 @@ class LayoutPuller:
         """Do nothing: the store evicts the objects of an unfinished pull like any others, least recently used first."""
 
     async def expire(self, *, disk_full: bool) -> bool:
-        """Do nothing, because the store evicts objects by itself. Returns False: no image is left for a later call to
-        release.
+        """Do nothing, because the store evicts objects by itself. Returns False: a later call has nothing to release.
 
-        This method lets the puller serve as a `Stager`, which fetches images without giving them a name in the runtime.
-        That holds for this puller, because it never creates an image in a runtime.
+        The method belongs to `Stager`, the interface for fetching an image without giving it a name in the runtime.
+        This puller qualifies, because it does not create images in a runtime.
         """
         return False

@@ -3,23 +3,22 @@
 The *worker* is the task that runs prefetch jobs, one at a time. An image's *name* is its repository with a tag or a
 digest.
 
-The module observes the requests on the client listener. A GET indicates a pull, and so does a HEAD for an image that
-this node lacks. A HEAD for an image that is here only checks whether its tag has moved. Prefetching pauses as soon as
-the runtime asks for a missing image's name (`Lookups`). Waiting for the response would be too late, because the
-registry answers slowly while prefetching saturates the link.
+**Signs of a pull.** The module observes the client listener, so it does not see pulls that bypass the mirror. A GET is
+a sign of a pull, and so is a HEAD for the name of an image that this node lacks. A HEAD for an image that is here is
+not, because the runtime only checks whether the tag has moved.
 
-Prefetching's own requests must not count as a pod's. They come in two forms:
+For a missing image, prefetching pauses as soon as the request arrives (`Lookups`). Waiting for the response would be
+too late, because the registry answers slowly while prefetching saturates the link.
 
-- The agent's own client is recognized by its User-Agent.
-- When the worker makes the runtime pull, it says so first (`PodPulls.runtime_pulls`), and requests for that repository
-  count as its own. Such a pull requests the image's name once by HEAD, and once by GET if the name is a digest. A
-  further request for that name means that a pod wants the same image.
+**The worker's own requests** must not count as a pod's. The worker fetches an image in one of two ways:
 
-If a pod asks for the image of the current job, the response waits until the job has stopped, for up to `HOLD_S_MAX`.
-The job first finishes the layer that it is unpacking (`mirror.prefetch.job_control`). Otherwise the pod's pull would
-have to start that layer again.
+- It uses the agent's own client, which is recognized by its User-Agent.
+- It makes the runtime pull, and announces that first (`PodPulls.runtime_pulls`). Requests for that repository then
+  count as the worker's, unless they show that a pod is pulling too (`PodPulls._is_for_pod`).
 
-Pulls that bypass the mirror are not detected.
+**A pod that wants the image of the current job** has to wait: its response is held until the job has stopped, for up to
+`HOLD_S_MAX`. This lets the job finish the layer that it is unpacking (`mirror.prefetch.job_control`), which the pod's
+pull would otherwise have to start again.
 """
 
 from __future__ import annotations
@@ -145,9 +144,10 @@ class PodPulls:
             self._lookups -= 1
 
     def resolved(self, request: Request, digest: Digest) -> asyncio.Event | None:
-        """Record that a name was resolved to `digest`, if the request is a runtime's request for a pod's manifest.
+        """Record that a runtime has resolved a name to `digest` for a pod. Other requests are ignored.
 
-        If the name is the current job's image, return an event that is set when the job ends. Otherwise return None.
+        If the name is the current job's image, tell the job that a pod waits for it, and return an event that is set
+        when the job ends. Otherwise return None.
         """
         own = self._is_own(request.repository)
         if request.kind is not Kind.MANIFEST or own or not request.user_agent.startswith(RUNTIMES):
@@ -189,7 +189,13 @@ class PodPulls:
         return self._own is not None and str(repository) in {str(self._own[0]), self._own[0].name}
 
     def _is_for_pod(self, answer: ResponseRecord) -> bool:
-        """Whether a response belongs to a pod's pull, by the rules in the module's docstring."""
+        """Whether a response belongs to a pod's pull.
+
+        The module's docstring has the usual rules. The hard case is a repository that the runtime is pulling for the
+        worker. That pull requests the job's name once by HEAD, and once by GET if the name is a digest. It also
+        downloads blobs and further manifests. So two things reveal a pod: a HEAD for another name, and a second request
+        for the job's name with the same method.
+        """
         request = answer.request
         if request is None or request.user_agent == OWN_CLIENT:
             return False

@@ -59,7 +59,10 @@ class Referring(Protocol):
 
 
 class KnownLists:
-    """A `Lists` that asks `registries`. While a registry is down, it builds the list from `known` and `store`."""
+    """A `Lists` that asks `registries`. While a registry is down, it builds the list from `known` and `store`.
+
+    `outages`, if given, must confirm that the registry is down for the runtime too, and not only for the agent.
+    """
 
     def __init__(
         self,

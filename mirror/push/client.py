@@ -35,8 +35,10 @@ CONFIRM_S_MAX: Final = 3 * 3600.0
 wait, based on the image's size, so this timeout is meant for an agent that hangs.
 """
 CHUNK_BYTES: Final = 16 * 1024 * 1024
-"""The number of bytes per request when a blob is sent from an archive's temporary copy. Their space is freed after the
-request, so only this many bytes are in both the temporary copy and the agent's directory.
+"""The number of bytes per request when a blob is sent from an archive's temporary copy.
+
+Each request's bytes are freed in the temporary copy once they are sent. So only about this many bytes take disk space
+twice, in the temporary copy and in the agent's directory.
 """
 
 
@@ -114,8 +116,9 @@ class RegistryClient:
 
         `sent` is called with the size of each chunk that was sent. Raises `ArchiveError` as well as `RegistryError`.
         """
-        # The parameter `size` lets the agent refuse a blob that does not fit before it is sent. It is omitted for a
-        # blob in a temporary copy (`blob.release`), which may fit after all, because sending it frees disk space.
+        # The parameter `size` lets the agent refuse a blob that does not fit, before it is sent. `blob.release` is set
+        # for a blob in a temporary copy. Such a blob may fit after all, because sending it frees disk space. So it is
+        # sent without `size`, and in several requests.
         step, query = (CHUNK_BYTES, "") if blob.release else (blob.size, f"&size={blob.size}")
         with self._send("POST", f"/v2/{repository}/blobs/uploads/?mount={blob.digest}{query}", b"") as response:
             if response.status == 201:  # the mount succeeded: the cluster already has the blob
@@ -143,10 +146,10 @@ class RegistryClient:
         """Push a manifest, and wait until the push is confirmed.
 
         - `is_partial` allows an index to list manifests that were not pushed.
-        - `replaces` is the digest that the name must currently have, or "" if the name must not exist. Otherwise the
-          agent responds with 412.
-        - `is_pinned` matters if the name is a digest. The agent normally removes such a name when an index that lists
-          the digest is pushed, because the name was only a step of that push. A pinned name stays.
+        - `replaces`, unless it is None, is a condition: the digest that the name must currently have, or "" if the name
+          must not exist. If the condition fails, the agent responds with 412.
+        - `is_pinned` matters if the name is a digest. Such a name is usually just a step in the push of an index, so
+          the agent removes it when an index that lists the digest is pushed. A pinned name stays.
         """
         query = ["partial=true"] * is_partial + ["pinned=true"] * is_pinned
         query += [f"replaces={replaces}"] * (replaces is not None)

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from mirror.push.timing import Timing
 
 REPAIRS_AT_ONCE: Final = 4
-"""The maximum number of images that this node copies at a time. The copies for a push are exempt, because a client is
-waiting for them.
+"""The maximum number of repairs that this node runs at a time. The copies for a push are not limited, because a client
+is waiting for them.
 """
 SILENT_RETRIES: Final = 2
 """How many times a failed download is retried before the node reports that it declines. The first attempts can fail
@@ -73,10 +73,14 @@ class Copier:
         self._repairs = asyncio.Semaphore(REPAIRS_AT_ONCE)
 
     def copy_only(self, name: Name, wanted: list[Record], offers: list[Record], tasks: asyncio.TaskGroup) -> None:
-        """Start copying the `wanted` records and offers of a name, and cancel the tasks that are no longer needed.
+        """Start copying the `wanted` records and offers of a name, and drop the copies that are no longer needed.
 
-        A task that is writing its record, or is downloading a wanted image, continues. `offers` are all current offers
-        for the name. This node keeps reporting that it is ready for an offer while the offer is among them.
+        `offers` are all current offers for the name, wanted or not. A copy that is not wanted any more is kept in three
+        cases:
+
+        - Its record is being written to disk.
+        - It is downloading an image that a wanted record has too, and has not been declined.
+        - It has made this node ready for an offer that is still among `offers`. The node then keeps reporting that.
         """
         copies, wanted_digests = self._copies.pop(name, {}), {each.digest for each in wanted}
         offered_digests = {each.digest for each in copies if not each.version}
@@ -94,7 +98,7 @@ class Copier:
         for record in wanted:
             if record not in copies:
                 copy = copies[record] = _Copy()
-                # A record that follows an offer does not wait behind repairs, because its blobs are already here.
+                # A client waits for an offer, and for the record that commits an offer that this node has copied.
                 is_awaited = not record.version or record.digest in offered_digests
                 copy.task = tasks.create_task(self._copy(record, copy, is_awaited=is_awaited))
         if copies:
@@ -110,10 +114,11 @@ class Copier:
         self._reports.publish(name, "copies", reports)
 
     async def _copy(self, record: Record, copy: _Copy, *, is_awaited: bool) -> None:
-        """Retry until the copy is made or the task is cancelled, also after this node has declined.
+        """Try to make the copy until that works or the task is cancelled. Attempts continue after this node has
+        declined.
 
-        An offer that is declined because of a wrong clock is not retried. `is_awaited` means that a client waits for
-        the copy.
+        The exception is an offer that is declined because of a wrong clock, which is not tried at all. `is_awaited`
+        means that a client waits for the copy.
         """
         if not record.version and (problem := clock_problem(record, self._now())):
             self._decline(record, copy, problem)
@@ -121,7 +126,8 @@ class Copier:
         failures = 0
         while True:
             try:
-                # A new semaphore never blocks, so tombstones and awaited copies do not wait behind repairs.
+                # Only repairs wait for their turn. Tombstones and awaited copies get a new semaphore, which never
+                # blocks.
                 async with asyncio.Semaphore() if is_awaited or record.digest is None else self._repairs:
                     await self._take(record, copy)
                 break

@@ -46,7 +46,8 @@ class Handover:
     def announce(self) -> None:
         """Publish whether this node keeps copies.
 
-        Call this regularly, because it also updates the timer behind `empties`.
+        Call this regularly, because it also updates the timer behind `empties`. A node that shuts down, or whose keys
+        no longer all fit into gossip's index, accepts no new copies but does not delete those that it has.
         """
         directory, reports = self._directory, self._reports
         is_willing = self._keeps_copies and directory.blobs.bytes_max > 0 and not directory.is_draining
@@ -71,7 +72,8 @@ class Handover:
     def why_no_node_stores(self, placement: Placement) -> str:
         """If no node keeps copies, return the reason and its remedy. Otherwise return "".
 
-        The result is also "" if another node kept copies recently and may only be restarting, unless a node is drained.
+        A node that has just disappeared may only be restarting. So the result is also "" for `restart_s` after another
+        node last kept copies. A drained node is reported without that delay.
         """
         if placement.nodes:
             return ""
@@ -100,7 +102,7 @@ class Handover:
         return monotonic() - self._kept_copies_at >= self._timing.emptying_s
 
     def left_behind(self) -> list[Record]:
-        """This node's records of which the other nodes have too few copies."""
+        """Return this node's records that still have too few copies on other nodes."""
         placement = self._reports.placement()
         return [each for each in self._directory.records.values() if not placement.is_handed_over(each)]
 
@@ -116,7 +118,8 @@ class Handover:
         while (waiting := self.left_behind()) and monotonic() < deadline:
             placement = self._reports.placement()
             is_last_copy = any(each.digest and placement.holders(each) == [me] for each in waiting)
-            # For the only copy of an image, keep waiting while any other member is up: it may yet accept copies.
+            # Give up if no other node keeps copies. The exception is an image that only this node has: for that, wait
+            # while any other member is up, because that member may yet start to accept copies.
             if placement.is_alone(me) and not (is_last_copy and self._node.members()):
                 break  # no node can take over: the whole cluster is stopping, or this is its only node
             # Each check goes through all records, so it runs less often if there are many.

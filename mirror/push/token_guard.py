@@ -1,8 +1,8 @@
 """Keeps the push token from reaching a registry through a port that mirrors registries.
 
-A client that is logged in to the agent answers every challenge from the agent's address with the push token. It sends
-the token to whichever token server (*realm*) the challenge names. So when the agent relays a registry's challenge, it
-replaces the realm with a URL on the agent. The agent then sees the credentials first:
+A registry asks for a login with a *challenge*: a `WWW-Authenticate` header that names a token server, the *realm*. A
+client that is logged in to the agent takes a relayed challenge for the agent's own, and would send its push token to
+the registry's realm. So the agent replaces the realm with a URL on the agent, and sees the credentials first:
 
     the token request has               the agent
     no credentials                      redirects it to the registry's token server
@@ -95,8 +95,8 @@ class TokenGuard:
             target = f"{itself or parse_registry(read_registry(scope))} {challenge.realm}"
         except InvalidReferenceError:
             return others
-        sealed = base64.urlsafe_b64encode(target.encode()).decode().rstrip("=")
-        realm = f"http://{Headers(scope=scope).get('host')}{REALM_PATH}{_mac(self._keys[0], sealed)}/{sealed}"
+        encoded = base64.urlsafe_b64encode(target.encode()).decode().rstrip("=")
+        realm = f"http://{Headers(scope=scope).get('host')}{REALM_PATH}{_mac(self._keys[0], encoded)}/{encoded}"
         error = _ERROR.search(b",".join(bearers))  # clients renew their token only if the error is named
         fields = {"realm": realm, "service": challenge.service, "scope": challenge.scope}
         fields["error"] = error[1].decode() if error else ""
@@ -105,10 +105,10 @@ class TokenGuard:
 
     async def _answer_token_request(self, http: Request) -> Response:
         """Answer a request to the agent's realm, as the table in the module's docstring says."""
-        mac, _, sealed = http.scope["path"].removeprefix(REALM_PATH).partition("/")
-        if not any(hmac.compare_digest(mac.encode(), _mac(key, sealed).encode()) for key in self._keys):
+        mac, _, encoded = http.scope["path"].removeprefix(REALM_PATH).partition("/")
+        if not any(hmac.compare_digest(mac.encode(), _mac(key, encoded).encode()) for key in self._keys):
             return _refusal(404, "no registry of this cluster has named this token server")
-        registry, _, realm = base64.urlsafe_b64decode(sealed + "==").decode().partition(" ")
+        registry, _, realm = base64.urlsafe_b64decode(encoded + "==").decode().partition(" ")
         query, authorization = http.query_params.multi_items(), http.headers.get("authorization")
         try:
             form = unquote((await http.body()).decode("latin-1"))

@@ -147,7 +147,8 @@ def unit_texts(
         "@wants@": f"Wants={PUSHED}.path\n" if pushed else "",
         "@pushed@": str(pushed).replace("%", "%%"),
         "@flags@": flags,
-        # If `--registry` names registries, they stay configured after a stop. Otherwise hosts.toml is reverted.
+        # `--registry` names the registries of pushed images. They stay configured after a stop, and the rest is
+        # reverted.
         "@stop@": f"configure --only-named{flags}" if "--registry" in configure else "cleanup --only-hosts",
         "@proxy@": str(PROXY_FILE),
         "@program@": _quoted(program),

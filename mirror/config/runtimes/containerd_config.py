@@ -130,7 +130,7 @@ def _import_path(file: Path, pattern: str, version: Version) -> Path:
 
 
 def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effective:
-    """The settings that a containerd of this version gets from the files."""
+    """Return the settings that a containerd of this version gets from `documents`, which is the result of `load`."""
     is_containerd_2 = version >= (2, 0)
     plugins: dict[str, Any] = {}
     disabled: list[str] = []
@@ -178,7 +178,10 @@ def _read(path: Path) -> Table:
 
 
 def _older_table(document: Table, version: Version) -> str | None:
-    """Return the name of the older CRI table that containerd 2 migrates in this file, or None if it migrates none."""
+    """Return the name of the older CRI table that containerd 2 migrates in this file, or None if it migrates none.
+
+    Before 2.3, containerd migrates only files of version 2. Since 2.3, it also migrates files of versions 1 and 3.
+    """
     file_version = int(document.get("version") or 1)
     if file_version < 2:
         if version < (2, 3):

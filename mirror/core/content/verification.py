@@ -1,14 +1,15 @@
 """Verifies small objects from a peer or a registry before their first byte goes to the runtime.
 
-If the bytes are wrong, the agent can then still use another source. Manifests, and *small* blobs of up to
-`VERIFY_FIRST_BYTES_MAX`, are therefore read into memory and hashed. These blobs are streamed instead:
+If the bytes are wrong, the agent can then still use another source. So a manifest is read into memory and hashed, and
+so is a *small* blob: one of up to `VERIFY_FIRST_BYTES_MAX`. A larger blob is streamed unverified, and the runtime
+verifies it at the end. A blob of unknown size is treated as small until it exceeds the limit.
 
-- A larger blob is streamed unverified, and the runtime verifies it at the end. A blob of unknown size is read up to the
-  limit first, in case it turns out to be small.
-- A blob that is still arriving after `SIZED_S` is streamed, so that the client does not time out. If it is known to be
-  small, its last chunk waits for the hash.
-- A small blob above `IN_MEMORY_BYTES_MAX` that goes into a transfer (`Request.hashes`) is hashed by the transfer as it
-  arrives. Otherwise each node of a chain would get the blob only after the previous node had all of it.
+In two cases a small blob is streamed too:
+
+- It is still arriving after `SIZED_S`, so the client might time out. If its size is known, it is hashed on the way, and
+  its last chunk waits for the result.
+- It goes into a transfer that hashes it (`Request.hashes`), and is larger than `IN_MEMORY_BYTES_MAX`. Reading it whole
+  would slow down a chain, because each node would get the blob only after the previous node had all of it.
 """
 
 from __future__ import annotations
@@ -42,8 +43,9 @@ slow blobs, but uses more of the time that a client waits for a response (`mirro
 
 
 def is_hashed_in_transit(request: Request, size: int | None) -> bool:
-    """Whether the object is a blob that its transfer hashes as it arrives. Smaller blobs are verified in memory, and
-    larger ones by the runtime.
+    """Whether the object is a blob of a size that a transfer hashes as it arrives.
+
+    Smaller blobs are verified in memory, and larger ones by the runtime.
     """
     return request.kind is Kind.BLOB and size is not None and IN_MEMORY_BYTES_MAX < size <= VERIFY_FIRST_BYTES_MAX
 
@@ -76,11 +78,11 @@ async def open_verified(open_: Callable[[Request], Awaitable[Content]], request:
 
 
 async def _read_for_a_while(content: Content, request: Request, limit: int) -> Content:
-    """Read a blob that is small or of unknown size into memory, and verify it if it ends within `SIZED_S` and `limit`
-    bytes.
+    """Read a blob that is small or of unknown size into memory, and verify it.
 
-    Otherwise return a body that streams the blob, so that the client does not time out. If the blob is known to be
-    small, that body still hashes it, and fails before the last chunk if the hash is wrong.
+    If reading takes longer than `SIZED_S`, or the blob exceeds `limit` bytes, return a body that streams the blob
+    instead. If the blob's size is known, that body still hashes it, and fails before the last chunk if the hash is
+    wrong.
     """
     clock = asyncio.get_running_loop().time
     until = clock() + SIZED_S
@@ -91,7 +93,8 @@ async def _read_for_a_while(content: Content, request: Request, limit: int) -> C
     try:
         async for chunk in chunks:
             begun += chunk
-            # After the deadline, still wait for the first requested byte, so that the body has a byte to start with.
+            # After the deadline, still read up to the start of the requested range, so that the streamed body can
+            # deliver its first byte at once.
             if len(begun) > limit or (clock() >= until and len(begun) > (positions or range(1)).start):
                 rest = _PartlyReadBody(begun, chunks, content.body)
                 # `positions` is None if the size is unknown. Such a blob may be large, so the runtime verifies it.

@@ -194,11 +194,11 @@ class TagStatus:
 
     - `facts`: all facts about the tag.
     - `meaning`: the fact that determines the tag's digest, chosen by `mirror.p2p.cluster.tag_precedence.decide`.
-    - `verified`: the digest of the newest verification (a `V` key). It is None if no running agent advertises one, or
-      if `meaning` has another digest. Only a verification can make a tag `fresh`.
+    - `verified`: the digest of the newest verification (a `V` key). It is None if no running agent advertises a recent
+      one, or if `meaning` has another digest. Only a verification can make a tag `fresh`.
     - `verified_at`: the Unix time of that verification, or 0.
-    - `stored`: if `verified` is set, the digest that the image names in the nodes' stores (the `T` keys) would give on
-      their own. Otherwise it is the digest of `meaning`.
+    - `stored`: the tag's digest apart from `verified`. If `verified` is None, that is simply the digest of `meaning`.
+      Otherwise it is decided from the image names in the nodes' stores alone (the `T` keys).
     - `invalidated_at`: the Unix time of the newest invalidation, or 0.
     - `recalled`: whether the tag was invalidated, and no answer has followed.
     """
@@ -226,22 +226,24 @@ class TagStatus:
 
     @property
     def answer(self) -> Fact | None:
-        """The newest authoritative fact, if any: an answer of the registry, or a push or removal of the tag."""
+        """The fact `meaning` if it is an answer, that is, if it comes from the registry or a push. Otherwise None."""
         return self.meaning if self.meaning and self.meaning.is_answer else None
 
     def next_at_ms(self, now: float) -> int:
-        """Return the timestamp for a new authoritative fact.
+        """Return the timestamp for a new answer, in milliseconds.
 
-        That is `now`, or just after the newest known answer if the clock that dated that answer was slightly ahead.
+        That is usually `now`. If the current answer was dated by a clock that is slightly ahead, the result is just
+        after that answer, so that the new one outranks it.
         """
         now_ms, answer = int(now * 1000), self.answer
         return max(now_ms, answer.at_ms + 1) if answer and not answer.is_future(now_ms) else now_ms
 
     def date_of_answer(self, digest: Digest, asked_at: float) -> float:
-        """Return the timestamp for the registry's answer to a request that was sent at `asked_at`.
+        """Return the timestamp for the registry's answer `digest` to a request that was sent at `asked_at`.
 
-        Tag keys have whole seconds, and clocks differ. The result is raised if necessary, so that the answer outranks
-        the known facts that it contradicts.
+        That is usually `asked_at`. But tag keys have whole seconds, and clocks differ. So the result is raised to the
+        second after the newest invalidation, and to the second after a current answer with another digest. An answer
+        that is dated far in the future is not outbid in this way.
         """
         at = max(asked_at, self.invalidated_at + 1)
         if self.answer and self.answer.digest != digest and not self.answer.is_future(int(asked_at * 1000)):

@@ -53,12 +53,15 @@ class HedgeDelay:
 class Race(Generic[Asked, Given]):
     """Runs competing requests, as an async context manager.
 
-    The caller should `start` a request when none is running, or when `next` returns None. If it does so, at most two
-    run at a time. `Asked` is the type of a request's target, such as a peer, and `Given` the type of a response.
+    The caller calls `start` when no request is running, and again when `next` returns None. If it keeps to that, at
+    most two requests run at a time.
 
-    `ask` sends one request, `let_go` releases an unused response, and `patience` computes the hedge delay. On exit,
-    unfinished requests are cancelled, and responses that `next` did not return are passed to `let_go`. If the caller is
-    cancelled during the exit, it cannot use the winning response, so that response is released too.
+    - `ask` sends one request. It takes the target, such as a peer (`Asked`), and returns the response (`Given`).
+    - `let_go` releases a response that is not used.
+    - `patience` computes the hedge delay.
+
+    On exit, unfinished requests are cancelled, and responses that `next` did not return go to `let_go`. If the caller
+    is cancelled during the exit, it cannot use the last response that `next` returned, so that one is released too.
     """
 
     def __init__(

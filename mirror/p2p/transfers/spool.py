@@ -119,11 +119,10 @@ class Spool:
             await self.reclaim()
 
     def take(self, digest: Digest, size: int, *, verify: bool, whole: bool = False) -> SpoolFile | None:
-        """Return a file on disk for a blob of `size` bytes, or None if the spool is full. With `verify`, the file is
-        hashed.
+        """Return a file on disk for a blob of `size` bytes, or None if the spool is full.
 
-        With `whole`, the file gets space for the entire blob at once, and may take half of the free space instead of a
-        third. The result is None if the blob needs more.
+        With `verify`, the file is hashed. With `whole`, the file gets room for the entire blob at once, or the result
+        is None. Such a blob may take half of the spool's free space instead of a third.
         """
         room = self.room_for(size)
         # With `whole`, refuse a blob that exceeds both its usual room and half of the free space.
@@ -140,10 +139,12 @@ class Spool:
         return self._add(SpoolFile(self, min(size, WINDOW_BYTES_MIN), digest if verify else None, size))
 
     def take_memory(self, digest: Digest, size: int, *, verify: bool) -> SpoolFile | None:
-        """Return a file in memory, or None if a limit forbids it or the system has no memfd. The file is a window if
-        the blob exceeds `MEMORY_FILE_BYTES`.
+        """Return a file in memory, or None if a limit forbids it or the system has no memfd.
+
+        If the blob exceeds `MEMORY_FILE_BYTES`, the file is a window.
         """
-        if self._bytes_max < size <= MEMORY_FILE_BYTES:  # the operator allows no copy of this size
+        # A file of this size would hold the whole blob, which is more than the operator allows for the whole spool.
+        if self._bytes_max < size <= MEMORY_FILE_BYTES:
             return None
         window = MEMORY_FILE_BYTES if self._in_memory < MEMORY_FILE_BYTES else MEMORY_FILE_BYTES // 2
         room = size if size <= MEMORY_FILE_BYTES else window
@@ -165,10 +166,11 @@ class Spool:
         return None if len(self._files) >= FILES_MAX or room > self._free else room
 
     async def lend(self, more: int, size: int) -> bool:
-        """Set aside `more` bytes of disk space for the file of a blob of `size` bytes. The caller adds them to the
-        file's room.
+        """Grant a file `more` bytes of disk space, which the caller adds to the file's room. Return whether that
+        worked.
 
-        Return False if the spool has no space to spare, or if the blob is too large ever to fit whole.
+        `size` is the room that the file may need in the end. The result is False if that can never fit, or if the spool
+        has no space to spare now.
         """
         if size > self._bytes_max - self._spare_bytes:
             return False
@@ -210,7 +212,8 @@ class Spool:
         async with self._measuring:
             if clock() - self._measured_at < MEASURE_S:
                 return
-            # The files' own bytes are missing from the disk's free space, but are part of the limit.
+            # The disk's free space excludes what the spool's files already hold, but the limit includes it. So add it
+            # back.
             held, had_space = sum(file.held for file in self._files), self._limit >= WINDOW_BYTES_MIN
             free, reason = await in_thread_or_here(self._free_on_disk)
             self._limit = min(self._bytes_max, held + free)
@@ -271,8 +274,11 @@ class SpoolFile:
         self._spool = spool
         self._digest = digest
         self._file = IncomingFile(_make_in_memory if in_memory else spool.make, digest, self._reserve)
-        self._reserved = 0  # a bit for each allocated block of RESERVED_BYTES, because pieces arrive in any order
-        # The positions before which bytes were freed (`punch`), and were never written (`skip`).
+        # A bit for each block of RESERVED_BYTES that was allocated. One offset would not do, because pieces arrive in
+        # any order.
+        self._reserved = 0
+        # `_punched` is the position before which bytes were freed (`punch`). `_skipped` is the position before which
+        # they were never written (`skip`).
         self._punched = self._skipped = 0
         self._ended = False
 
@@ -309,7 +315,7 @@ class SpoolFile:
         return True
 
     async def spill(self, reader: int) -> bool:
-        """Reserve more disk space for a window, because the runtime has stopped storing the blob. Return whether that
+        """Give a window more room on disk, because the runtime has stopped storing the blob. Return whether that
         worked.
 
         A file in memory is moved to disk. The file descriptor `reader` then refers to the new file.
@@ -332,8 +338,8 @@ class SpoolFile:
     def shrink(self, needed: int) -> None:
         """Reduce the room of a window that has just freed bytes.
 
-        On disk, the room goes down to the spool's usual window size, but not so far that `needed` bytes no longer fit.
-        In memory, it goes down to what is left of the blob.
+        A file on disk may have grown before it became a window. Its room goes back to `Spool.window_bytes`, but not so
+        far that `needed` bytes no longer fit. The room of a file in memory goes down to what is left of the blob.
         """
         if self.in_memory:
             self.room = min(self.room, self.size - self._punched)
@@ -395,8 +401,8 @@ class SpoolFile:
     async def punch(self, start: int, stop: int) -> bool:
         """Free the space of bytes that no reader needs. Returns False if this filesystem cannot."""
         assert stop % self.block_bytes == 0, "a part of a folio must not be punched"
-        # In memory, punch from the start of the file each time. Some kernels refill a hole when a late reader touches
-        # it.
+        # In memory, punch from the start of the file each time, because some kernels refill an earlier hole when a late
+        # reader touches it.
         return await in_thread(self._punch, 0 if self.in_memory else start - start % PUNCH_BYTES, stop)
 
     async def commit(self) -> bool:

@@ -1,26 +1,25 @@
-"""A window on a blob that is being downloaded: the file holds only the newest bytes, and the space of older ones is
-freed.
+"""Frees the older bytes of a spool file during a download, so that the file holds only the newest ones: a *window*.
 
 A transfer has one *writer*, which appends to the file, and any number of *readers*, which send from it. The file's
 *room* is the number of bytes that it may hold at a time. When the room is used up, the writer must drop old bytes
 before it can go on. The two kinds of window differ in which bytes they drop.
 
 `BackedWindow` is the usual kind. It drops the bytes that the runtime has already stored, and readers get those bytes
-from the runtime's file (`mirror.p2p.transfers.runtime_copy`). So while the runtime keeps storing, the writer never
-waits for a follower.
+from the runtime's file (`mirror.p2p.transfers.runtime_copy`). So while the runtime keeps storing, the writer does not
+wait for a follower.
 
 `Window` is for a blob that outgrows the spool when the runtime's file is not available. It drops the bytes that all
 readers have passed, so the writer waits for the slowest reader:
 
-- A slow reader is waited for. This node shares its link among the peers that it serves, so a peer may be slower than
-  the local client without being at fault.
+- A reader that is slow but moving is waited for. This node shares its link among the peers that it serves, so a peer
+  may be slower than the local client without being at fault.
 - A reader that stands still for `HELD_UP_S` while another one waits for new bytes is *left behind*. The window moves on
   without it, and it must continue from another source.
 - A sole reader is never left behind, because it delays no other reader.
 
-The window sees a reader move each time the reader's connection accepts more bytes, which happens about every 300 kB. So
-a reader needs about 150 kB/s not to be left behind. Without zero copy, progress is visible only after each chunk
-(`mirror.p2p.transfers.transfer.WINDOW_CHUNK_BYTES`), so a reader needs 350 kB/s.
+A very slow reader looks as if it stood still, because progress is visible only about every 300 kB, when its connection
+accepts more bytes. So a reader needs about 150 kB/s not to be left behind. Without zero copy it needs 350 kB/s, because
+progress is then visible only after each chunk (`mirror.p2p.transfers.transfer.WINDOW_CHUNK_BYTES`).
 """
 
 from __future__ import annotations
@@ -66,10 +65,10 @@ class Reader(Protocol):
 
 
 class Window:
-    """Frees the bytes of `file` that all `readers` have passed. `start` is the offset of the first byte that is still
-    there.
+    """Frees the bytes of `file` that all `readers` have passed.
 
-    `changed` waits until a reader joins, advances or leaves.
+    `changed` waits until a reader joins, advances or leaves. The attribute `start` is the offset of the first byte that
+    is still in the file.
     """
 
     def __init__(self, file: SpoolFile, readers: set[Reader], changed: Callable[[], Awaitable[object]]) -> None:
@@ -106,7 +105,11 @@ class Window:
         self._file.shrink(needed_to - stop)
 
     async def _wait_for_readers(self, readable: int) -> None:
-        """Wait for a change. Leave the slowest reader behind if it stands still while another one waits."""
+        """Wait for a change among the readers, who may read up to the offset `readable`.
+
+        If one of them has reached that offset, and the slowest one stands still for `HELD_UP_S`, leave the slowest
+        behind.
+        """
         self.waited_at = asyncio.get_running_loop().time()
         if not self._holds_up(readable):
             await self._changed()
@@ -166,8 +169,8 @@ class BackedWindow(Window):
     async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
         """Wait until the file has space for the next write. The arguments are those of `Window.make_room`.
 
-        A write that is larger than a quarter of the window waits only for that quarter, because more might never become
-        free. The file then briefly holds more than its room.
+        It waits for at most a quarter of the room, because more might never become free. After a larger write, the file
+        briefly holds more than its room.
         """
         while written + min(length, self._file.room // 4) - self.start > self._file.room:
             if await self._follow_runtime(written, length):
@@ -181,8 +184,9 @@ class BackedWindow(Window):
                 await self._follow_readers(written, length, held_back, self._file.block_bytes)
 
     async def drain(self) -> None:
-        """Keep freeing the window after the blob is complete, because a slow follower may keep the transfer open for a
-        long time.
+        """Keep freeing the window after the blob is complete, for as long as the runtime keeps storing it.
+
+        A slow follower may keep the transfer open for a long time, and the space would otherwise stay in use.
         """
         size, self._stored_at = self._file.size, self._clock()
         with suppress(UnavailableError, OSError):  # After an error, the space is freed when the transfer ends.
@@ -194,8 +198,8 @@ class BackedWindow(Window):
         """Drop the bytes that the runtime has stored. Returns whether there were any."""
         size_before = self._copy.size
         stop = await self._copy.match(self._descriptor(), self.start, written, self._file.block_bytes)
-        # The runtime makes progress if its file has changed size and has reached the window. A download that started
-        # again and is still before the window does not count.
+        # The runtime makes progress if its file has changed size and reaches at least to the window's start. If the
+        # runtime has started its download again, its file is shorter than that, and does not help to free the window.
         if size_before != self._copy.size >= self.start:
             self._stored_at = self._clock()
         if stop == self.start:

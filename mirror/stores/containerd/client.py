@@ -221,15 +221,15 @@ class Containerd:
         new: NewContent,
         read: Callable[[int], AsyncGenerator[bytes]],
     ) -> None:
-        """Write an object into a namespace under a lease.
+        """Write an object into a namespace under a lease. `read(offset)` must yield its bytes from that offset on.
 
-        Does nothing if the object exists, if another client is writing it, or if containerd is down from the start. The
-        last two cases have the same gRPC status.
+        The call returns without writing if the object exists, or if another client is writing it. It also does so if
+        containerd is down from the start, because that has the same gRPC status as a competing write.
 
-        `read(offset)` must yield the object's bytes from that offset on. If the write is cancelled, containerd keeps
-        the bytes so far for as long as the lease exists, and the next writer with the same `new.ref` continues from
-        there. Bytes that do not match the digest are discarded, and `UnavailableError` is raised. Only SHA-256 is
-        supported.
+        If the write is cancelled, containerd keeps the bytes so far for as long as the lease exists. The next writer
+        with the same `new.ref` continues from there.
+
+        Bytes that do not match the digest are discarded, and `UnavailableError` is raised. Only SHA-256 is supported.
         """
         call = self._write(metadata=(*_in(namespace), (LEASE_HEADER, lease)))
 
