@@ -54,7 +54,11 @@ class Port(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A tracked change: when it was made, and its latency in seconds to each other node that was running then."""
+    """A change to one node's keys, whose spread the simulation tracks.
+
+    `latencies` has the seconds that it took to reach the other nodes. Only the nodes that were running at `made_at`
+    count.
+    """
 
     made_at: float
     latencies: array[float] = field(default_factory=lambda: array("d"))

@@ -3,9 +3,9 @@
 A channel can send, connect and close as soon as it is created. aiozmq needs one loop iteration to create its transport,
 and messages sent before that are queued here.
 
-A channel handles the incoming messages that wait in its socket in a batch, and starts no further message after
-`TURN_S`. It pauses aiozmq's reading during the batch. Otherwise the work per loop iteration would grow exponentially,
-because each reply makes aiozmq schedule two more reads.
+When a message arrives, the channel also handles those that wait behind it in the socket, for up to about `TURN_S`. It
+pauses aiozmq's reading during that batch. Without the pause, each reply would make aiozmq schedule two more reads, and
+the work per loop iteration would grow exponentially.
 
 Closing a channel discards the messages that libzmq has not accepted yet. Channels close with aiozmq's `abort`, because
 its `close` leaves the descriptor of a paused transport in the selector.

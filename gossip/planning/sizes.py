@@ -28,6 +28,7 @@ from gossip.wire.messages import (
 if TYPE_CHECKING:
     from gossip.wire.messages import Message
 
+# Typical values for the example messages.
 KEY_BYTES = 33
 EPOCH = Epoch(1, 2**63)
 SEQUENCE = 10_000

@@ -25,7 +25,8 @@ def add_view_command(
 ) -> argparse.ArgumentParser:
     """Declare the command `name`, which requests the view of the same name. `lines` formats the view as text.
 
-    The caller may declare more arguments on the returned parser. Their values are sent as query parameters.
+    The caller may declare more arguments on the returned parser. Their values are sent as query parameters, unless they
+    are empty, 0 or False.
     """
     parser = commands.add_parser(name, help=help_text, description=description)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")

@@ -81,9 +81,9 @@ def _load(options: argparse.Namespace) -> int:
     view, client = pushed_view(options), push_client(options)
     selection = _Selection(options.image) if options.image else None
     bytes_max = max(COPY_BYTES_MIN, COPY_FACTOR_MAX * view["bytes_max"])
-    prefix, is_needed = _local_prefix(options.agent)
-    name_prefix = prefix if is_needed else ""
-    origins: dict[Name, tuple[str, Digest]] = {}  # each assigned name, with the name and digest in the archive
+    prefix, needs_prefix = _local_prefix(options.agent)
+    name_prefix = prefix if needs_prefix else ""
+    origins: dict[Name, tuple[str, Digest]] = {}  # for each cluster name: the name and digest in the archive
     runnable: dict[Name, Loaded] = {}  # the loaded images that are not referrers
     for archive in archives:
         try:
@@ -93,15 +93,17 @@ def _load(options: argparse.Namespace) -> int:
                     loaded = _load_image(client, name, image, partial(pushed_view, options))
                     if _is_pinned(image, name, options.name, view["registries"]) and not loaded.refusal:
                         pin_digest(client, name.repository, image)
-                    pinned = f"{loaded.name}@{loaded.digest}" if isinstance(name.reference, Tag) else str(loaded.name)
-                    print(name_prefix + pinned, flush=True)
+                    full_name = (
+                        f"{loaded.name}@{loaded.digest}" if isinstance(name.reference, Tag) else str(loaded.name)
+                    )
+                    print(name_prefix + full_name, flush=True)
                     if image.subject is None:
                         runnable[name] = loaded
         except ArchiveError as error:
             raise ArchiveError(f"{archive}: {error}" if len(archives) > 1 else str(error)) from error
     if selection is not None:
         selection.check()
-    if prefix and runnable and not is_needed:
+    if prefix and runnable and not needs_prefix:
         example = next(iter(runnable.values())).name
         print(f"With podman or Docker's classic image store, use a name like {prefix}{example}", file=sys.stderr)
     return _prefetch(options, [f"{name_prefix}{each.name}" for each in runnable.values()]) if options.prefetch else 0
@@ -192,8 +194,8 @@ def _names(
 def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tuple[str, Digest]]) -> Iterator[Name]:
     """Yield the cluster names for the names that an image has in its archive.
 
-    If the image has both a tag and a digest name in one repository, only the tag is yielded. `_load` then registers the
-    digest with `pin_digest`.
+    An image can have both a tag (`app:v1`) and a digest name (`app@sha256:...`) in one repository. Only the tag is
+    yielded then, and `_load` keeps the image under its digest with `pin_digest`.
     """
     from mirror.push.catalog import Name
 
@@ -203,10 +205,10 @@ def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tupl
     names = {cluster_name(text, registries): image_name(text) for text in map(_without_digest, image.names)}
     tagged = {name.repository for name in names if isinstance(name.reference, Tag)}
     for name, origin in names.items():
-        first, root = origins.setdefault(name, (origin, image.root))
-        if first != origin and root != image.root:
+        first_origin, first_root = origins.setdefault(name, (origin, image.root))
+        if first_origin != origin and first_root != image.root:
             advice = "load one with --image and --name, or add their registries to push_registries"
-            raise AgentError(f"two images, {first} and {origin}, would both be {name}; {advice}")
+            raise AgentError(f"two images, {first_origin} and {origin}, would both be {name}; {advice}")
         if isinstance(name.reference, Tag):
             yield name
         elif name.repository not in tagged:
@@ -216,9 +218,10 @@ def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tupl
 
 
 def _is_pinned(image: Image, name: Name, chosen: str | None, registries: Sequence[str]) -> bool:
-    """Whether the image is named by its digest in the repository of `name`.
+    """Whether the image also has a name with its digest, such as `app@sha256:...`, in the repository of `name`.
 
-    The value of --name (`chosen`) decides if there is one. Otherwise the names in the archive decide.
+    Such an image is *pinned*: the cluster keeps it under its digest when its tag moves. The value of --name (`chosen`)
+    decides if there is one. Otherwise the names in the archive decide.
     """
     texts = [each for each in ([chosen] if chosen else image.names) if each.endswith(f"@{image.root}")]
     return any(cluster_name(each, registries).repository == name.repository for each in texts)
@@ -244,14 +247,14 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
         set_status("waiting for a second copy")
         earlier, loaded = _name_image(client, name, image, view)
         referrers = push_referrers(client, name.repository, image)
-    now = view()
-    holders: list[str] = _listed(now, loaded.name).get("holders", [])
+    listing = view()
+    holders: list[str] = _listed(listing, loaded.name).get("holders", [])
     remarks = [f"sent {len(missing)} of {len(blobs)} blobs ({size_text(total)})", f"on {', '.join(holders)}"]
     if len(holders) == 1:
         remarks.append("no other node accepts pushes, so this is the only copy")
     if referrers:
         remarks.append(f"with {count_text(referrers, 'referrer')}")
-    lines = ["; ".join(remarks), *_changes(image, loaded, earlier, now["now"]), *_warnings(loaded, now)]
+    lines = ["; ".join(remarks), *_changes(image, loaded, earlier, listing["now"]), *_warnings(loaded, listing)]
     print("\n".join(printable(f"{name}: {line}") for line in lines), file=sys.stderr)
     return loaded
 
@@ -317,24 +320,25 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
             "warning: Docker 29.1 and later cannot pull it, because the archive lacks the attestation for "
             f"{platforms_text(loaded.unattested)}. Pull and save it with Docker 29, or use `docker save --platform`"
         )
-    nodes = view.get("platforms", [])  # the platforms of the cluster's nodes, not their names
+    node_platforms = view.get("platforms", [])  # such as linux/amd64
 
     def nodes_unable_to_run(platforms: Sequence[str]) -> list[str]:
-        return [node for node in nodes if all(preference(each, node) is None for each in platforms)]
+        return [node for node in node_platforms if all(preference(each, node) is None for each in platforms)]
 
-    # `unserved` has the node platforms that the tag now lacks, and `new` the platforms that were just loaded.
+    # `unserved` has the node platforms that cannot run any image under the tag. `new` has the platforms that were just
+    # loaded, as opposed to those that were kept from the tag's earlier image.
     unserved, new = (
         nodes_unable_to_run(loaded.platforms),
         [each for each in loaded.platforms if each not in loaded.kept],
     )
     # No node can run what was just loaded, but some node can run a platform that was kept from the earlier image.
-    if new and nodes_unable_to_run(new) == nodes != unserved:
+    if new and nodes_unable_to_run(new) == node_platforms != unserved:
         yield (
             f"warning: no node can run this build: it is for {platforms_text(new)}, so nodes still pull the earlier "
-            f"image. To replace that, build with --platform {','.join(nodes)}"
+            f"image. To replace that, build with --platform {','.join(node_platforms)}"
         )
     if loaded.platforms and unserved:
-        summary = "no node can run it" if unserved == nodes else "some nodes cannot run it"
+        summary = "no node can run it" if unserved == node_platforms else "some nodes cannot run it"
         yield f"warning: {summary}: it is for {platforms_text(loaded.platforms)}, not for {platforms_text(unserved)}"
 
 

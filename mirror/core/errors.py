@@ -81,7 +81,8 @@ class UnusableError(SourceError):
 class UnavailableError(SourceError):
     """The source timed out, broke off, or sent an invalid response.
 
-    `retry_s` is how long the source asked clients to wait before a retry, or 0 if it did not.
+    `retry_s` is how long to wait before a retry, or 0 if that is unknown. It comes from Retry-After, or is a default
+    for the kind of failure.
     """
 
     def __init__(self, message: str = "", retry_s: float = 0.0) -> None:

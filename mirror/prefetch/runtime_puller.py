@@ -1,17 +1,18 @@
 """Prefetches an image into containerd: writes its layers one by one, and then has containerd pull it.
 
-containerd's pull is requested as a kubelet would request it. It uses the name under which the prefetch job lists the
-image, such as a tag, because a kubelet looks an image up under the name in the pod's spec. The pull finds the layers
-already there and fetches whatever is missing. The job succeeds if this pull succeeds, even if writing the layers
-failed. Outside the `k8s.io` namespace there is no such pull, so the agent unpacks the layers and creates the image
-record itself.
+The pull is requested as a kubelet would request it. It finds the layers already there and fetches whatever is missing.
+So the job succeeds if this pull succeeds, even if writing the layers failed. The pull uses the image's name from the
+prefetch job, such as a tag, because a kubelet looks an image up under the name in the pod's spec.
+
+Outside the `k8s.io` namespace there is no such pull. There, the agent unpacks the layers and creates the image record
+itself.
 
 All steps run under a containerd *lease*, which protects data from garbage collection and is named after the image. What
 happens to the lease depends on how the attempt ends:
 
 - After a success it is deleted, because otherwise a kubelet could not free space by deleting the image.
 - After a cancellation or a temporary failure it stays, and the next attempt resumes from its data.
-- After a permanent failure it is deleted with its data, unless a pod is waiting for the image.
+- After a permanent failure (`PullFailedError`) it is deleted with its data, unless a pod is waiting for the image.
 - If the agent dies, the next agent finds the lease, or the lease expires.
 
 This module loads gRPC, so agents import it only when they need it.
@@ -63,14 +64,16 @@ IMAGE_LABEL: Final = "skvaller/image"
 LEASE_S: Final = 24 * 3600.0
 """The lifetime of a new lease."""
 PULL_S_MAX: Final = LEASE_S / 2
-"""The time limit for containerd's pull. A pull breaks off when its lease expires, and each attempt starts with a lease
-that has at least half its lifetime left.
+"""The time limit for containerd's pull, which would break off if its lease expired.
+
+Each attempt starts with a lease that has at least this much time left (`RuntimePuller._renew`).
 """
 REASON_CHARACTERS_MAX: Final = 300
 DIRECTORIES_S: Final = 60.0
 """How long the paths of containerd's content and snapshot directories are cached."""
 
 _REFERENCE: Final = re.compile(r"(:[^/:@]+)?(@.*)?$")
+"""Matches the tag and the digest at the end of an image's name."""
 _REASONS: Final = (
     (r"no match for platform", "it does not exist for this node's platform"),
     (
@@ -179,12 +182,13 @@ class RuntimePuller:
     ) -> StoredImage:
         """Put an image into the content store and unpack it. Raises `PullFailedError` and `UnavailableError`.
 
-        Layers are unpacked separately for each *snapshotter*, containerd's storage driver, and a runtime handler can
-        have its own. So the image is unpacked for each snapshotter that this node's containers of the same repository
-        use. If there is no such container, it is unpacked for the default snapshotter.
+        Layers are unpacked separately for each *snapshotter*, containerd's storage driver, and a node can have several.
+        The image is unpacked for those that this node's containers of the same repository use. If there is no such
+        container, it is unpacked for the default snapshotter. There are two exceptions:
 
-        Nothing is unpacked for a snapshotter that loads layers lazily. `runtime_unpacks` means that containerd's pull
-        follows. That pull unpacks for the default snapshotter, so this method does not.
+        - A snapshotter that loads layers lazily is skipped.
+        - `runtime_unpacks` means that containerd's pull follows. That pull unpacks for the default snapshotter, so this
+          method skips the default.
         """
         repository, reference = parse_image_name(image)
         default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)

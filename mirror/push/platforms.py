@@ -1,4 +1,4 @@
-"""Gossips the platforms of this node's images, so that any node can list all images without reading a manifest."""
+"""Gossips the platforms of this node's pushed images, so that any node can list them without reading a manifest."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 class PlatformReports:
-    """Publishes the platforms of an image whenever this node's record of its name changes.
+    """Publishes a report with the platforms of a pushed image, whenever its name is pushed or changed on this node.
 
-    For an image without such a report, `skvaller images` reads the manifests itself.
+    If the name is removed, or the platforms cannot be read, the report is withdrawn. For an image without a report,
+    `skvaller images` reads the manifests itself.
     """
 
     def __init__(self, reports: Reports, directory: Directory) -> None:

@@ -81,7 +81,9 @@ class CacheLogins:
         self._find_login = find_login
         self._get_token = get_token
         self._caches: dict[str, _Cache] = {}
+        # By cache URL and repository: an expiry time, and the Authorization header that the cache accepted.
         self._headers: dict[Hashable, tuple[float, str]] = {}
+        # By cache URL and password: until when the password is not tried, and why.
         self._refused: dict[Hashable, tuple[float, str]] = {}
 
     @property
@@ -99,9 +101,10 @@ class CacheLogins:
     def refused(self, registry: str, endpoint: Endpoint, *, is_final: bool) -> bool:
         """Record a cache's 401 or 403. Return whether that cache has ever served a request.
 
-        `is_final` is true if the runtime will not retry with a login. The cache counts as refusing at once if the
-        refusal is final and the cache has never served. Otherwise it counts as refusing after `LOGIN_S`, unless it
-        serves by then.
+        Usually the runtime may still retry with a login of its own. So the cache counts as refusing only after
+        `LOGIN_S`, and only if it has not served by then.
+
+        `is_final` is true if the runtime will not retry. A cache that has never served then counts as refusing at once.
         """
         host = read_host(endpoint.url)
         cache = self._caches.setdefault(host, _Cache())
@@ -160,7 +163,7 @@ class CacheLogins:
         path = urlsplit(endpoint.address(f"/v2/{repository.name}/manifests/")).path
         name = path.removeprefix("/v2/").removesuffix("/manifests/").strip("/")
         host = read_host(endpoint.url)
-        password = await self._find_login(Repository(host, name))
+        password = await self._find_login(Repository(host, name))  # as a Basic header
         if password is None or _get(self._refused, (endpoint.url, password)):
             return None
         if challenge is None:

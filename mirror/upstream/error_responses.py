@@ -1,9 +1,11 @@
 """Classifies the failures of requests to a registry: a refusal, a rate limit, an error or no answer.
 
 `OutageError` means that one request got no answer: no connection, a timeout, or a gateway that reports one of these
-(502, 503 or 504 without Retry-After). Any other status comes from a registry that answers, and so does a redirect to
-another server, even if that server fails. The distinction matters for the rule `unreachable = "open"`, which serves a
-protected registry's images to all clients during an outage. That rule applies only after an `OutageError`.
+(502, 503 or 504 without Retry-After). Any other status counts as an answer. A redirect to another server is an answer
+too, even if that server then fails.
+
+The distinction matters for the rule `unreachable = "open"`, which serves a protected registry's images to all clients
+during an outage. That rule applies only after an `OutageError`.
 
 Whether a registry is down, so that a tag gets its last known image, is decided in `mirror.pull.outages`.
 
@@ -27,11 +29,11 @@ if TYPE_CHECKING:
     from mirror.core.http_client.response import Response
 
 RETRY_S: Final = 1.5
-"""The backoff after a registry's error without Retry-After. `mirror.upstream.health` raises it if errors persist."""
+"""The backoff after a registry's error without Retry-After. `mirror.upstream.health` extends it if errors persist."""
 RETRY_QUOTA_S: Final = 1.0
 """The backoff after a 429 without Retry-After. It is short because such a limit is often per second.
 
-`mirror.upstream.health` raises it if errors persist.
+`mirror.upstream.health` extends it if errors persist.
 """
 RETRY_S_MAX: Final = 3600.0
 """The longest Retry-After that is honoured, because a registry's value may be wrong."""
@@ -60,7 +62,7 @@ class TokenServerError(UnavailableError):
 
 
 class LoginMissingError(RefusedError):
-    """A refusal from a cache that has never served the agent. It means that a login is missing, not that it is down."""
+    """A refusal from a cache that has never served the agent. The cache is up, but the agent lacks a login for it."""
 
 
 class InconclusiveError(UnavailableError):
@@ -109,10 +111,10 @@ def lacks_ca(error: BaseException) -> bool:
 
 
 async def read_failure(registry: str, response: Response, read_s_max: float) -> RefusedError | UnavailableError:
-    """Return the error for a response without content, and close the response.
+    """Return the error for an unsuccessful response, and close the response.
 
-    `read_s_max` is the timeout for reading a refusal's body. The client needs only the status and the challenge, so a
-    body that is late, incomplete or too large is dropped.
+    `read_s_max` is the timeout for reading a refusal's body. The client needs only the status and the WWW-Authenticate
+    challenge, so a body that is late, incomplete or too large is dropped.
     """
     body = b""
     try:

@@ -26,9 +26,11 @@ def same_elsewhere(
 ) -> list[str]:
     """Return up to `OTHERS_MAX` image names that differ from `repository:tag` in their registry.
 
-    `groups` lists the image names in the index, and `last_known` returns the digest that the cluster knows for a tag,
-    if any. A repository is suggested if it has any tag with a known digest, but those that have `tag` come first. The
-    result is empty if `repository` itself has such a tag.
+    `groups` lists the tagged image names in the index. `last_known` returns the digest that the cluster knows for a
+    tag, if any.
+
+    A repository is a candidate if the cluster knows the digest of any of its tags. Candidates that have `tag` itself
+    come first. If `repository` is a candidate too, the user probably named the right registry, and the result is empty.
     """
     name = repository.name.removeprefix(_OFFICIAL)
     endings = (f"/{name}".encode(), f"/{_OFFICIAL}{name}".encode())

@@ -6,8 +6,9 @@ it renews its lease.
 
 Each node keeps its registry connection until it has bytes from its rival, so a failed attempt to switch loses nothing.
 
-The two nodes cannot both switch and then wait for each other. A node reads nothing from the registry during an attempt.
-So if both try at once, the node that is ahead asks for bytes that its rival does not get, and its attempt fails.
+The two nodes cannot both switch and then wait for each other, because a node reads nothing from the registry during an
+attempt. If both try at once, the node that is ahead asks for bytes that its rival neither has nor is receiving. That
+attempt fails, and the node stays with the registry.
 
 The agent no longer uses this module. It remains for programs that were written against an earlier release.
 """

@@ -6,12 +6,16 @@ files only when it starts.
 
 The drop-in must not change any other setting, which takes two precautions:
 
-- It declares the same format `version` as the main file, because containerd 2 reads all files as if they had the newest
-  version among them.
-- For containerd 1, it repeats the operator's settings for the CRI plugin, because containerd 1 takes a plugin's whole
-  table from the last file that has that table. Calling `enable` again updates the repeated settings.
+- containerd 2 reads all files as if they had the newest format `version` among them. So the drop-in declares the same
+  version as the main file.
+- containerd 1 takes a plugin's whole table from the last file that has that table. So for containerd 1, the drop-in
+  repeats the operator's settings for the CRI plugin. Calling `enable` again updates the repeated settings.
 
-The parameter `version` is always containerd's release, such as (2, 0). The format version is `file_version`.
+Three parameters recur:
+
+- `documents` are the main file and then its imports, each as a path with its parsed content.
+- `others` are the `documents` without the drop-in.
+- `version` is containerd's release, such as (2, 0). It is not the format version, which `file_version` returns.
 """
 
 from __future__ import annotations
@@ -76,8 +80,8 @@ def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, conf
 def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
     """Write the drop-in, make the main `file` import it, and return the changes.
 
-    `documents` are `file` and its imports, as a containerd of this `version` reads them. If the drop-in turns out to
-    have no effect, a failure is returned. A drop-in that this call created is then removed again.
+    Afterwards the files are read again. If the drop-in has no effect, for example because a later import overrides it,
+    the result is a failure. If this call created the drop-in, it also removes it again.
     """
     drop_in = file.parent / NAME
     others = [(path, document) for path, document in documents if path != drop_in]
@@ -118,7 +122,7 @@ def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
     except ConfigFileError as error:
         return str(error)
     wanted = tuple(Path(path) for path in str(config_path).split(":") if path)
-    # Find the last file that changes the result.
+    # Name the last file that changes the setting. `results[i]` is the setting after reading the files up to index i.
     results = [effective(documents[: count + 1], version).config_path for count in range(len(documents))]
     if results[-1] == wanted:
         return ""
@@ -173,6 +177,7 @@ def _whole_plugin(documents: Sequence[tuple[Path, Table]], version: Version) -> 
 
 
 def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
+    """Create or update the drop-in. Raises `FileTextError` if the file is not the agent's, or on a `conflict`."""
     old = read(drop_in)
     if old is not None and not old.startswith(_MADE):
         raise FileTextError("the file exists and Skvaller did not write it; move it away")
@@ -200,6 +205,12 @@ def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version
 
 
 def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version) -> Change:
+    """Make the main `file` import the drop-in, and create that file if it is missing.
+
+    The new `imports` line stands between the marker comments. An old `imports` line is kept there as a comment, from
+    which `_remove_import` restores it. Raises `FileTextError` if the edit is not safe, for example because the old list
+    spans several lines.
+    """
     text = read(file)
     if text is None:
         create(file, f"{_BEGIN}version = {file_version((), version)}\nimports = [{value_text(str(drop_in))}]\n{_END}")

@@ -86,17 +86,22 @@ def configure(
     - `mode`, `registries`, `only_named` and `referrers` are as in `containerd.ConfigureOptions`.
     """
     hosts = (urlsplit(mirror).netloc.rpartition(":")[0], "localhost")
-    ours = {mirror.rstrip("/"), *(f"http://{host}:{port}" for host in hosts for port in own_ports)}
-    others = [Mirror(each, referrers=referrers) for each in config.mirrors if each not in ours]
-    names = sorted(filter(is_registry, {DOCKER_HUB, *config.insecure_names, *registries_in(root)}))
+    agent_urls = {mirror.rstrip("/"), *(f"http://{host}:{port}" for host in hosts for port in own_ports)}
+    hub_mirrors = [Mirror(each, referrers=referrers) for each in config.mirrors if each not in agent_urls]
+    known = sorted(filter(is_registry, {DOCKER_HUB, *config.insecure_names, *registries_in(root)}))
     registries = registries or {}
-    # Translate only for the registries that get a mirror. For the others, an earlier translation is removed.
-    wanted = [name for name in names if registries.get(name) != mirror and (name in registries or not only_named)]
-    texts = {root / name / FILE_NAME: _text(root, name, config, others) if name in wanted else "" for name in names}
+    # Translate only for the registries that get a mirror and can fall back to a real registry. For the others, an empty
+    # text removes an earlier translation.
+    to_translate = [name for name in known if registries.get(name) != mirror and (name in registries or not only_named)]
+    texts = {
+        root / name / FILE_NAME: _text(root, name, config, hub_mirrors) if name in to_translate else ""
+        for name in known
+    }
     translated = [guarded(file, partial(_translate, file, text)) for file, text in texts.items()]
-    gone = {each.path.parent.name for each in translated if each.action is Action.REMOVED} - {DOCKER_HUB}
-    # An insecure network rules out `_default`, so each known registry is named and gets its own directory.
-    named = dict.fromkeys(name for name in wanted if config.insecure_networks and name not in gone)
+    just_removed = {each.path.parent.name for each in translated if each.action is Action.REMOVED} - {DOCKER_HUB}
+    # An insecure network rules out `_default`, so each known registry is named and gets its own directory. A registry
+    # whose translation was just removed is left out, so that its directory is not created again.
+    named = dict.fromkeys(name for name in to_translate if config.insecure_networks and name not in just_removed)
     only_named = only_named or bool(config.insecure_networks)
     options = containerd.ConfigureOptions(root, mirror, {**named, **registries}, mode, only_named, referrers=referrers)
     changes = containerd.configure(options)
@@ -111,7 +116,8 @@ def cleanup(root: Path = CERTS_DIR) -> list[Change]:
         with suppress(FileTextError, OSError):  # `containerd.cleanup` below reports the error
             if found := _MADE.match(without_block(read(file) or "")[0]):
                 translated_files[file] = int(found[1])
-    # The file for which `root` itself was created is removed last, so that `root` is empty and is removed with it.
+    # `translated_files` has the number of directories that were created for each file. More than one means that `root`
+    # was created too. That file is removed last, so that `root` is empty by then and is removed with it.
     last = [file for file, directories in translated_files.items() if directories > 1]
     changes = [guarded(file, partial(_translate, file, "")) for file in translated_files if file not in last]
     changes += [change for change in containerd.cleanup(root) if change.path not in translated_files]
@@ -153,8 +159,9 @@ def _translate(file: Path, wanted: str) -> Change:
     """
     old = read(file)
     base, block = without_block(old or "")
-    # `base` is the file without the agent's mirror `block`. The file is ours if `base` is a translation, or if the
-    # agent creates or has created the file. `directories` counts those created for it, which are removed with it.
+    # `base` is the file without the agent's mirror `block`. The agent may write the file in three cases: it is an
+    # earlier translation, it does not exist, or the agent created it and it has only the block. `directories` is the
+    # number of directories that were created for the file, and that are removed with it.
     if found := _MADE.match(base):
         directories = int(found[1])
     elif wanted and (old is None or (block is not None and block.file and not base)):
@@ -172,7 +179,10 @@ def _translate(file: Path, wanted: str) -> Change:
 
 
 def _text(root: Path, name: str, config: DockerConfig, hub_mirrors: Collection[Mirror]) -> str:
-    """Docker's settings for a registry as a hosts.toml; "" if it has none."""
+    """Return Docker's settings for the registry `name` as a hosts.toml, or "" if it has none.
+
+    `hub_mirrors` are Docker's `registry-mirrors`, which apply only to Docker Hub.
+    """
     tls = _tls(root, name, config)
     mirrors = hub_mirrors if name == DOCKER_HUB else ()
     if not tls and not mirrors:
@@ -185,9 +195,9 @@ def _text(root: Path, name: str, config: DockerConfig, hub_mirrors: Collection[M
         each.url: {"capabilities": each.capabilities} | _tls(root, urlsplit(each.url).netloc, config)
         for each in mirrors
     }
-    # `mirrors` are Docker's `registry-mirrors`. If they lack the capability `referrers`, remove it from the registry
-    # too. Otherwise Docker 29 would ask only the registry for referrers, and the registry may be unreachable. Without
-    # the capability, Docker asks the mirrors for the tag `sha256-HEX`, which lists the same referrers.
+    # If the mirrors lack the capability `referrers`, remove it from the registry too. Otherwise Docker 29 would ask
+    # only the registry for referrers, and the registry may be unreachable. If no host has the capability, Docker asks
+    # the mirrors for the tag `sha256-HEX`, which lists the same referrers.
     limits = {} if all(each.referrers for each in mirrors) else {"capabilities": [*CAPABILITIES, "push"]}
     if not hosts and tls.keys() & {"ca", "client"}:  # `containerd.configure` skips certificates without a host table
         hosts[server] = tls

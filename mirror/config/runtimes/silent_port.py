@@ -15,7 +15,8 @@ from urllib.parse import urlsplit
 ANSWER_S_MAX: Final = 10.0
 """How long to wait for an answer before the port counts as unresponsive.
 
-An agent answers sooner, even while it starts on a busy node. A stalled agent closes its port after three seconds.
+An agent answers sooner, even while it starts on a busy node. A stalled agent usually closes its port after three
+seconds (`mirror.core.http_server.watchdog`).
 """
 
 

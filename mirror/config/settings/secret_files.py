@@ -1,4 +1,4 @@
-"""Finds secret files that other local users can read or change.
+"""Finds secret files that every local user can read or change.
 
 For example, a user who can read the cluster secret can join the cluster and pull private images.
 """

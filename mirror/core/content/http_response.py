@@ -173,9 +173,10 @@ def read_length(response: Head) -> int | None:
 def refuse_encoded(response: Head, length: int | None = None, size: int | None = None) -> None:
     """Raise `UnavailableError` if a body has a Content-Encoding and could reach the client with wrong bytes.
 
+    `length` is the object's size according to the response, and `size` its size according to the manifest.
+
     Some servers report an encoding for a compressed layer although they send it unchanged. So such a body is accepted
-    in two cases: it is small enough to be verified before it is sent, or its `length` equals the `size` in the
-    manifest.
+    in two cases: the two sizes are equal, or the object is small enough to be verified before it is sent.
     """
     encoding = read_encoding(response)
     if encoding and (length is None or length != size) and (length or size or inf) > VERIFY_FIRST_BYTES_MAX:

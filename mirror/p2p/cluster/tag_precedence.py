@@ -7,22 +7,21 @@ A *fact* says which digest the tag had at some time, and how a node learned that
   the agent was installed.
 - An *import* is an image that was loaded or built on a node.
 
-If the tag has an answer, the newest answer wins over any import. A direct pull that is newer still replaces an answer
-of the registry, but never a push.
+**If the tag has an answer,** the newest answer wins, and imports are ignored. There is one exception: if that answer
+came from the registry, a later direct pull replaces it.
 
-If the tag has no answer, only images that can run on this node are considered, and of those the ones for the best
-matching platform. The image that got the tag most recently wins.
+**If the tag has no answer,** only the images for the platform that best matches this node are considered. Of those, the
+image that got the tag most recently wins. Against a direct pull, however, an image counts from the time at which it
+first arrived. For example, a node imports v1, pulls v2, and imports the old archive of v1 again. Then v2 still wins.
 
-One exception applies to that last rule: an import wins over a direct pull only if the imported image first arrived
-after the pull. For example, a node imports v1, pulls v2, and imports the old archive of v1 again. Then v2 still wins. A
-direct pull does not win over every import, as an answer does, because an earlier agent may have served that pull from
-an import.
+A direct pull is weaker than an answer, and can lose to an import, because an earlier agent may have served that pull
+from an import.
 
 The decision ignores whether any node holds the image. If none does, the pull fails: an older image is never served
 instead.
 
-In all these comparisons, a fact that a wrong clock dated in the future counts as older than the other facts. Pushes are
-exempt from that (`Fact.is_future`).
+A fact that a wrong clock dated in the future counts as older than all correctly dated facts. Pushes are exempt from
+that (`Fact.is_future`).
 """
 
 from __future__ import annotations

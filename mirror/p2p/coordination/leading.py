@@ -1,7 +1,10 @@
-"""Ties a leader's leases to its download: renewals report the download's progress, and the leases end when it does.
+"""Ties a leader's leases to its download.
 
-A small object is sent to the coordinators in the message that releases the lease, and they serve it to other nodes
-themselves.
+A leader renews each lease at the coordinator that granted it. This module makes the renewals report the download's
+progress. When the download ends, it releases the leases: as DONE if the object is complete, and otherwise as LOST.
+
+If a small object is already in memory, the release can include the object. The coordinator then serves it to other
+nodes itself.
 """
 
 from __future__ import annotations
@@ -32,17 +35,17 @@ def led(
 ) -> Content:
     """Tie `leases` to `content`, which starts at `offset`, and return `content`. Without leases, it is not changed.
 
-    If the whole object is already in memory, the leases end without waiting for a reader. Otherwise they end when the
-    body is closed. `measured` is then called with the download's rate in bytes per second, if enough bytes were read to
-    measure it.
+    Usually the leases end when the body is closed. At that point, `measured` is called with the download's rate in
+    bytes per second, if enough bytes were read to measure it.
 
-    `hands_over` allows sending a small object to the coordinators. It has to be False for a private object, because a
-    coordinator serves any member that asks.
+    If the whole object is already in memory, the leases end without waiting for a reader. `hands_over` allows sending
+    such an object to the coordinators if it is small. Pass False for a private object, because a coordinator serves any
+    member that asks.
     """
     if leases:
         body, size = content.body, content.descriptor.size
         content.unshared = partial(_end, leases, End.LOST)
-        content.only_reader = False  # others were told to follow
+        content.only_reader = False  # the coordinator sends followers to this node
         if not isinstance(body, MemoryBody) or len(body.data) != size:
             content.body = _LedBody(body, leases, offset, size, measured)
             if content.successor is not None:
@@ -50,14 +53,14 @@ def led(
         elif hands_over and size <= SMALL_BYTES_MAX:
             _end(leases, End.DONE, Small(content.descriptor.media_type, body.data))
         else:
-            # End the leases in the event loop's next iteration. The caller may still find that other nodes cannot read
-            # the object. It then calls `content.unshared`, which ends the leases as LOST instead of DONE.
+            # Do not end the leases as DONE before the event loop's next iteration. The caller may still find that other
+            # nodes cannot read the object. It then calls `content.unshared`, which ends the leases first, as LOST.
             asyncio.get_running_loop().call_soon(_end, leases, End.DONE)
     return content
 
 
 class _LedBody(ObservedBody):
-    """A body that reports its progress to the leases, even in the middle of a chunk. Closing it ends them."""
+    """A body that reports its progress to the leases, even in the middle of a chunk. Closing it ends the leases."""
 
     def __init__(
         self, body: Body, leases: Sequence[Lease], offset: int, size: int | None, measured: Callable[[float], None]

@@ -44,17 +44,18 @@ class Search:
     The caller sets:
 
     - `zone`: the zone to search in, or None for any zone.
-    - `waited_s`: how long the request has already waited, which earns it extra upload slots.
-    - `ask_uploader`: a function that asks the sending peer whether it is too slow.
-    - `progress`: the coordinator reported that the leader is receiving bytes that this node lacks, or has finished.
-    - `referred`: the coordinator sent this node to an earlier follower instead of the leader.
+    - `waited_s`: how long the request has already waited. Peers allow extra upload slots for a request that has waited.
+    - `ask_uploader`: asks the sending peer whether the download from it is too slow.
+    - `progress`: whether, according to the blob's coordinator, the leader has finished or is receiving bytes that this
+      node lacks.
+    - `referred`: whether the coordinator sent this node to an earlier follower instead of the leader.
 
-    The search records:
+    The search records the names of the peers that failed, and one special result:
 
     - `lost`: the peers that broke off or did not respond.
     - `absent`: the peers that cannot serve the blob to this node.
     - `barren`: the peers that have no bytes of the blob yet.
-    - `in_pieces`: the peer that ended the search because it serves the blob only in pieces.
+    - `in_pieces`: the peer that ended the search because it serves the blob only in pieces, or None.
     """
 
     zone: str | None = None

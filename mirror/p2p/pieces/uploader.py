@@ -35,11 +35,10 @@ if TYPE_CHECKING:
 OBJECTS_MAX: Final = 256
 """The maximum number of blobs for which this node remembers how often it sent each piece."""
 STREAMS_MAX: Final = 4
-"""How many members may request one blob within `RECENT_S` before it counts as popular.
+"""How many members may request one blob within `RECENT_S` before it counts as *popular*.
 
-Only requests whose sender could use pieces instead (`TAKES_PIECES_HEADER`) are counted. For a popular blob, such a
-sender is told to use pieces if the zone is too large for chains, and this node has pieces of the blob or soon will.
-Fewer members get streams, which cost less CPU.
+Up to this number, members get streams, which cost less CPU than pieces. Only members that could use pieces instead are
+counted (`TAKES_PIECES_HEADER`).
 """
 RECENT_S: Final = 15.0
 """How long a member's request for a blob counts towards `STREAMS_MAX`."""
@@ -62,7 +61,8 @@ class Availability:
         self._in_flight = pieces
         self._opens = opens
         self._holds = holds
-        # By digest and size. It keeps a blob's upload counts when the blob moves from its download into the store.
+        # The result of `of` for recent blobs, by digest and size. `Pieces` counts how often each piece was sent, and
+        # this keeps those counts when a blob moves from its download into the store.
         self._served: OrderedDict[tuple[Digest, int], Pieces] = OrderedDict()
 
     def takes_part(self, registry: str, digest: Digest) -> bool:
@@ -88,11 +88,13 @@ class Availability:
 class PieceUploader:
     """Serves requests for pieces, and passes most other requests to `app`.
 
-    The exception is a request for a popular blob (`STREAMS_MAX`), which gets a 503 that tells it to use pieces.
+    The exception is a request for a stream of a popular blob (`STREAMS_MAX`). It gets a 503 that tells the requester to
+    use pieces, provided that this node has pieces of the blob or soon will.
 
     - `blobs` is the app that serves ranges of blobs.
     - `supply` finds the pieces that this node has.
-    - `pace` and `contacts` are shared with this node's downloader (`mirror.p2p.pieces.download_policy`).
+    - `pace` is the rate at which pieces arrive at this node, and `contacts` are the other members that exchange pieces.
+      Both are shared with this node's downloader (`mirror.p2p.pieces.download_policy`).
     - `near` says whether a member is in this node's zone.
     - `chains` says whether the zone is small enough for chains, in which case no member is told to use pieces.
     """
@@ -151,7 +153,8 @@ class PieceUploader:
         answer = self._uploader.answer([(each, each.wanted) for each in wanted], now)
         if isinstance(answer, Upload):
             return partial(self._upload, answer, headers | {PIECE_HEADER: str(wanted.index(answer.object))})
-        # 503 and 404 mean "ask again later". 410 tells the requester to ask for a stream instead.
+        # There is nothing to send now. A 503 (no free upload slot) and a 404 (no suitable piece) tell the requester to
+        # ask again later. If this node neither has nor fetches any of the blobs, a 410 tells it to ask for a stream.
         if any(self._supply.takes_part(each.repository.registry, each.digest) for each in wanted):
             return Response(None, 503 if isinstance(answer, Full) else 404, headers)
         return Response(None, 410, headers)
@@ -180,9 +183,7 @@ class PieceUploader:
             self._uploader.end(upload, arrived=arrived)
 
     def _is_popular(self, scope: Scope, reader: str) -> bool:
-        """Record a request for a blob. Return whether many members want the blob, and this node can serve
-        pieces of it.
-        """
+        """Record a request for a blob, and return whether the blob is popular and this node can serve pieces of it."""
         if (digest := requested_blob(scope)) is None:
             return False
         now = asyncio.get_running_loop().time()

@@ -1,11 +1,12 @@
 """The writer of a transfer: it fills the file from a response body, as fast as the readers allow.
 
-The body switches to another source by itself when one fails (`mirror.core.content.resuming`), so the writer never sees
-a change of source. The writer handles three kinds of chunk:
+The body switches to another source by itself when one fails (`mirror.core.content.resuming`). The writer sees only
+chunks, whose kind may change with the source (`mirror.core.content.chunks`):
 
 | chunk | from | the writer |
 |---|---|---|
 | bytes | the registry, or a peer over TLS | collects them while a thread writes the previous ones |
+| `FileChunk` | a local file | reads it into memory, and treats it as bytes |
 | `SocketChunk` | a peer without TLS | moves the bytes from the connection into the file |
 | `PieceMapChunk` | many peers | counts the bytes up to the first missing piece as written |
 
@@ -37,7 +38,10 @@ END_S: Final = 1.0
 
 
 class Readers(Protocol):
-    """The methods that a writer needs from its transfer."""
+    """What a writer needs from its transfer.
+
+    `gaps` is the transfer's piece map, if it has one. The map records which pieces have arrived in the file.
+    """
 
     gaps: PieceMap | None
 
@@ -91,7 +95,11 @@ class Writer:
         await self._content.body.aclose()
 
     async def _read(self) -> None:
-        """Queue the body's chunks. After a chunk from a socket or a piece map, wait until the writer has handled it."""
+        """Queue the body's chunks for `run`, which writes them.
+
+        After a `SocketChunk` or a `PieceMapChunk`, wait until the queue is empty. The body must not continue before
+        that chunk's `sent` is final. Such a chunk is therefore always the last one in the queue.
+        """
         gaps = self._readers.gaps
         async with aclosing(self._content.body.pieces()) as pieces:
             async for piece in pieces:
@@ -129,10 +137,10 @@ class Writer:
         self._readers.grown()
 
     async def _follow(self, piece: PieceMapChunk) -> None:
-        """As pieces arrive in the file, count the bytes up to the first gap as written. Return early if `piece` fails.
+        """As pieces arrive in the file, count the bytes up to the first missing piece as written.
 
-        Also record in the content which members the bytes originate from (`givers`), and which only passed them on
-        (`relays`).
+        Return early if no more pieces will arrive (`piece.failure`). Also record in the content which members the bytes
+        originate from (`givers`), and which only passed them on (`relays`).
         """
         start, gaps = self._file.written, piece.gaps
         while piece.sent < piece.length:

@@ -1,17 +1,18 @@
 """Finds out whether this node's runtime reaches a registry, by having it pull a tag that does not exist.
 
 That pull is the *probe*. It fails, and its error shows whether the registry answered. The runtime tries its mirrors
-first, including this agent, and then the registry. It reports only one of the errors that it met, so the agent has to
-answer in a way that does not hide the registry's:
+first, including this agent, and then the registry. But it reports only one of the errors that it met, and the agent's
+answer must not hide the registry's error.
 
-| runtime | reports | the agent answers |
+So the agent answers in one of two ways. It sends a 404 if the runtime prefers the registry's error to that. Otherwise
+it sends a 307 that redirects to the registry, so that the error for this mirror is the registry's own. If following the
+redirect fails, the runtime still tries the registry with its own settings.
+
+| runtime | which error it reports | the agent answers |
 |---|---|---|
-| containerd 1.6 | the first error that is not a 404 | 404, or 307 if another mirror refuses |
-| Docker's classic image store | the last error | 404 |
-| later containerd, Docker's containerd store | a status other than 404, else a 404, else the first error | 307 |
-
-The 307 redirects to the registry, so the agent adds no error of its own. If following it fails, the runtime still tries
-the registry with its own settings.
+| containerd 1.6 | the first that is not a 404 | 404, or 307 if another mirror refuses |
+| Docker's classic image store | the last | 404 |
+| later containerd, Docker's containerd store | a status other than 404, else a 404, else the first | 307 |
 
 Source: containerd's core/remotes/docker/resolver.go (`Resolve`).
 """
@@ -72,7 +73,7 @@ class Runtime(Protocol):
     """
 
     async def needs_redirect(self) -> bool:
-        """Whether a mirror's 404 hides the registry's error."""
+        """Whether the runtime would report a mirror's 404 instead of the registry's error."""
         ...
 
     async def pull_error(self, image: str) -> PullFailure | None:
@@ -87,7 +88,8 @@ class Probe:
     - `redirect` is the URL to which the agent redirects the runtime's request. With None, the agent answers 404.
     - `has_begun` is whether that request has arrived at the agent.
     - `mirror_status` is the status with which another mirror of the registry has just refused the agent, or 0.
-    - `prefers_status` is whether the runtime would report such a status instead of its own failure at the registry.
+    - `prefers_status` is whether the runtime reports a mirror's status rather than a failed connection to the registry
+      (the last row of the module's table). The probe's error may then come from that other mirror.
     """
 
     repository: Repository
@@ -124,8 +126,8 @@ class Probes:
         result = read_error(error, redirected=probe.redirect is not None and probe.has_begun)
         if error and result is Result.FAILED:
             log.info("the runtime does not reach %s: %s", probe.repository.registry, without_credentials(error.message))
-        # If the probe never reached the agent, this runtime does not use the mirror. The real pull that waits for the
-        # result must therefore come from another client, about which the runtime's failure says nothing.
+        # If the probe never reached the agent, this runtime does not use the mirror. So the real pull that waits for
+        # the result comes from another client, and the runtime's failure says nothing about that client.
         return Result.UNKNOWN if result is Result.FAILED and not probe.has_begun else result
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:

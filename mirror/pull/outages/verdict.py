@@ -6,9 +6,12 @@ direct pull, and judges from two kinds of evidence:
 1. The pull's own failed requests, which the agent repeats at least as often as a runtime would.
 2. Two *probes*, one by the agent and one by the runtime. A probe is an anonymous request for a tag that does not exist.
 
-The failed requests count as an outage unless other evidence speaks against it. The probes may show that the registry is
-merely slow. Or they show that the agent is *cut off*: the runtime reaches the registry, with a proxy, a CA or a route
-that the agent lacks. `decide` has all the rules as one table.
+The failed requests count as an outage unless other evidence speaks against it. For example, the probes may show that
+the registry is merely slow. Or they show that the agent is *cut off*: the runtime reaches the registry, with a proxy, a
+CA or a route that the agent lacks. `decide` has all the rules as one table.
+
+The *token server* is the server that issues the registry's bearer tokens. It can fail while the registry works. *Other
+mirrors* are those that the runtime tries besides this agent.
 
 This module has no I/O and no state. `mirror.pull.outages.detection` collects the evidence.
 
@@ -65,9 +68,10 @@ class Result(Enum):
     LISTENING = auto()
     """The runtime reached a server through the agent's redirect, but TLS failed.
 
-    The agent may redirect the runtime's probe to the registry (`mirror.pull.outages.probes`). For a redirect, the
-    runtime does not use the registry's TLS settings. The TLS error hides how the runtime's own attempt ended: with a
-    failure, or with the refusal of a private repository.
+    The agent may redirect the runtime's probe to the registry (`mirror.pull.outages.probes`). The runtime follows a
+    redirect without its TLS settings for the registry, so TLS can fail even at a working registry. The runtime then
+    tries the registry with those settings, but reports the earlier TLS error. So it is unknown whether that second
+    attempt failed too, or got an answer such as the refusal of a private repository.
     """
     FAILED = auto()
     """The runtime got no answer, or a server error."""
@@ -139,35 +143,46 @@ def needs_retry(failures: tuple[Failure, ...]) -> bool:
 
 
 def decide(seen: Evidence) -> Verdict:
-    """The verdict of the first row that applies. A probe that is still running counts as timed out."""
+    """Return the verdict of the first row that applies, or `OUTAGE` if none does.
+
+    A probe without a result counts as timed out.
+    """
     last, agent, runtime = seen.last, seen.agent or Outcome.TIMEOUT, seen.runtime or Result.FAILED
     answered, listening = agent is Outcome.ANSWERED, runtime is Result.LISTENING
     is_trying = not seen.is_overdue and needs_retry(seen.failures)
     has_failed = seen.token or bool(seen.failures) or seen.agent not in {None, Outcome.ANSWERED}
     rows = (
+        # A refusal comes from a working server. It gets the last known image only if the operator has chosen that.
         (last is Outcome.REFUSED, Verdict.OUTAGE if seen.kept else Verdict.FALL_BACK),
         # The request is still being repeated. Stop early if the agent fails where the runtime succeeds.
         (is_trying, Verdict.FALL_BACK if has_failed and runtime is Result.ANSWERED else Verdict.RETRY),
+        # The runtime may still get the tag from another mirror.
         (seen.slow_mirror, Verdict.FALL_BACK),
         # After a rate limit, probes are not used. They would use up more of the limit, and it is chance whether the
         # agent or the runtime gets the next free request.
         (last is Outcome.RATE_LIMIT, Verdict.OUTAGE),
+        # The runtime may get the tag from a mirror that the agent cannot check.
         (seen.untrusted_mirror, Verdict.FALL_BACK if answered else Verdict.CUT_OFF),
-        # The agent reaches the registry. Does it fail real requests, or is it only slow?
+        # The registry answered the agent's probe. It is an outage only if real requests still fail at the registry, or
+        # hang. Otherwise the registry may be merely slow.
         (answered and not seen.token and last in {Outcome.SERVER_ERROR, Outcome.BROKEN}, Verdict.OUTAGE),
         (answered and not seen.token and last is Outcome.TIMEOUT and seen.hangs, Verdict.OUTAGE),
         (answered, Verdict.FALL_BACK),
-        # The runtime's result is clear. If only the token server fails the agent, the agent is not cut off, because the
-        # runtime fetches its own tokens.
+        # From here on, the agent's probe has failed. If the runtime's probe was answered, the agent is cut off. The
+        # exception is a failure at the token server: the agent then reaches the registry, and the runtime fetches its
+        # own tokens.
         (runtime is Result.ANSWERED, Verdict.FALL_BACK if seen.token else Verdict.CUT_OFF),
-        # A client can have flags that the runtime's probe lacks: --plain-http, --skip-verify or a CA.
+        # The pulling client may have TLS options that the runtime's probe lacks: --plain-http, --skip-verify or a CA.
         (last is Outcome.UNTRUSTED and seen.pulled_directly, Verdict.FALL_BACK),
+        # The runtime fails too. A TLS error counts as a failure if the runtime has no TLS settings that could avoid it.
         (runtime is Result.FAILED or (listening and not seen.custom_tls), Verdict.OUTAGE),
-        # The runtime reaches a server. Did the agent get as far?
+        # The runtime reached a server, but a TLS error hid its result. It is an outage if that server fails the agent
+        # in a way that would fail the runtime too.
         (listening and agent in {Outcome.SERVER_ERROR, Outcome.BROKEN}, Verdict.OUTAGE),
         (listening and agent is Outcome.UNTRUSTED and seen.same_tls and not seen.pulled_directly, Verdict.OUTAGE),
         (listening and not seen.token, Verdict.FALL_BACK),
-        # Nothing is known about the runtime. Is there a sign that it has what the agent lacks?
+        # The runtime's probe has not settled the question. Fall back if there is a sign that the runtime has what the
+        # agent lacks: a CA, a route to the registry, or a route to the token server.
         (agent is Outcome.UNTRUSTED or seen.pulled_directly, Verdict.FALL_BACK),
         (seen.token and agent is not Outcome.SERVER_ERROR and not seen.had_token_server, Verdict.FALL_BACK),
     )
@@ -175,7 +190,10 @@ def decide(seen: Evidence) -> Verdict:
 
 
 def is_settled(seen: Evidence) -> bool:
-    """Whether the verdict is not `RETRY`, and no result of a pending probe could change whether it is an outage."""
+    """Whether the pull need not wait any longer.
+
+    That is so if the verdict is not `RETRY`, and no result of a pending probe could change whether it is `OUTAGE`.
+    """
     if decide(seen) is Verdict.RETRY:
         return False
     verdicts = {

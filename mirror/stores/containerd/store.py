@@ -1,4 +1,8 @@
-"""The `Store` that reads containerd's content directory and image records. The package's docstring describes it."""
+"""The `Store` that reads containerd's content directory and image records.
+
+Objects are read directly from containerd's files, and tags come from its gRPC API. The package's docstring has the
+design.
+"""
 
 from __future__ import annotations
 
@@ -71,8 +75,9 @@ class ContainerdSettings:
 
 
 class ContainerdStore:
-    """The content and tags of this node's containerd. Start `watch` first, which finds them and keeps them up
-    to date.
+    """The content and tags of this node's containerd.
+
+    Start `watch` before using the other methods. It finds the content and the tags, and keeps them up to date.
     """
 
     def __init__(self, settings: ContainerdSettings, guard: DiskGuard | None = None) -> None:
@@ -187,7 +192,11 @@ class ContainerdStore:
         """Do nothing: the tags are containerd's image records."""
 
     async def read_notes(self) -> dict[Digest, list[str]]:
-        """The notes in the labels of manifests. Raises `UnavailableError`."""
+        """Return the *notes* of each manifest: text about its tags that the agent saved as labels
+        (`mirror.stores.notes`).
+
+        Raises `UnavailableError`.
+        """
         if self.answering_since is None:
             raise UnavailableError("containerd does not answer")
         async with connect(self._settings.socket) as containerd:
@@ -227,15 +236,13 @@ class ContainerdStore:
         return digest
 
     async def _check_size(self, digest: Digest, size: int, listed: int | None) -> None:
-        """Raise `NotFoundError` if `size`, the size of an object's file, is not the size that the object should have.
+        """Raise `NotFoundError` if `size`, the size of an object's file, is wrong or suspect.
 
-        `listed` is the size according to a manifest, or None.
-
-        - If the correct size is known, for example from containerd's record, a file of another size is damaged. It is
-          no longer served or advertised (`withdraw`).
-        - Otherwise the file is suspect if it differs from `listed`, or if it is empty and the digest says that it is
-          not. This request fails too. But a manifest can be wrong, so the file is withdrawn only if hashing it in the
-          background shows damage (`doubt`).
+        - Usually the correct size is known, for example from containerd's record. A file of another size is damaged,
+          and is no longer served or advertised (`withdraw`).
+        - Otherwise there is only `listed`, the size according to a manifest, which may be None. A file of another size
+          is suspect, and so is an empty file under the digest of other content. The manifest may be wrong, so the file
+          is hashed in the background, and withdrawn only if that shows damage (`doubt`).
         """
         known = self._content.sizes.get(digest) or await self._committed_size(digest)
         if known is not None:
@@ -250,7 +257,7 @@ class ContainerdStore:
         raise NotFoundError(f"containerd has {size} bytes of {digest}, which is not all of it")
 
     async def _committed_size(self, digest: Digest) -> int | None:
-        """The size that containerd recorded at the commit; None if it is not available."""
+        """The size that containerd recorded when it finished writing the object; None if it is not available."""
         if self._names.answering_since is None:
             return None
         with suppress(UnavailableError):
