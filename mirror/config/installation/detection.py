@@ -60,7 +60,7 @@ class Machine:
     """The container runtimes and related programs on a machine.
 
     - `containerd`, `kubelet`, `nerdctl` and `docker_installed` are true if that program is installed.
-    - `docker_runs` is true if a dockerd process exists.
+    - `docker_runs` is true if a dockerd runs in this network namespace.
     - `docker` describes the engine, and `docker_config` has its settings. If the engine does not respond, `docker` is
       None and `docker_config` has the defaults.
     """
@@ -142,8 +142,8 @@ def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
     """Return the detected settings as TOML values, where None removes a setting.
 
     `chosen` has only the settings that the operator set. On a machine with Docker and no kubelet, the store follows
-    from Docker's image store. On other machines it is containerd's if `choose_store` picks that, and is otherwise not
-    set.
+    from Docker's image store, unless `chosen` has layout settings. On other machines it is containerd's if
+    `choose_store` picks that, and is otherwise not set.
     """
     found: dict[str, Any] = {"docker_socket": None}
     namespaces, docker = ["k8s.io", "default"], machine.docker

@@ -58,7 +58,7 @@ class Record:
             self._save()
 
     def write(self, path: Path, text: str | bytes, mode: int = MODE, *, over_changes: bool = False) -> Change:
-        """Write a file and record it.
+        """Write a file and record it. A file that already has this text is neither written nor recorded.
 
         If someone else created or edited the file, and its text differs, the result is a failure. With `over_changes`,
         such a file is replaced but not recorded, so that `skvaller uninstall` keeps it.
@@ -82,7 +82,7 @@ class Record:
         return guarded(path, partial(self._remove, path))
 
     def forget(self) -> None:
-        """Remove the record itself, and the installation's directories that are now empty."""
+        """Remove the record itself, and the directories `skvaller` and `docker.service.d` if they are now empty."""
         if is_rehearsed():
             return
         self.path.unlink(missing_ok=True)

@@ -18,7 +18,7 @@ agent is its only host.
 Invariants:
 
 - A file is replaced atomically, and keeps its mode and owner. A new directory appears together with its file.
-- A second run with the same options changes nothing.
+- A second run with the same options changes no hosts.toml.
 - `cleanup` restores a file byte for byte, apart from the operator's own edits in the meantime.
 - A file that cannot be handled is reported and not changed. The other files are still handled, unless a root cannot be
   listed.
@@ -80,9 +80,9 @@ class ConfigureOptions:
 
     - `root` is containerd's `config_path`: a directory, or several separated by colons.
     - `mirror` is the URL of the agent's client port.
-    - `registries` lists the registries that get their own directory. Each value is the URL that pulls fall back to.
-      With None, that is the URL in the operator's hosts.toml, or else the registry's usual one. For a registry of
-      pushed images the value is `mirror`, so that pulls never fall back.
+    - `registries` lists the registries that get their own directory. Each value is the URL that pulls fall back to,
+      or None for the registry's usual one. It is ignored if the operator has a hosts.toml for that registry. For a
+      registry of pushed images the value is `mirror`. That value always applies, so that pulls never fall back.
     - `mode` is the mirror's position in a file that already lists other hosts.
     - `only_named` mirrors only `registries`. The mirror is then removed from `_default` and from other directories.
     - `transfer_service` creates the combined directory if `root` is a list. False removes that directory.

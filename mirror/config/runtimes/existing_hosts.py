@@ -6,7 +6,7 @@ them as its own upstream.
 
 A host that has the registry's own address is treated as the registry itself, with that host's settings. The other hosts
 are treated as mirrors. If such a mirror requires a login, the runtime provides it (`mirror.upstream.source`). The lines
-that `skvaller configure` added are ignored, and so is any host that points back to the agent. A file that cannot be
+that `skvaller configure` added are ignored, and so is a mirror at the agent's own client port. A file that cannot be
 used is logged and ignored.
 
 On K3s and RKE2, a file that lists hosts and has no `server` key forbids pulls from the registry itself

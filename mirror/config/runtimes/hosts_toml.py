@@ -97,7 +97,7 @@ def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) 
     """Add the block to a text that has none. Raises `HostsTextError`.
 
     `made` is recorded in the block. If `first` is true, the mirror goes before the other hosts, and otherwise after
-    them.
+    them. If the mirror is the registry, it always goes first, and the text is not parsed.
     """
     if text.startswith(BYTE_ORDER_MARK):  # it stays the first character
         return BYTE_ORDER_MARK + with_block(text[1:], mirror, made, first=first)

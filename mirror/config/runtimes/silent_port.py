@@ -21,7 +21,7 @@ seconds (`mirror.core.http_server.watchdog`).
 
 
 def is_silent(url: str) -> bool:
-    """Whether a request to a URL on loopback gets neither an answer nor an error. Other URLs are not contacted."""
+    """Whether a request to an http URL on loopback gets neither an answer nor an error. Others are not contacted."""
     try:
         parts = urlsplit(url)
         if parts.scheme != "http" or not (

@@ -11,8 +11,8 @@ There are four kinds of chunk:
 
 Some names in the code call a chunk a *piece*. That is unrelated to the pieces that peers exchange (`piece_state`).
 
-The zero-copy server moves files and connections without reading them (`mirror.core.http_server.zero_copy`). Other
-consumers use `read_piece`.
+The zero-copy server moves files and connections without reading them (`mirror.core.http_server.zero_copy`). Any
+consumer can instead read them into memory with `read_piece`.
 
 The consumer sets a chunk's `sent` to the number of bytes that it has moved, and then requests the next chunk. From
 `sent < length`, the body's generator learns that its source broke off, and where. If the consumer's own client is gone,
