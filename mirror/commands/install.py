@@ -231,7 +231,7 @@ def _configure_flags(machine: Machine, settings: Settings) -> list[str]:
 
 
 def _named_registries(settings: Settings) -> dict[str, str]:
-    """Map each registry of pushed images that the settings name explicitly to the agent's URL.
+    """Map the default registry of pushed images, and those that the settings name, to the agent's URL.
 
     These registries exist only in the cluster. Entries of `push_registries` that are patterns are left out.
     """
@@ -256,8 +256,8 @@ def _registries_file(settings: Settings) -> Path | None:
 def _own_registries(settings: Settings) -> dict[str, str]:
     """Map every registry of pushed images to the agent's URL.
 
-    These are the registries that the settings name, and those that the agent has listed because they match a pattern.
-    They exist only in the cluster, so the runtime must not fall back for them.
+    These are the `_named_registries`, and those that the agent has listed because they match a pattern. They exist only
+    in the cluster, so the runtime must not fall back for them.
     """
     from mirror.push.registries_file import read_registries
 

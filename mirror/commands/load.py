@@ -124,8 +124,8 @@ def _local_prefix(agent: str) -> tuple[str, bool]:
     address in front of the name. The agent's store indicates which runtime this machine has:
 
     - If the store is containerd, the prefix is "".
-    - If the agent has another store and was set up by `skvaller install`, the prefix is needed. That command would have
-      chosen containerd as the store if the runtime had been containerd.
+    - If the agent has another store and was set up by `skvaller install`, the prefix counts as needed. That command
+      prefers containerd as the store if the runtime is containerd.
     - Otherwise the runtime is unknown. The prefix is returned as not needed, and the caller prints it as a hint.
     """
     if ask_agent(agent, "status")["store"] == "containerd":

@@ -26,7 +26,7 @@ PULLS_SHOWN: Final = 12
 PREFETCHES_SHOWN: Final = 8
 """The maximum number of prefetch jobs on the screen."""
 SLOW_S: Final = 1.0
-"""The duration from which a response counts as slow. The line of a slow response says what it waited for."""
+"""The duration from which a response counts as slow. Its line then names the main wait, if there was one."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:

@@ -1,7 +1,12 @@
 """The tables that map the import paths of earlier releases to today's modules and names.
 
-A target may itself be a former path, which is then resolved in the same way. So when you move a module, add one row
-to `_MOVED_MODULES` and leave the other rows alone. When you rename a public name, add one row to `NAMES`.
+A target may itself be a former path, which is then resolved in the same way. So a change only adds rows.
+
+When you move a module, add a row to `_MOVED_MODULES`. If its package is in `_MOVED_PACKAGES`, add a row for its path in
+0.4.0 too, because that row is generated only while the module is in the package.
+
+When you rename a public name, add a row to `NAMES`. If its module has kept its path, that module also needs
+`__getattr__ = released.names_of(__name__)`.
 """
 
 from __future__ import annotations
@@ -531,5 +536,5 @@ NAMES: Final[Mapping[str, str]] = {
 }
 """Maps the former dotted path of a class, function or constant to its replacement.
 
-A name needs a row only if it was renamed or has left its module.
+A name needs a row only if it was renamed, has left its module, or needs an adapter.
 """

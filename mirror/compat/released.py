@@ -1,6 +1,6 @@
 """Hooks that keep the import paths, names and methods of earlier releases working.
 
-The tables (`former_paths`) and the importer (`gossip.released`) load only when a program uses a former path, so they
+The tables (`former_paths`) and the importer (`gossip.released`) load only when a module or a name is not found, so they
 do not slow down `skvaller --help`.
 """
 

@@ -59,11 +59,11 @@ class Connection(Protocol):
         ...
 
     def received(self) -> int | None:
-        """Return how many bytes have arrived on the connection, including unread ones, or None if unknown."""
+        """Return a count of received bytes, or None if unknown. Only a plain connection counts unread bytes."""
         ...
 
     def is_quiet(self) -> bool:
-        """Return whether the connection is open and has received no unexpected bytes."""
+        """Return whether the connection is open. A plain connection must also have no unexpected bytes."""
         ...
 
     def cut(self) -> None:
