@@ -63,8 +63,8 @@ class PieceMap:
         self.tasks: set[asyncio.Task[None]] = set()
         """The tasks that write pieces."""
         self.writing = asyncio.Lock()
-        """Held during each write. The kernel allows one write to a file at a time, and other threads would waste CPU
-        waiting.
+        """Held during each write of a piece. The kernel allows one write to a file at a time, and other threads would
+        waste CPU waiting.
         """
         self._changed = Notifier()
 
@@ -122,7 +122,7 @@ class PieceMap:
         self._changed.notify()
 
     async def changed(self) -> None:
-        """Wait until more bytes have arrived, or the download has ended."""
+        """Wait for the next `ring`, for example because more bytes have arrived or the download has ended."""
         await self._changed.wait()
 
     async def stop(self, *, for_good: bool = False) -> None:

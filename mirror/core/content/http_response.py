@@ -208,7 +208,7 @@ def decode(data: bytes, encoding: str, bytes_max: int) -> bytes:
 
 
 def reason(error: BaseException) -> str:
-    """Describe an error in one line, without secrets.
+    """Describe an error briefly, without secrets.
 
     Credentials are removed, and so are the queries of URLs, which may hold signatures. Invalid text is escaped.
     """

@@ -55,9 +55,10 @@ class Wanted:
 
     @property
     def had(self) -> int:
-        """The pieces that the node already has or is downloading, as far as this request shows.
+        """An estimate of the pieces that the node has or is downloading.
 
-        These are all pieces before `first`, and those of the next `WINDOW_PIECES` that it does not request.
+        These are all pieces before `first`, and those of the next `WINDOW_PIECES` that it does not request. So the set
+        can include pieces that the node skipped, and bits past the last piece.
         """
         return ((1 << self.first + WINDOW_PIECES) - 1) & ~(self.bits << self.first)
 

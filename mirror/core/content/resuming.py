@@ -213,7 +213,7 @@ class ResumingBody:
         current = self._current
         if isinstance(error, TooSlowError):
             self._request.trace.note(StepKind.STALLED, current.origin, current.holder)
-        # Do not ask the failed source again, unless it was this reader that fell behind.
+        # Do not ask a failed peer again, unless it was this reader that fell behind.
         if not isinstance(error, LeftBehindError):
             is_slow = isinstance(error, TooSlowError) and not error.hopeless
             self._request = self._request.without([current.holder], [current.holder] if is_slow else [])

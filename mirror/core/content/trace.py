@@ -56,7 +56,7 @@ class StepKind(StrEnum):
     REFUSED = "refused"
     """The registry refused this client."""
     OVER_QUOTA = "over_quota"
-    """The registry rate limits this client (429)."""
+    """The registry is rate limiting (`OverQuotaError`)."""
 
     HEDGED = "hedged"
     """The source was slow to respond, so a second one was tried in parallel."""

@@ -20,7 +20,8 @@ set `more_body`.
 For both types, `send` returns once it has passed on all the bytes, or raises one of the errors below. After
 `EndedEarlyError` the response is correct so far, and can continue from another source.
 
-`scope["extensions"][SPLICE]` has two functions, which apply to messages of both types:
+`scope["extensions"][SPLICE]` has two functions, which apply to messages of both types. They return 0 if the server had
+to copy the bytes.
 
 - `moved` returns how many bytes of the current message the kernel has accepted;
 - `source_s` returns how long the last message waited for its file or socket.

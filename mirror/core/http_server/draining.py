@@ -53,7 +53,7 @@ class RangedPulls:
             await asyncio.sleep(CHECK_S)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass a request on, unless it starts a download while the agent stops."""
+        """Pass a request on. While the agent stops, refuse those under `/v2/` that do not continue a ranged pull."""
         path, offset = scope["path"], _read_offset(scope)
         if self._is_draining and path.startswith("/v2/") and not (offset and path in self._layers):
             body = error_body(Code.UNAVAILABLE, "the agent is stopping")

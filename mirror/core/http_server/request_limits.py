@@ -36,7 +36,7 @@ HEAD_BYTES_MAX: Final = 64 * 1024
 """The limit for the request line and the headers together. Registry tokens can reach 16 KiB."""
 HEADERS_MAX: Final = 100
 BODY_BYTES_MAX: Final = 1024 * 1024
-"""The maximum size of a request body. A GET or HEAD may have none at all.
+"""The maximum size of a request body. A GET or HEAD must have none.
 
 Pulls send no body. The allowance is for a client that tries to push something small: its connection stays open, so that
 it can read why the push was refused.

@@ -8,7 +8,7 @@ credentials nor content.
 The journal keeps:
 
 - the responses in progress;
-- the latest `RECENT_MAX` finished responses with content;
+- the latest `RECENT_MAX` finished responses with content, except pieces;
 - the last response for each of the `ENTRIES_MAX` objects and tags that local clients requested most recently.
 """
 
@@ -59,15 +59,15 @@ class Entry:
     | `seconds`, `duration_s` | the time until the first byte, and until the last |
     | `source_s` | the time spent waiting for the source after the first byte; the rest was spent on the client |
     | `source`, `holder` | where the content came from, and the peer's name if it came from one |
-    | `message` | why there was no content |
+    | `message` | why there was no content; in the log, this key has the whole line instead |
     | `id` | the request's ID, with which its log line ends |
-    | `number` | grows by one with each finished response that had content |
+    | `number` | grows by one with each finished response that had content, except pieces |
     | `face` | the listener: `client`, `peer`, or `piece` for a piece sent to a peer |
     | `kind` | `manifests` or `blobs` |
     | `reader` | the member that sent the request |
     | `size`, `bytes` | the size of the object, and how many bytes were sent |
     | `steps` | messages about the sources that were tried |
-    | `tag` | set on the manifest that starts a pull by tag |
+    | `tag` | the requested tag, or the tag that was just resolved to this manifest |
     | `resolved` | the digest that a HEAD request for a tag returned |
     """
 
@@ -146,7 +146,7 @@ class Journal:
         """Record that the content was sent in full, or that the source or the client aborted."""
         self._running.pop(answer, None)
         assert answer.request is not None
-        if face == PIECE:  # Pieces are not kept, because an object has about a hundred of them.
+        if face == PIECE:  # Pieces are not kept, because a blob can have hundreds.
             log.debug("%s", _entry(answer, face, 0))
             return
         self._number += 1
