@@ -26,8 +26,8 @@ USAGE_ERROR = 2
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run one command and exit with its code.
 
-    The code is 0 for success, 1 for a failure and 2 for wrong usage. After Ctrl-C or a closed pipe it is 128 plus the
-    signal's number, as in a shell.
+    Unless the command's help says otherwise, the code is 0 for success, 1 for a failure and 2 for wrong usage. If a
+    closed pipe or an unhandled Ctrl-C ends the command, it is 128 plus the signal's number, as in a shell.
     """
     try:
         try:

@@ -5,10 +5,10 @@ until its last byte. A node's own runtime reads fast and requests only three lay
 and request many. So a job agent:
 
 - downloads a blob completely and at full speed, and lets its clients read that copy.
-- downloads at most `DOWNLOADS_MAX` blobs from other members at a time. Further requests wait.
+- runs at most `DOWNLOADS_MAX` downloads at a time of blobs that other members hold. Further requests wait.
 - streams a blob that does not fit its cache from the registry, separately for each client and at that client's speed.
-  No other node reads from such a stream. If the registry fails, the blob is streamed from a member instead, and then
-  counts towards `DOWNLOADS_MAX`.
+  No other node reads from such a stream. If the registry is unavailable, the blob is streamed from a member instead,
+  and then counts towards `DOWNLOADS_MAX`.
 
 The right to run one download is a *download slot*, which the code calls a *turn* (`mirror.ci.fair_semaphore`).
 Downloads from members and downloads from registries have separate slots.

@@ -132,8 +132,7 @@ def check_secret(facts: NodeFacts) -> Iterator[Finding]:
             "They are not members of this cluster.",
             "Use the same `cluster` setting on all nodes, or a separate secret for each cluster.",
         )
-    # Of two agents with the same name, the one that exits counts `conflicts`, and the one that stays drops `own_name`
-    # messages.
+    # Of two agents with the same name, the one that stays may count no `conflicts`, but it drops `own_name` messages.
     if agent["conflicts"] or agent["dropped_messages"].get("own_name"):
         yield Finding(
             "cluster",

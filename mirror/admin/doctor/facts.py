@@ -96,11 +96,11 @@ class NodeFacts:
     | field | meaning |
     |---|---|
     | `agent` | the agent's description of itself (`mirror.admin.api.routes.describe_node`) |
-    | `foreign` | whether a program other than an agent answers at the agent's URL |
+    | `foreign` | whether the agent's URL answers, but not as an agent of this version |
     | `settings_error` | why the settings file is invalid, if no agent is running |
     | `probe` | the result of the test pull, in which the runtime is asked for an image that does not exist |
     | `config` | the settings in containerd's configuration that affect pulls |
-    | `certs_dir` | containerd's `config_path`, which may list several directories separated by colons |
+    | `certs_dir` | where to look for hosts.toml files; it may list several directories separated by colons |
     | `combined_dir` | whether `config_path`, read as a single path, exists (`mirror.config.runtimes.combined_dir`) |
     | `config_path_advice` | how to set `config_path` in this node's files, if it is not set |
     | `hosts` | the hosts.toml files, or None if their directory is missing or unreadable |

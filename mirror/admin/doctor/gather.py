@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 CONNECT_S_MAX: Final = 2.0
 """The timeout for connecting to a port of another node."""
 MEMBERS_TRIED_MAX: Final = 16
-"""The maximum number of members that are probed. In a larger cluster, they are chosen at random."""
+"""The maximum number of members that `_probe_members` probes. In a larger cluster, they are chosen at random."""
 DIRECTORIES_MAX: Final = 10_000
 """The maximum number of hosts.toml files that are read."""
 HEAD_BYTES_MAX: Final = 4096
@@ -87,7 +87,7 @@ class DoctorPaths:
 
 async def gather(places: DoctorPaths) -> NodeFacts:
     """Collect all facts about this node."""
-    from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415 (agents load this module, but not gRPC)
+    from mirror.stores.containerd.runtime import ask_version  # noqa: PLC0415 (not every agent needs gRPC)
 
     agent, error, foreign = await _ask_agent(places.agent_url)
     if (wait_s := _reload_in_s(agent or {})) > 0:
@@ -141,7 +141,7 @@ async def gather(places: DoctorPaths) -> NodeFacts:
 async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
     """Request the agent's description of itself.
 
-    Returns the description or None, the error message, and whether a program other than an agent answered.
+    Returns the description or None, the error message, and whether the URL answered without a description.
     """
     try:
         return await asyncio.to_thread(ask_agent, url, "node"), "", False
@@ -369,8 +369,8 @@ async def _reach(name: str, address: str, port: int, use: str) -> Reach:
 
 
 async def _clock_offset_s(address: str, port: int) -> float | None:
-    """How far an HTTP server's clock is ahead, to the second; None if it sends no date."""
-    import aiohttp  # noqa: PLC0415 (agents load this module, but not aiohttp)
+    """How far an HTTP server's clock is ahead, to the second; None if the request fails or gives no date."""
+    import aiohttp  # noqa: PLC0415 (not every agent needs aiohttp)
 
     timeout = aiohttp.ClientTimeout(total=CONNECT_S_MAX)
     with suppress(aiohttp.ClientError, TimeoutError, ValueError, KeyError):
