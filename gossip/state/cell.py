@@ -35,8 +35,8 @@ SORTED_KEYS: Final = 2048
 NUMBERED_KEYS: Final = 1024
 """The number of sorted keys that are merged and given sequence numbers in one step of about 1 ms."""
 CHANGED_MAX: Final = 1024
-"""The maximum number of elements that one delta may remove from a cell, or copy into a new cell. That many take a few
-milliseconds.
+"""The maximum number of elements that an `Interval` or a `LiveSet` may remove from a cell, or copy into a new cell.
+That many take a few milliseconds.
 """
 _T = TypeVar("_T")
 _LENGTHS: Final = [length.to_bytes(2) for length in range(KEY_BYTES_MAX + 1)]

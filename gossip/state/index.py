@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 SLOTS_MAX: Final = 1 << 16
 """The maximum number of slots, which are unsigned 16-bit numbers. It is far above the limit for members."""
 PAIR_BYTES: Final = 12
-"""The approximate memory of one (key, holder) pair: 4 bytes in the index and 8 in the holder's cell."""
+"""The approximate memory of one (key, holder) pair: 8 bytes in the holder's cell, and the rest in the index."""
 KEY_BYTES: Final = 180
 """The approximate memory of one distinct key, mostly for CPython's bytes object and dictionary entry."""
 

@@ -15,7 +15,7 @@ A suspicion also names the member that raised it (`Claim`).
 | SUSPECT                                              | last                                                    |
 | DOWN, during the grace period                        | last, because it may still refute                       |
 | DOWN in a mass failure, for up to 60 s               | last, because this node is more likely the one cut off  |
-| DOWN otherwise, or LEFT                              | hidden; its keys are kept, so a return costs no traffic |
+| DOWN otherwise, or LEFT                              | hidden; its keys are kept for a while                   |
 
 The *grace period* applies if another member declared the member DOWN. It lasts 3 s, or until this replica's own
 suspicion of the member expires if that is earlier. In a *mass failure*, at least three members and more than 30% of the
@@ -88,8 +88,8 @@ member can send but not receive, for example behind a firewall.
 """
 REFUTATION_WINDOW_S: Final = 45.0
 """The longest time between two refutations that count as successive. An unreachable member is also ranked last for this
-long after its last refutation, so it recovers within a minute. The value exceeds the 40 s that an unhealthy node can
-take to suspect the member again (see `failure_detector.UNREACHABLE_S`).
+long after its last refutation, so it recovers within a minute. The value exceeds the pause before such a member is
+probed again (`failure_detector.UNREACHABLE_S`), and leaves time for that probe to fail.
 """
 DROP_S: Final = 600.0
 """How long the keys of a gone member are kept. If it returns within this time, it need not send them again."""

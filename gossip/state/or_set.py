@@ -363,8 +363,8 @@ class ORSet:
         """Move a cell to its owner's new epoch without a transfer, if the new base equals the cell's keys.
 
         Return None if the head already rules that out. Otherwise return a generator with steps of about 1 ms, whose
-        result is whether the cell was moved. A cell that changes between the steps is not moved. Whether or not the
-        cell is moved, the base's size and hash are remembered for the heads that this replica forwards.
+        result is whether the cell was moved. A cell that changes between the steps is not moved. Unless the head is
+        older than the cell, the base's size and hash are remembered for the heads that this replica forwards.
         """
         epoch, version = self.at(head.owner)
         if not head.base_hash or head.owner == self.me or head.epoch < epoch:

@@ -4,7 +4,8 @@ Published to all subscribers:
 
 - `Heartbeat`: the sender's record and the head of its set.
 - `Members`: member records, which each receiver forwards if they are new. Also sent to single members.
-- `Heads`: set versions, which announce a delta that is too large to publish, or a restart with the same keys.
+- `Heads`: set versions, which announce a delta that is too large to publish, or a restart with the same keys. Also
+  part of the response to `Versions`.
 - `Deltas`: changes of sets. Also the response to a `Pull`.
 
 Membership, sent to one member:
@@ -130,7 +131,7 @@ class Deltas:
 class Join:
     """A request to join, with the sender's record.
 
-    The response is a sample of the receiver's records, or its record of the sender if that has a higher epoch.
+    The response is a sample of the receiver's records, or its record of the sender if that is LEFT or of a later epoch.
     """
 
     member: Member

@@ -136,7 +136,7 @@ class Cluster(Index, Protocol):
     """The holders of each object, and the last known digest of each tag."""
 
     def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
-        """The digest that the tag most recently resolved to on any node."""
+        """The tag's last known digest, which may also come from a push or an import."""
         ...
 
 

@@ -53,7 +53,7 @@ class KnownObjects:
         return short["before"] + found.pop()
 
     def last(self, digest: str) -> Entry | None:
-        """Return the journal entry of the latest response with this object, which tells its repository and kind."""
+        """Return the entry of a running or recent response with this object, which tells its repository and kind."""
         return next((entry for entry in self._entries() if entry.digest == digest), None)
 
     def _entries(self) -> Iterator[Entry]:

@@ -230,7 +230,7 @@ def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
 def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:
     """The handler of `herd`, which asks the nodes that are downloading an object for their progress.
 
-    If `known` is passed, the query may abbreviate the digest, and the registry defaults to that of the last request for
+    If `known` is passed, the query may abbreviate the digest, and the registry defaults to that of a recent request for
     the object.
     """
 
