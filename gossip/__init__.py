@@ -28,10 +28,10 @@ the default `Config`.
    Each heartbeat carries a hash of the sender's keys, and a copy that contradicts it is dropped and pulled again.
 5. *Failure detection.* A neighbour that sends nothing for 3.5 s, or whose connection breaks, is ranked last and probed,
    directly and through three other members. Without an ack it is suspected. It has 16 s to refute, or as little as 5 s
-   if other members confirm the suspicion, and is then DOWN and hidden. A crashed member is hidden within 10 s, and
-   one that lost power within 13 s. A member that stalls for less than 8 s is not hidden. A member that has to refute
-   again and again, for example behind a firewall, stays ranked last. If many members fail at once, they are hidden only
-   after a minute, because this node is more likely the one that is cut off.
+   if the others confirm the suspicion or there are no others. It is then DOWN and hidden. A crashed member is hidden
+   within 10 s, and one that lost power within 13 s. A member that stalls for less than 8 s is not hidden. A member that
+   has to refute again and again, for example behind a firewall, stays ranked last. If many members fail at once, they
+   are hidden only after a minute, because this node is more likely the one that is cut off.
 6. *Recovery.* A member that was wrongly declared DOWN refutes without resending its keys. A member that restarts sends
    a hash of the keys with which it left, and the changes since. A member that was restored from a memory snapshot
    notices that others have a newer version of its set, and begins a new epoch. The sides of a partition keep pinging
@@ -43,10 +43,10 @@ the default `Config`.
 Applications can also send each other requests over the same connections (`Node.ask`).
 
 **Limits.** There can be 10,000 members. Each holds up to 65,536 keys of 1 to 1,024 bytes, and 16 MiB in total. A
-message has at most 4 MiB. Every wait, queue and retry has a named limit, except for the publications that arrive while
-this process stalls (`gossip.network.transport`). Work that would block the event loop for more than a few milliseconds
-runs in steps. `python -m tests.benchmark.gossip_calls` measures the calls at these limits. The defaults of `Config`
-suit 2 to 10,000 members on a LAN.
+message has at most 4 MiB. Queues have limits too, except for a few in libzmq (`gossip.network.transport`). Long
+computations run in steps of a few milliseconds, so that they do not block the event loop. `python -m
+tests.benchmark.gossip_calls` measures the calls at these limits. The defaults of `Config` suit 2 to 10,000 members on a
+LAN.
 
 **Versions.** A member understands its own protocol version and the previous one, and sends the newest version that all
 live members support. It ignores unknown fields. docs/internals/wire-format.md has an example of each message.

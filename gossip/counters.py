@@ -65,8 +65,9 @@ class Gauges:
     - `keys`: the number of distinct keys in the index.
     - `pairs`: the number of (key, holder) pairs in the index.
     - `index_bytes`: an estimate of the memory that the keys and pairs take.
-    - `owners_behind`: the number of members whose set is known to have a newer version than this node's copy.
-    - `lag_seconds`: how long the oldest of those copies has been known to be outdated.
+    - `owners_behind`: the number of sets of which this node is pulling a newer version. A set may still count for a
+      second after that version has arrived.
+    - `lag_seconds`: how long the oldest of those sets has been counted.
     """
 
     members_normal: int

@@ -47,7 +47,7 @@ SEED_ADDRESSES_MAX: Final = 16
 SEEK_S: Final = 0.2
 """The first delay after which a node that knows no other member contacts its seeds again. It doubles each time."""
 SEEK_S_MAX: Final = 10.0
-"""The longest delay between two attempts to join."""
+"""The longest delay between two attempts to join, before a jitter of 20% is applied."""
 REJOIN_S: Final = 10.0
 """How often a node that has members still contacts one seed. This reconnects the sides of a healed partition."""
 KEYS_A_STEP: Final = 10_000
@@ -56,7 +56,7 @@ EARLY_S: Final = 0.0015
 """A margin that is added to each timer, because uvloop's timers can fire a millisecond early, when nothing is due yet.
 """
 HOLDERS_MAX: Final = 64
-"""The default limit of `Node.holders`. It keeps the cost of a lookup independent of the number of holders."""
+"""The default limit of `Node.holders`."""
 DIAGNOSIS_S: Final = 3.0
 """The default time for testing the seeds."""
 
@@ -71,9 +71,9 @@ class Node:
     since it left. Keys that are added or removed while `__aenter__` runs take effect when it finishes.
 
     A running node can fail, for example with `DuplicateNameError`. To learn of that, keep a task waiting in `run`,
-    which raises the error. The `wait_` methods raise it too. Without a task in `run`, the error is also logged, and
-    raised by `add`, `add_all`, `remove`, `members`, `member`, `holders` and `ask`. If no method has raised it, leaving
-    the `async with` block does.
+    which raises the error. The error also ends the wait of a `wait_` method. Without a task in `run`, it is also
+    logged, and raised by `add`, `add_all`, `remove`, `members`, `member`, `holders` and `ask`. If no method has raised
+    it, leaving the `async with` block normally does.
 
     The optional callbacks are:
 
@@ -234,8 +234,8 @@ class Node:
     async def wait_for_holder(self, key: bytes, timeout_s: float | None = None) -> list[Member]:
         """Wait until another member holds `key`, and return `holders(key)`.
 
-        Raises `TimeoutError` after `timeout_s`, and `NotRunningError` if the node is closed. Each waiting task adds one
-        lookup to every message that the node receives.
+        Raises `TimeoutError` after `timeout_s`, and `NotRunningError` if the node is closed first. Each waiting task
+        adds one lookup to every message that the node receives.
         """
         _require_bytes("key", key)
         self._raise_unsupervised_failure()
@@ -386,9 +386,10 @@ class Node:
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         """Send a request to the application on a member, which may be this node, and return its response.
 
-        `payload` has at most `QUESTION_BYTES_MAX` bytes. Raises `UnansweredError` if this node is not running, or if
-        the member is unknown or does not respond in time. After a timeout, the member may have received the request
-        anyway. A request to this node calls the handler directly, so the handler's exceptions reach the caller.
+        `payload` has at most `QUESTION_BYTES_MAX` bytes. A request to another member raises `UnansweredError` if this
+        node is not running, or if the member is unknown or does not respond in time. After a timeout, the member may
+        have received the request anyway. A request to this node calls the handler directly, so the handler's exceptions
+        reach the caller.
         """
         self._raise_unsupervised_failure()
         assert len(payload) <= QUESTION_BYTES_MAX
@@ -630,7 +631,7 @@ class Node:
                 wait_s = min(2 * wait_s, SEEK_S_MAX)
 
     async def _resolve(self) -> list[Address]:
-        """Resolve the seeds, and return a random sample of their addresses without this node's own."""
+        """Resolve the seeds, and return a random sample of their addresses, without this node's advertised one."""
         found: dict[tuple[str, int], None] = {}
         for host, port in map(parse_seed, self._seeds()):
             with suppress(OSError):  # includes the time-out

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     Frames = list[bytes]
 
 STUCK_S: Final = 5.0
-"""How long a connection's write buffer may stay non-empty. After that, the next send replaces the connection."""
+"""How long the write buffer of a DEALER socket may stay non-empty. After that, the next send replaces the socket."""
 TURN_S: Final = 0.003
 """The time for which one socket's messages are handled before other work runs. If each loop iteration handled only one
 message, the last of a hundred requests would wait a hundred iterations, and iterations are long on a busy node.

@@ -16,7 +16,7 @@ EPOCH_FILE_BYTES_MAX: Final = 32
 
 
 def load_counter(path: Path | None) -> int:
-    """Return the stored counter, or 0 if there is none.
+    """Return the stored counter, or 0 if there is none. Raises `EpochFileError` if the file cannot be read.
 
     A file without a valid number is treated as missing. The other members still know the previous epoch.
     """

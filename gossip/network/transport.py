@@ -52,7 +52,7 @@ PUBLISHED_FRAME_BYTES_MAX: Final = 1024 * 1024
 """The maximum size of a frame in a publication. libzmq enforces it like `FRAME_BYTES_MAX`."""
 
 DEALERS_MAX: Final = 64
-"""The maximum number of open DEALER sockets, each for requests to one address."""
+"""The maximum number of DEALER sockets that `Transport.send` keeps open, each for requests to one address."""
 DEALER_IDLE_S: Final = 30.0
 """The time without use after which a DEALER socket is closed. That happens at the next `Transport.send`."""
 DEALER_KEEP_S: Final = 5.0
@@ -121,8 +121,8 @@ class Handler:
     disconnected: Callable[[str], None]
     """The subscription to the member of this name lost its connection."""
     refused: Callable[[str], None]
-    """A client had none of the cluster's keys, or disconnected during the handshake. The argument is its IP address, or
-    "" if that is unknown.
+    """A client had none of the cluster's keys, or a non-member disconnected during the handshake. The argument is its
+    IP address, or "" if that is unknown.
     """
     dropped: Callable[[], None]
     """A request was dropped, because its send queue is full or all `DEALERS_MAX` sockets were used recently."""

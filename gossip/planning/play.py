@@ -25,5 +25,5 @@ class Run(Protocol):
 
 
 def begin(scenario: Scenario) -> Run:
-    """Create a run of a scenario. No work is done before its first step."""
+    """Create a run of a scenario. Nothing is simulated before its first step."""
     return FullRun(scenario) if scenario.full else ReducedRun(scenario)

@@ -74,7 +74,7 @@ class _Victim:
     """A failed member.
 
     `down_bit` is the bit that stands for the claim that the member is DOWN, or 0 before any node has made that claim.
-    `hidden` counts the nodes that hide the member.
+    `hidden` counts the nodes that have hidden the member, including those that have failed since.
     """
 
     name: str

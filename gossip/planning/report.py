@@ -2,6 +2,9 @@
 
 Times are simulated seconds, and traffic is what a node receives. A *change* is an update of one node's keys. A node
 *hides* a member when it leaves that member out of its query results, because it takes it for dead.
+
+In a large rollout, only a sample of the changes is measured and counted. Two nodes that hide each other count as two
+pairs.
 """
 
 from __future__ import annotations

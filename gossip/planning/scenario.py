@@ -19,12 +19,14 @@ about 40 bytes. The limit does not apply above `FULL_NODES_MAX` nodes, where no 
 """
 DURATION_S_MAX: Final = 7200.0
 ADDS_MAX: Final = 50_000
-"""The maximum number of digests added during one run."""
+"""The limit for the expected number of digests added during one run."""
 EVENTS_MAX: Final = 100
 """The limit for deaths, pauses and partitions together."""
 ZONES_MAX: Final = 100
 AFTERMATH_S: Final = 20.0
-"""The default time simulated after the last event. It is enough to detect failures and to heal a partition."""
+"""The default time simulated after the last event. It is enough to heal a partition, and to detect failures other
+than a mass failure.
+"""
 
 SHARING: Final = 20
 """The size of the pool from which initial digests are drawn, as a multiple of `Scenario.digests`. A limited pool gives

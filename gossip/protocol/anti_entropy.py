@@ -233,7 +233,7 @@ class AntiEntropy:
         `have` lists the requester's versions of the sets that it wants.
 
         A requester pulls again for each new head that it sees. If each `Pull` restarted the transfer, a large set would
-        never arrive. So a running transfer restarts only after `ABANDONED_S` without a request for a part.
+        never arrive. So a `Pull` restarts a running transfer only after `ABANDONED_S` without a request for a part.
         """
         answer = comparison.small_answer(self._sets, have)
         if answer:

@@ -207,7 +207,7 @@ def difference(
 
 
 def small_answer(held: ORSet, have: Iterable[Standing]) -> Deltas | None:
-    """Return the deltas that another replica lacks, or None if they are too large for one message.
+    """Return the deltas that another replica lacks, or None if they may be too large for one message.
 
     `have` lists that replica's versions of the sets that it wants.
     """

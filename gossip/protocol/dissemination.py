@@ -8,7 +8,7 @@ arrived. A duplicate changes nothing and is not forwarded, so updates never circ
 
 In two cases the set's head is published instead of a delta:
 
-- The delta is above `PUBLISHED_BYTES_MAX`, or has so many keys that it probably would be. Each replica that lacks the
+- The delta is above `PUBLISHED_BYTES_MAX`, or the set has so many keys that it could be. Each replica that lacks the
   delta pulls it once.
 - The set has moved to a new epoch, because its owner restarted. A replica that has the same keys from the previous
   epoch needs only the head.
@@ -156,8 +156,8 @@ class Dissemination:
         elif change.epoch not in (cell.epoch, BOTTOM):
             return None  # the set has moved to a new epoch
         elif len(cell.sequences) > (ELEMENTS_MAX if change.after == 0 else PUBLISHED_BYTES_MAX):
-            # The delta is probably too large, so it is not even built. From version 0, it would carry every key.
-            # Otherwise it would list the sequence number of every remaining key, in at least one byte each.
+            # The delta could be too large, so it is not even built. From version 0, it would carry every key.
+            # Otherwise it may have to list the sequence number of every remaining key, in at least one byte each.
             return None
         else:
             delta = self._sets.diff(owner, change.epoch, change.after)

@@ -9,8 +9,8 @@ that this replica cannot apply. A gap is closed as follows:
   large set spreads through the replicas that already have it.
 - After `PULLS_MAX` pulls the gap is left to anti-entropy. A `Busy` restarts the count.
 
-Deltas that arrive out of order are not buffered, because the response to the pull contains them again. Pulling is as
-fast and as cheap as buffering, even on networks that reorder or lose messages.
+The delta that reveals a gap is not kept, because the response to the pull contains it again. Pulling is as fast
+and as cheap as buffering, even on networks that reorder or lose messages.
 
 Invariant: every gap is in the set of a known member.
 """
@@ -140,7 +140,10 @@ class Gaps:
         return asked
 
     def behind(self, now: float) -> tuple[int, float]:
-        """Return the number of sets with a gap, and the age of the oldest gap in seconds."""
+        """Return the number of sets with a gap, and the age of the oldest gap in seconds.
+
+        A gap that has been filled counts until `due` drops it.
+        """
         return len(self._gaps), max((now - gap.since for gap in self._gaps.values()), default=0.0)
 
     def delay_s(self) -> float:

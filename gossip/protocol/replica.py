@@ -95,8 +95,8 @@ class Replica:
 
     - `counter` is the last stored epoch counter, or 0.
     - `group_of` returns the group under which the index lists a key, or None if the key has no group.
-    - `former` lists the keys with which the previous epoch ended (`SaveKeys`). If it is given, only the changes since
-      then are sent, unless there are too many to save anything.
+    - `former` lists the keys with which the previous epoch ended (`SaveKeys`). If it is given, those keys become the
+      base instead, and only the changes since then are sent, unless there are too many to save anything.
     """
 
     def __init__(
