@@ -4,7 +4,7 @@
 cluster and turns their results into jobs. The jobs for rollouts are created by `mirror.prefetch.following`, which this
 module starts.
 
-An image is *in use* if a container runs it. A node has a *copy* of an image if it holds all its objects. An image is
+An image is *in use* if a container uses it. A node has a *copy* of an image if it holds all its objects. An image is
 *staged* if a job has put its content on this node without giving it a name in the runtime.
 """
 
@@ -170,7 +170,7 @@ class Automatic:
         self._joined_at = self._clock()
 
     async def _fetch_most_used(self, percent: int) -> None:
-        """Add a job for each image that `percent` of the similar nodes use, and wait until those jobs have ended.
+        """Add jobs for up to `JOIN_IMAGES_MAX` images that `percent` of the similar nodes use, and wait for them.
 
         It first waits until this node knows enough about the other members, and `similar_members` then picks the nodes
         to compare with. `UseFlag.TOLD` marks the members that advertise their images in use.

@@ -171,7 +171,8 @@ class Spread:
     def lacking(self) -> int:
         """Return the number of missing copies.
 
-        If there are enough copies but all are in one zone, and a node in another zone could make one, the result is 1.
+        If several are wanted and there are enough, one is still missing if all are in one zone and a node in another
+        zone could make one.
         """
         if len(self.holders) < self.wanted:
             return self.wanted - len(self.holders)

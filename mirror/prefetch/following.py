@@ -163,7 +163,7 @@ class RolloutFollower:
         registry has refused this node.
 
         With `leaders`, the wait for a blob also ends as soon as a leader can share its download. `HOLDER_S_MAX` limits
-        the wait.
+        the wait, but starts again while a leader downloads a blob that is too large to share.
         """
         key, repository = content_key(request.digest), request.repository
         ask_at, pause_s, give_up_at = self._clock(), ASK_S_MIN, self._clock() + HOLDER_S_MAX

@@ -117,8 +117,9 @@ def answer_members(
     def is_ready(image: str, digest: object) -> bool:
         """Whether a job that is added now would fetch `digest`, to which the pushed tag `image` points on the sender.
 
-        The tag must point to the same digest on this node. The image must also not be in the middle of a pull, because
-        the job would join that pull, which may be for an older digest. A request without a digest is always ready.
+        If it is a pushed tag on this node too, it must point to the same digest. The image must not be in the middle of
+        a pull, because the job would join that pull, which may be for an older digest. A request without a digest is
+        always ready.
         """
         status = wishes.get(image)
         return not digest or (pushed(image) in (digest, None) and not (status and status.state is State.PULLING))

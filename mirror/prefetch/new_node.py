@@ -1,6 +1,6 @@
 """Chooses the images that a new node fetches before it accepts pods: those that are widely used on similar nodes.
 
-A member is *similar* if it advertises its images, which agents of earlier releases do not, and has the same platform.
+A member is *similar* if it advertises its images and has the same platform.
 Two more filters follow, and each is skipped if it would leave no member:
 
 1. Members that joined recently are ignored, because an autoscaler adds many nodes at once, and they have no pods yet.

@@ -18,7 +18,7 @@ too late, because the registry answers slowly while prefetching saturates the li
 
 **A pod that wants the image of the current job** has to wait: its response is held until the job has stopped, for up to
 `HOLD_S_MAX`. This lets the job finish the layer that it is unpacking (`mirror.prefetch.job_control`), which the pod's
-pull would otherwise have to start again.
+pull would otherwise have to start again. No response is held once the runtime pulls for the worker.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ class Lookups:
         self._pulls = pulls
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Resolve a request. If a job is fetching the same image, wait up to `HOLD_S_MAX` for that job to stop."""
+        """Resolve a request. If it must wait for the current job (`PodPulls.resolved`), wait up to `HOLD_S_MAX`."""
         deadline = asyncio.get_running_loop().time() + HOLD_S_MAX
         with self._pulls.looking_up(request):
             descriptor = await self._source.resolve(request)

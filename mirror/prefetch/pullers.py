@@ -31,7 +31,7 @@ class Puller(Protocol):
         ...
 
     async def has(self, image: str) -> bool:
-        """Whether a pod could start without pulling the image.
+        """Whether the image is here already, so that `pull` is not needed.
 
         Raises `PullFailedError` if the runtime cannot tell, for example because containerd has no CRI plugin.
         """

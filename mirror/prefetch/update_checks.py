@@ -7,8 +7,8 @@ old image. There are two checks of the new image:
   accepted the image. A confirmed update skips this check, because a container already runs the image.
 - **The registry has the image in the repository that the pod names.** Nodes serve a digest under any name, so a pod
   could otherwise pass off its own image as a new version of another one. A tag needs no check, because the registry has
-  resolved it. A digest is requested from the registry with the pod's own Authorization header, unless it was announced
-  or checked before.
+  resolved it. A digest is requested from the registry, unless it was announced or checked before. Only for an
+  unconfirmed update does that request have the pod's own Authorization header.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ PUBLIC_S_MAX: Final = 3.0
 REGISTRY_BACKOFF_S: Final = 60.0
 """How long that check is skipped for a registry that was unavailable or too slow. Its images are staged meanwhile."""
 EXPIRE_S: Final = 10.0
-"""How often staged images are checked, while there are any."""
+"""How often staged images are checked, while there are any. They are not checked while a job runs."""
 STAGED_MARGIN_PERCENT: Final = 5
 """How many percentage points the disk usage may exceed `prefetch_disk_percent_max` before all staged images are
 released. The agent has to release them, because a kubelet cannot delete them.

@@ -395,7 +395,7 @@ class Transfers:
             opening.over.set()
 
     async def _runtime_copy(self, request: Request, content: Content) -> RuntimeCopy | None:
-        """Find the file into which the runtime stores a large blob, or return None.
+        """Find the file into which the runtime stores a blob larger than `MEMORY_FILE_BYTES`, or return None.
 
         containerd creates that file before it sends its request, so a missing file means that the client is another
         program.

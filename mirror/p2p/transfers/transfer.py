@@ -7,7 +7,7 @@ Two limits bound what is downloaded for clients that have left. Neither applies 
 store, because the store wants the whole blob even without a reader.
 
 - The writer waits while it is more than `AHEAD_BYTES_MAX` ahead of the reader that has got furthest. `run_ahead` lifts
-  this limit.
+  this limit, and it does not apply while the blob arrives in pieces.
 - The transfer stops `LINGER_S` after its last reader has left.
 
 The file usually has space for the whole blob. Otherwise it is a *window*, which holds only the newest bytes
@@ -77,7 +77,7 @@ the later ranges wait for the writer. It leaves the end of each range open, whic
 read only parts of a blob.
 """
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The maximum size of a chunk that a reader gets. The reader's position is updated after each chunk."""
+"""The maximum size of a chunk that a `TransferBody` gets. Its position is updated after each chunk."""
 CLIENT_BYTES: Final = 2 * 1024 * 1024
 """How many bytes are collected before they are sent to a local client, because each send has a high fixed cost.
 Followers get every byte at once.
