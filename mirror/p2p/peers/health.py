@@ -358,7 +358,7 @@ class Health:
 
     @property
     def distrusts_all(self) -> bool:
-        """Whether `FAILURES_IN_A_ROW` peers went down in a row. No peer is then asked until one proves reachable."""
+        """Whether `FAILURES_IN_A_ROW` peers went down in a row. Searches then skip all peers until one responds."""
         return self._down_in_a_row >= FAILURES_IN_A_ROW
 
     # Coordinators.

@@ -178,7 +178,7 @@ class Paths:
         return DownloadWatch(name, answer, self.health, partial(self._doubt, name) if complete else None)
 
     async def reopen(self, names: Iterable[str]) -> bool:
-        """For a request that has no other source: return whether one of these peers can be asked after all.
+        """For a request that has no other source: return whether one of these peers is not down after all.
 
         A peer that is down only for being slow is accepted at once. The others that are down are probed early, unless
         they just were.

@@ -21,8 +21,9 @@ disk may also have been full, or the user may have cancelled the pull. So the bl
 - `mirror.p2p.peers.audit` hashes the copies of suspect holders, and then clears or blames each.
 
 **Blame.** An origin is *blamed* for a digest if the agent finds a wrong hash, and that origin alone sent the bytes,
-with no relay in between. A blamed peer is not asked for that digest for `BLAME_S`. While it is blamed for `DIGESTS_MAX`
-digests, it is not asked for any. A blamed registry is still asked, but its configured mirrors are skipped.
+with no relay in between. For `BLAME_S`, a blamed peer does not count as a holder of that digest, and is not asked for
+pieces of it. While it is blamed for `DIGESTS_MAX` digests, that applies to every digest. It may still be asked for a
+stream if a coordinator or a peer names it. A blamed registry is still asked, but its configured mirrors are skipped.
 
 **Relays.** A relay names its origins when its response starts, but may switch to another source later. So before the
 runtime's retry is served, the relays are asked for their origins again, and those become suspects too.
@@ -64,7 +65,7 @@ A response's `Lists` are shared with its transfer, not copied, so that names whi
 too. Beyond this limit, the two oldest are merged into a copy, which does not see later additions.
 """
 DIGESTS_MAX: Final = 3
-"""The number of digests with wrong bytes at which a member is excluded altogether.
+"""The number of digests with wrong bytes at which a member no longer counts as a holder of any digest.
 
 One wrong digest may be a bad sector, but three suggest a bad disk.
 """

@@ -234,7 +234,7 @@ class Peers:
         self._fetched(holder.zone if holder else "", size)
 
     def alternatives(self, digest: Digest) -> list[str]:
-        """The names of the members that this node would ask for the digest, best first."""
+        """The names of the digest's best holders, in the order of their rank."""
         ranked = self._ranking.ranked(self._index.holders(digest))
         return [holder.target.name for holder in islice(ranked, ALTERNATIVES_MAX)]
 

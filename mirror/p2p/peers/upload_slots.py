@@ -4,10 +4,12 @@ More uploads would only slow each other down. So a node without a free slot answ
 to ask. The status is never 429, which runtimes retry at once.
 
 The node names its *readers*, the members that are downloading the same blob from it, before other holders. Readers can
-forward the blob while it arrives. So a node also refuses a request if that blob already has enough readers. In a small
-zone one reader is enough, and the nodes form a chain. In a large zone they form a tree with two readers per node,
-unless they exchange pieces (`mirror.p2p.pieces`). A node that is slow refuses a request whenever it can name another
-node, unless the reader has earned an extra slot.
+forward the blob while it arrives. So a node also refuses a request if that blob already has enough readers.
+
+In a small zone one reader is enough, and the nodes form a chain. In a large zone they form a tree with two readers per
+node, unless they exchange pieces (`mirror.p2p.pieces`).
+
+A node that is slow refuses a request whenever it can name another node, unless the reader has earned an extra slot.
 
 These requests are treated differently:
 
@@ -188,7 +190,7 @@ class UploadSlots:
         return (reader != "" and reader in blob.readers) or self.load.uploads < self._slots + extra
 
     def _has_enough(self, blob: _Blob, reader: str, extra: int) -> bool:
-        """Whether a blob already has its maximum number of readers. A present reader may always open further ranges."""
+        """Whether a blob already has its maximum number of readers. This limit never refuses a present reader."""
         near, readers = self._dependencies.near, set(blob.readers)
         if reader in readers:
             return False
@@ -199,9 +201,9 @@ class UploadSlots:
         if not near(reader) and len(same_side) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
             return True
         if self._dependencies.chains():
-            # A chain allows one reader, plus the extra slots. There is one exception. `only_reader` keeps no copy, so a
-            # member that comes too late cannot follow it. If that member was sent away and has come back, `only_reader`
-            # is not counted, and the member starts a second chain here.
+            # A chain allows one reader, plus the extra slots. But `only_reader` keeps no copy, so a late member cannot
+            # follow it. For a member that was refused and has come back, `only_reader` is therefore not counted, and
+            # that member starts a second chain here.
             return len(same_side - {blob.only_reader if reader in blob.redirected else None}) > extra
         return len(readers) >= CHILDREN_MAX + extra
 
@@ -230,7 +232,7 @@ class _Blob:
     """The uploads of one blob."""
 
     is_forwarded: bool
-    """Whether this node was still downloading the blob when the first reader came. One reader then needs no slot."""
+    """Whether one reader needs no slot: the store lacked the blob at first, and `FORWARDS_MAX` was not reached."""
     readers: list[str] = field(default_factory=list)
     """The reader's name for each open response; "" if the request had no name."""
     redirected: deque[str] = field(default_factory=lambda: deque(maxlen=CHAIN_MAX))

@@ -146,7 +146,7 @@ class Pace:
         usual_s = self.seconds(arrival.size)
         if usual_s is None:
             return now + UNKNOWN_S
-        # Of the bytes that this response has to deliver, `OVERDUE` times as many have arrived as are still missing.
+        # This response has delivered at least `OVERDUE` times the number of bytes that are still missing.
         is_nearly_complete = arrival.have - arrival.had >= OVERDUE * (arrival.size - arrival.have)
         return arrival.began_at + (OVERDUE + is_nearly_complete) * usual_s
 
@@ -212,8 +212,8 @@ class Downloader:
         The pause doubles with each refusal, up to `PAUSE_S_MAX`. That limit is higher in two cases:
 
         - Requests have been refused for a long time (`IDLE_PART`).
-        - `coming` pieces are arriving, each of which usually takes `usual_s`, so one more download gains little. A
-          small rollout never reaches `DOWNLOADS_MAX`, and would otherwise keep asking at the highest rate.
+        - Pieces are arriving, so one more download gains little. `coming` is their number, and each usually takes
+          `usual_s`. A small rollout never reaches `DOWNLOADS_MAX`, and would otherwise keep asking at the highest rate.
         """
         if self._refused_since is None:
             self._refused_since = now

@@ -11,7 +11,7 @@ Pieces are written straight into the transfer's file. The *piece map* (`gaps` in
 If a body ends early, `mirror.core.content.resuming` looks for another source, and pieces keep arriving meanwhile.
 
 A *participant* is a member that serves pieces. The *entry* of a download is the participant that is asked first,
-usually the leader. The *origins* of a piece are the members that its bytes first came from, before any forwarding.
+usually the leader. The *origins* of a piece are the holders or the registry that its bytes first came from.
 
 `open_from` normally returns when the first piece begins, and raises `NotYetError` if none has begun after `FIRST_S`.
 But in a large rollout the uploaders may merely be busy, and the request should not fall back to the registry for that.

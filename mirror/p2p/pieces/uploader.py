@@ -70,8 +70,9 @@ class Availability:
         return self._holds(digest) or self._opens(registry, digest) or self._in_flight(registry, digest) is not None
 
     def of(self, registry: str, digest: Digest, size: int) -> Pieces | None:
-        """Return the pieces that this node has of a blob. Return None if it lacks the blob, or the blob has another
-        size.
+        """Return the pieces that this node has of a blob, or None if it neither stores nor downloads the blob.
+
+        A download of another `size` does not count. The size of a stored blob is not checked.
         """
         key = digest, size
         is_held = self._holds(digest)
