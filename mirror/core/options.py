@@ -253,7 +253,7 @@ PAGE_SEEDS: Final = ("http://", "https://")
 
 
 class SettingsError(Exception):
-    """A setting is invalid. The message has its name and value, where it was set, and what is allowed."""
+    """A setting is invalid, or conflicts with another. The message is meant for the operator."""
 
 
 def read_addresses(text: str) -> tuple[str, ...]:

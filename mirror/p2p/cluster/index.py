@@ -42,8 +42,8 @@ STEP_EVENTS: Final = 256
 ROSTER_S: Final = 0.0001
 """The time for which `Cluster.roster` is cached, for each member: 0.1 s for 1,000 members.
 
-The cache saves CPU, because building the roster takes 2 µs per member. But nodes keep addressing a failed coordinator
-until their cache expires. So the time should be short: the next coordinator waits only
+The cache saves CPU, because building the roster takes 2 µs per member. But leaders do not renew at a new coordinator
+until their cache expires. So the time should be short: a coordinator that has just started waits only
 `mirror.p2p.coordination.leases.GRACE_S` to hear from existing leaders.
 """
 

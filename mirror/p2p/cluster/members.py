@@ -45,7 +45,7 @@ class Index(Protocol):
         ...
 
     def holders(self, digest: Digest) -> Sequence[Holder]:
-        """Return the other visible members that have a digest."""
+        """Return other visible members that have a digest. If there are many, only some are returned."""
         ...
 
     def member(self, name: str) -> Holder | None:

@@ -126,7 +126,7 @@ class ClusterTags:
         """Publish that the registry returned `digest` for a tag at the time `at`.
 
         Each key costs every node a message and some memory. So nothing is published if the tag is still fresh: a node
-        has verified the same digest within `old_s` seconds before `at`.
+        has verified the same digest within `old_s` seconds before `at`, and no invalidation has followed.
         """
         group = tag_group(repository, tag)
         own = self._published.get((TagFact.VERIFIED, group))

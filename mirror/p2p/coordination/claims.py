@@ -276,8 +276,8 @@ class Claims:
         """Start a timer for the answer of the coordinator `late`. If it fires, probe the coordinators in `ranked`.
 
         They are probed together, so that a pull waits only once however many are down. With an empty `ranked`, no ping
-        is sent. `claim` uses that in a large zone, where pings from all nodes would double the queue that delays the
-        answer.
+        is sent. The first stage of `claim` uses that in a large zone, where pings from all nodes would double the queue
+        that delays the answer.
         """
 
         def probe() -> None:

@@ -61,7 +61,7 @@ class _Image:
     - `reached`: the highest position in the manifest that the runtime has requested.
     - `extra_downloads_left`: how many more extra layers may be downloaded.
     - `asked`: the layers that the runtime has requested.
-    - `extra`: the extra layers that are being downloaded or kept, and that the runtime has not requested yet.
+    - `extra`: the extra layers that were started, and that the runtime has not requested yet.
     """
 
     registry: str

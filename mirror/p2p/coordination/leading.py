@@ -1,7 +1,7 @@
 """Ties a leader's leases to its download.
 
-A leader renews each lease at the coordinator that granted it. This module makes the renewals report the download's
-progress. When the download ends, it releases the leases: as DONE if the object is complete, and otherwise as LOST.
+A leader renews each lease at the object's coordinators. This module makes the renewals report the download's progress.
+When the download ends, it releases the leases: as DONE if the object is complete, and otherwise as LOST.
 
 If a small object is already in memory, the release can include the object. The coordinator then serves it to other
 nodes itself.

@@ -31,7 +31,8 @@ follower (`AHEAD_BYTES`), any renewal does.
 A coordinator that is short of CPU reads renewals late. So it extends these times, except `GONE_S`, by an *allowance*
 for the lag of its own event loop (`mirror.p2p.peers.health`).
 
-A replaced leader may only have been slow. It leads again if it makes progress while its successor has no bytes.
+A replaced leader may only have been slow. It leads again if it makes progress while its successor has no bytes, unless
+it was overtaken or had dropped bytes.
 """
 
 from __future__ import annotations
@@ -161,9 +162,8 @@ ATTACHED_S: Final = 0.5
 FOLLOWERS_MAX: Final = 8
 """How many of the latest followers are remembered."""
 UNANSWERED_MAX: Final = 2
-"""The number of leaders that get no response from the registry before other members are told not to ask it.
-
-That lasts for `PATIENCE_S`, which is as long as their clients wait.
+"""The number of leaders that get no response from the registry before members are told not to ask it for
+`PATIENCE_S`.
 """
 ESCAPES_S: Final = 2.0
 """The period in which the number of allowed escapes doubles: 1, 2, 4 and so on."""
@@ -250,8 +250,8 @@ class _Lease:
         So that not all members ask the leader, a member is usually *referred* to an earlier follower. If `referrals`
         names none, the member follows the leader itself.
 
-        Returns None if the zone is small, or if the member has lost the leader or found that it lacks the bytes. If the
-        leader is not getting bytes that the member lacks, it also returns None:
+        Returns None without `claim.crowd`, or if the member has lost the leader or found that it lacks the bytes. If
+        the leader is not getting bytes that the member lacks, it also returns None:
 
         - for a member that would follow the leader itself;
         - for any member that has waited for `PATIENCE_S`, so that it can escape.
