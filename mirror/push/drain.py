@@ -5,8 +5,8 @@ repeated. `DELETE` makes it keep copies again. Both respond with:
 
 - `waiting`: the names that still have too few copies on other nodes. Each entry has the number of `copies` on nodes
   that keep copies, the number of `copies_wanted`, and the nodes that `declined` to make one, with their reasons.
-- `safe`: whether this node can be deleted. Even if no name is waiting, that takes `Timing.emptying_s` after the first
-  `POST`, because the other nodes have to learn of the drain.
+- `safe`: whether this node can be deleted. Even if no name is waiting, that takes `Timing.emptying_s` after it has
+  stopped keeping copies, because the other nodes have to learn of that.
 """
 
 from __future__ import annotations

@@ -108,8 +108,9 @@ class Fetcher:
     async def gather_record(self, record: Record, pin: Callable[[Digest], None]) -> Collection[Digest]:
         """Fetch the objects of a record or an offer, and return their digests. Raises what `gather` raises.
 
-        The first attempt uses the holders. If it fails, a repair follows, provided that the record is committed and
-        some node has pulled the image. A record without a digest marks a removed name, and has no objects.
+        The first attempt uses the holders. If they cannot supply the image, a repair follows, provided that the record
+        is committed and some node has pulled the image. A record without a digest, which marks a removed name, has no
+        objects.
         """
         if record.digest is None:
             return ()

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 REGISTRY: Final = "skvaller.internal"
 """The registry name that always accepts pushes. `push_registries` adds further ones."""
 RENEWAL_SHARE: Final = 0.01
-"""The share of an image's lifetime that must have passed before a skipped push restarts its expiry. A client skips a
-push when HEAD finds the manifest. Clients send several HEADs, and only the first should write a new record.
+"""The share of the configured lifetime that must have passed before a skipped push restarts an image's expiry. A client
+skips a push when HEAD finds the manifest. Clients send several HEADs, and only the first should write a new record.
 """
 SKIP_S_MAX: Final = 20.0
 """The time limit for checking and renewing an image in a pushing client's HEAD. After that the HEAD gets 404, and the
@@ -121,8 +121,8 @@ class Names:
     async def skip_push(self, name: Name) -> bool:
         """Handle a pushing client's HEAD for a manifest. If the HEAD succeeds, the client skips the push.
 
-        A skipped push should have the effect of a real one. So the image's expiry restarts, once `RENEWAL_SHARE` of its
-        lifetime has passed.
+        A skipped push should have the effect of a real one. So the image's expiry restarts, once `RENEWAL_SHARE` of the
+        configured lifetime has passed.
 
         Returns False if the client has to push, so that the HEAD must get 404. Returns True if the caller should answer
         the HEAD as it would for a pull. That answer can be 404 too, for example for an unknown tag.
@@ -216,7 +216,7 @@ class Names:
         self._blobs.sweep()
 
     async def _renew(self, record: Record) -> None:
-        """Restart the expiry of a record, if `RENEWAL_SHARE` of its lifetime has passed. Raises what `push` raises."""
+        """Restart the expiry of a record, if it is old enough (`RENEWAL_SHARE`). Raises what `push` raises."""
         assert record.digest is not None
         if record.expires_at and self._replica.now() - record.pushed_at > RENEWAL_SHARE * self._expiry_s:
             data = await self._repositories.read(record.name.repository, record.digest)

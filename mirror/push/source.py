@@ -6,9 +6,9 @@ one transfer, and a node that has pulled it serves it, as with any other image.
 The *catalog* is the gossiped list of pushed names with their digests (`mirror.push.catalog`). A node's *push directory*
 holds its copies of pushed images, separately from the store.
 
-A tag is resolved from the catalog, without a cache. An object is served under a pushed name only if some node has it in
-its push directory. So a pushed name never gives access to a blob of another registry, and a removed image cannot be
-pulled even if a runtime still has it. Clients get a manifest only in its own repository (`mirror.push.repositories`).
+A tag is resolved from the catalog, without a cache. A client gets an object under a pushed name only if some node has
+it in its push directory. So a client cannot use a pushed name to read a blob of another registry, or to pull a removed
+image that a runtime still has. Clients get a manifest only in its own repository (`mirror.push.repositories`).
 """
 
 from __future__ import annotations

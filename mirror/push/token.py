@@ -1,7 +1,7 @@
 """The push token.
 
 It is derived from the cluster secret, and authorizes only operations on pushed images: pushing, removing and
-prefetching them, and draining a node.
+prefetching them, pulling them from the push port for CI jobs, and draining a node.
 """
 
 from __future__ import annotations

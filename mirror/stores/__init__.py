@@ -148,12 +148,14 @@ class Store(LocalContent, NoteStore, Protocol):
     """This node's own content."""
 
     def watch(self) -> AsyncGenerator[list[StoreEvent], None]:
-        """Yield the store's content, and then every change, in batches. The first batch is the complete listing.
+        """Yield the store's content, and then every change, in batches.
+
+        The first batch is the complete listing, except that it has no tags if the runtime behind the store is down.
 
         An object or tag is reported once when it appears and once when it disappears. A tag is also reported when its
         digest or time changes. In a very large batch, the newest objects come last.
 
-        The stream does not end by itself, even if the runtime behind the store restarts. If the store has missed
+        The stream ends only with an unrecoverable error, and not when the runtime restarts. If the store has missed
         events, it yields the difference between what it last reported and what it has now. Only one watcher is allowed
         at a time.
         """

@@ -1,7 +1,7 @@
 """A client for the Container Runtime Interface (CRI), the API through which a kubelet uses a runtime.
 
-It lists images, containers and pods, and pulls images. A pull that the runtime reports as failed raises `PullError`,
-and every other failure raises `UnavailableError`. This module loads gRPC, so the agent imports it only when needed.
+It lists images, containers and pods, and pulls images. A pull that fails or times out raises `PullError`, and every
+other failure raises `UnavailableError`. This module loads gRPC, so the agent imports it only when needed.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from mirror.stores.containerd.client import Containerd
 
 LEASE: Final = "skvaller"
-"""The name of the lease. `ctr leases rm skvaller` releases all pins."""
+"""The name of the lease. `ctr -n NAMESPACE leases rm skvaller` releases the pins of a namespace."""
 RENEWING: Final = "skvaller-renewing"
 """The lease that holds the pins while `LEASE` is replaced."""
 COLLECTING: Final = "skvaller-collects-garbage"
