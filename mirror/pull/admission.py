@@ -6,7 +6,7 @@
 3. An object of a protected registry is served only to clients that the registry authorizes
    (`mirror.pull.authorization`).
 
-Then `mirror.pull.sources` answers. A registry's refusal is relayed unchanged, with one exception: after a wrong
+Then `mirror.pull.sources` answers. If a registry's refusal is relayed, it is unchanged, except that after a wrong
 password the challenge is left out, because containerd would try that password five times, which can lock an account.
 """
 

@@ -75,7 +75,9 @@ class Deleted(Enum):
     FAIL = "fail"
     """The pull fails."""
     KEEP = "keep"
-    """The agent serves the last known image, unless the registry is protected or hides the repository."""
+    """The agent serves the last known image, unless the tag was invalidated, or the registry is protected or hides the
+    repository.
+    """
 
 
 class Refused(Enum):

@@ -63,7 +63,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.tags")
 
 RENEWAL_S: Final = 60.0
-"""The time after which an unchanged answer is gossiped again. A lower value sends more messages to all nodes."""
+"""The age at which an unchanged answer is gossiped again, unless the tag's TTL is shorter.
+
+A lower value sends more messages to all nodes.
+"""
 
 
 class SharedLookup(Protocol):
@@ -123,7 +126,7 @@ class Tags:
     - `objects` describes manifests by digest.
     - `together` shares a request to the registry with other nodes.
     - `knowledge` has the cluster's recent answers.
-    - `remember` is called with each of the registry's answers.
+    - `remember` is called with the registry's answers, except those to requests that only test the registry.
     - `copies` counts the nodes that can serve an image.
     - `kept` is called with the registry whenever a deleted tag is served.
     - `shows` returns whether a client can see the repository of a deleted tag. It also gets the tag's last image.

@@ -65,7 +65,7 @@ more uploads are receiving bytes, all of them write each chunk as soon as it arr
 SILENCE_S_MAX: Final = 60.0
 """How long a client may send nothing in the middle of a request."""
 ABANDONED_S: Final = 600.0
-"""How long an unfinished upload waits for its next request."""
+"""How long an unfinished upload waits for its next write."""
 
 _PATH: Final = re.compile(r"/v2/(?P<name>.+)/(?P<kind>blobs/uploads|blobs|manifests)/(?P<last>[^/]*)")
 _CHUNK: Final = re.compile(r"(?:bytes[ =])?([0-9]{1,18})-([0-9]{1,18})(?:/.*)?")
@@ -153,7 +153,7 @@ class PushApi:
         return answer
 
     async def end_abandoned(self, now: float) -> None:
-        """Delete the uploads that have had no request for `ABANDONED_S`. `now` is a value of `time.monotonic`."""
+        """Delete the uploads that have had no write for `ABANDONED_S`. `now` is a value of `time.monotonic`."""
         for key, session in list(self._sessions.items()):
             if session.idle_since is not None and now - session.idle_since >= ABANDONED_S:
                 self._sessions.pop(key, None)

@@ -212,7 +212,7 @@ class Blobs:
         self._spare |= {digest: self._clock() + for_s for digest in digests if digest in self.sizes}
 
     def is_pinned(self, digest: Digest) -> bool:
-        """Whether an image on this node needs the blob."""
+        """Whether the blob has a pin."""
         return digest in self._pins
 
     def pin(self, digests: Iterable[Digest]) -> None:

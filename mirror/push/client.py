@@ -57,7 +57,8 @@ class RegistryError(Exception):
 class RegistryClient:
     """Talks to the agent at `url`. All methods can raise `RegistryError`.
 
-    `token` is the push token, and `silence_s` is the timeout for each read and write.
+    `token` is the push token. `silence_s` is the timeout for each read and write, except in requests that wait for a
+    confirmation (`CONFIRM_S_MAX`).
     """
 
     def __init__(self, url: str, token: str = "", silence_s: float = SILENCE_S_MAX) -> None:

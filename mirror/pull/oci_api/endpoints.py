@@ -1,7 +1,7 @@
 """A read-only OCI registry, as a Starlette app, in front of any `Source`.
 
-The same app serves three purposes, each with its own source: the client listener (all the rules and sources of a pull),
-the peer listener (this node's own content) and, in the demo, the upstream registry.
+The same app serves the client listener (all the rules and sources of a pull), the peer listener (this node's own
+content), the listeners for CI jobs, and the demo's upstream registry. Each has its own source.
 
 The error response decides whether a runtime falls back to the registry, so it must be the right one. See
 `mirror.core.errors`, and `mirror.pull.oci_api.response` for failures after the first byte.

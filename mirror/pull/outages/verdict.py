@@ -76,7 +76,7 @@ class Result(Enum):
     FAILED = auto()
     """The runtime got no answer, or a server error."""
     UNKNOWN = auto()
-    """The runtime cannot be asked, or the answer of another mirror hides the registry's."""
+    """The runtime cannot be asked, or failed without asking this agent, or reported another mirror's answer."""
 
 
 class Verdict(Enum):

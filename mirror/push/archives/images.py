@@ -107,7 +107,8 @@ def read_archive(
 ) -> Iterator[list[Image]]:
     """Yield the images in a directory, a file or a stream. Their blobs can be read until the context ends.
 
-    - `wanted` selects images by name, tag or digest. An image that is not selected may be incomplete without an error.
+    - `wanted` selects images by name, or in an OCI layout also by tag or digest. An image that is not selected may be
+      incomplete without an error.
     - `bytes_max` limits the temporary copy that a piped or compressed archive needs.
     - `guard` keeps that copy from filling the disk.
 
