@@ -160,7 +160,7 @@ class OciLayout:
         Returns None in these cases:
 
         - The object is too large for the store or for the disk.
-        - The disk cannot be measured, or the file cannot be created.
+        - The disk cannot be measured.
         - The object is already stored for this repository, or is already being written.
         - `INGESTS_MAX` other objects are being written.
         """

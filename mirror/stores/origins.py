@@ -1,8 +1,8 @@
 """Records the *origins* of an object, the repositories from which it was pulled, in an extended attribute of its file.
 
-For a protected registry, an object is served only if its origins allow the requested repository. On a file system
-without extended attributes, such as an old tmpfs, objects have no origins. They are then not served for a protected
-registry, which is safe but slower.
+Once any registry is protected, a stored object is served only if its origins allow the requested repository
+(`mirror.pull.provenance`). On a file system without extended attributes, such as an old tmpfs, objects have no origins.
+The store then serves none of them, which is safe but slower.
 """
 
 from __future__ import annotations

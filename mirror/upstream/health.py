@@ -300,7 +300,7 @@ class RegistryHealth:
         """Record a registry's error response, and return the backoff to use.
 
         The backoff is `retry_s` at first. It is at least `IN_VAIN_S` once the errors have lasted longer than both
-        `WAITED_S` and the first backoff.
+        `WAITED_S` and the first backoff. After `LATELY_S`, the errors count as a new series.
         """
         registry, now = self._record(name), self._clock()
         if now - registry.errors_since > LATELY_S:

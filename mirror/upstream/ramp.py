@@ -36,7 +36,7 @@ LEFT_S_MIN: Final = 1.5
 Closing the stream loses one round trip's worth of bytes in flight, which a shorter remainder would not make up for.
 """
 PAUSE_S: Final = 2.0
-"""The pause before the next trial, after the first failed trial or range."""
+"""The pause before the next trial, after the first failed trial or range, unless `STREAM_PAUSE_S` applies."""
 PAUSE_FACTOR: Final = 4
 """The factor by which the pause grows with each further failure."""
 STREAM_PAUSE_S: Final = 8.0

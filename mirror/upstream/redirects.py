@@ -1,7 +1,7 @@
 """Decides which server gets a client's credentials when a registry redirects.
 
-The registry itself gets them, also after a redirect from http to https. Another server, such as a blob store, normally
-gets none, and never gets a password.
+The registry itself gets them, also after a redirect from http to https, but not after a detour through another server.
+Another server, such as a blob store, normally gets none, and never gets a password.
 
 The exception is a token that must be meant for that other server. For example, a custom domain redirects to a public
 registry. The public registry *challenges* the client (it answers with 401), so the client gets a token for the public

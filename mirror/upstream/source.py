@@ -185,7 +185,7 @@ class Upstream:
         await self._guard.close()
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object with HEAD, or with GET if HEAD is refused or its headers are incomplete."""
+        """Describe an object, normally with HEAD. GET is the fallback for most refusals and incomplete headers."""
         with request.trace.failures_of("upstream"):
             return await self._mirrors.first(request, self._describe)
 
@@ -202,7 +202,7 @@ class Upstream:
             return await describe(itself, request)
 
     async def open(self, request: Request) -> Content:
-        """Open an object by digest. A small object is verified before it is returned."""
+        """Open an object by digest. `mirror.core.content.verification` says which objects are verified first."""
         with request.trace.failures_of("upstream"):
             content = await self._mirrors.first(request, self._open)
         registry = request.repository.registry

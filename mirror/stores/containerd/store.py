@@ -69,8 +69,8 @@ class ContainerdSettings:
     image_gc_percent: int = IMAGE_GC_PERCENT
     """The disk usage, in percent, at which the kubelet deletes unused images.
 
-    Pins are released as needed to keep the disk below that usage, except those of layers that were pulled in the last
-    `mirror.stores.containerd.pins.FRESH_S`. 100 turns this limit off.
+    Pins are released to keep the disk below that usage, but the newest may exceed it (`mirror.stores.containerd.pins`).
+    100 turns this limit off.
     """
 
 
