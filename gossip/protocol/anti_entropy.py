@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Final
 from gossip import released
 from gossip.protocol import comparison
 from gossip.protocol.snapshot_parts import Incoming, Outgoing
+from gossip.state.membership import Status
 from gossip.state.or_set import BOTTOM
 from gossip.wire.messages import HEADS_PER_MESSAGE_MAX, Buckets, Busy, Compare, Heads, More, Versions
 
@@ -303,6 +304,11 @@ class AntiEntropy:
         self._not_before = {name: due for name, due in self._not_before.items() if now < due}
         self._served = {name: due for name, due in self._served.items() if now < due}
         self._outgoing = {name: answer for name, answer in self._outgoing.items() if name in self._served}
-        if self.incoming is not None and now >= self.incoming.expires:
+        if self.incoming is not None and (now >= self.incoming.expires or self._has_left(self.incoming.source)):
             self.incoming.abandon()
             self.incoming = None
+
+    def _has_left(self, name: str) -> bool:
+        """Whether a member has announced that it leaves. Waiting for its next part would block all other rounds."""
+        other = self._membership.others.get(name)
+        return other is not None and other.member.status is Status.LEFT
