@@ -132,7 +132,8 @@ def decode(cluster: str, frames: Sequence[bytes]) -> tuple[Sender, Message]:
         )
     sequence = fields.integer(header.get("n"), 0, U64_MAX)
     sender = Sender(fields.name(header.get("s")), fields.epoch(header.get("e")), sequence, version)
-    decoder = _DECODERS.get(str(header.get("k")))
+    kind = header.get("k")
+    decoder = _DECODERS.get(kind) if isinstance(kind, str) else None
     if decoder is None:
         raise DecodeError("a kind of message that is not known")
     return sender, decoder(header, list(frames[2:]), sender)
@@ -140,7 +141,8 @@ def decode(cluster: str, frames: Sequence[bytes]) -> tuple[Sender, Message]:
 
 def _quoted(header: Header, key: str) -> str:
     """Quote and truncate an unvalidated header field for an error message."""
-    return repr(header.get(key))[:80]
+    value = header.get(key)
+    return "..." if isinstance(value, list | dict) else repr(value)[:80]  # `repr` fails on deep nesting
 
 
 # Encoders for the header fields and the payload of each kind.

@@ -190,6 +190,13 @@ def test_a_record_that_is_nested_too_deeply_is_refused() -> None:
     assert refusal(frames) == "malformed"
 
 
+@pytest.mark.parametrize(("field", "reason"), [("k", "malformed"), ("v", "version"), ("c", "cluster")])
+def test_a_header_field_that_is_nested_too_deeply_is_refused(field: str, reason: str) -> None:
+    frames = changed(Join(ANN), **{field: "nested"})
+    frames[1] = frames[1].replace(b'"nested"', b"[" * 1020 + b"]" * 1020)
+    assert refusal(frames) == reason
+
+
 def test_a_changed_record_and_one_too_large_for_the_cache_are_decoded_correctly() -> None:
     moved = replace(ANN, address="192.0.2.9")
     large = replace(ANN, attributes={f"{number}": "x" * 256 for number in range(16)})
