@@ -18,7 +18,7 @@ agent is its only host.
 Invariants:
 
 - A file is replaced atomically, and keeps its mode and owner. A new directory appears together with its file.
-- A second run with the same options changes no hosts.toml.
+- A second run with the same options changes nothing.
 - `cleanup` restores a file byte for byte, apart from the operator's own edits in the meantime.
 - A file that cannot be handled is reported and not changed. The other files are still handled, unless a root cannot be
   listed.
@@ -181,9 +181,10 @@ def _configure(roots: Sequence[Path], options: ConfigureOptions) -> list[Change]
             changes.append(change)
     # nerdctl looks for some registries under other directory names, and would find `_default` instead. Links fix that
     # (`mirror.config.runtimes.nerdctl`). With `only_named` no `_default` is added, so they are removed.
-    return changes + (
-        nerdctl.unlink(default_root) if options.only_named else nerdctl.link(default_root, names[default_root])
-    )
+    if options.only_named:
+        return changes + nerdctl.unlink(default_root)
+    configured = (directory.name for directory in mirrors if directory.parent == default_root)
+    return changes + nerdctl.link(default_root, dict.fromkeys([*names[default_root], *configured]))
 
 
 def _cleanup(roots: Sequence[Path]) -> list[Change]:

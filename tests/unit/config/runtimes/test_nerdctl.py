@@ -57,6 +57,17 @@ def test_nerdctl_reads_what_an_operator_has_set_for_a_registry(tmp_path: Path) -
 
 
 @pytest.mark.usefixtures("_nerdctl")
+def test_nerdctl_finds_a_directory_that_the_same_run_created(tmp_path: Path) -> None:
+    root = tmp_path / "certs.d"
+    options = ConfigureOptions(root, registries={"registry.corp": None})
+    configure(options)
+    assert found_by_nerdctl(root, "registry.corp") == root / "registry.corp"
+    assert {change.action for change in configure(options)} == {Action.UNCHANGED}
+    cleanup(root)
+    assert not root.exists()
+
+
+@pytest.mark.usefixtures("_nerdctl")
 def test_a_link_of_the_operators_stays(tmp_path: Path) -> None:
     root = tmp_path / "certs.d"
     add(root, "registry.corp")
