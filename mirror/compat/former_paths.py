@@ -342,7 +342,6 @@ _RENAMED: Final = {
     "mirror.peers.upload_slots.Surroundings": "mirror.p2p.peers.upload_slots.SlotDependencies",
     "mirror.prefetch.automatic.LOOK_S": "mirror.prefetch.automatic.POLL_INTERVAL_S",
     "mirror.prefetch.configured.LOOK_S": "mirror.prefetch.configured.POLL_INTERVAL_S",
-    "mirror.prefetch.copies.PATIENCE_S": "mirror.prefetch.copies.SHORTAGE_DELAY_S",
     "mirror.prefetch.following.Following": "mirror.prefetch.following.RolloutFollower",
     "mirror.prefetch.following.LOOK_S": "mirror.prefetch.following.POLL_INTERVAL_S",
     "mirror.prefetch.guesses.Guess": "mirror.prefetch.predictions.Prediction",

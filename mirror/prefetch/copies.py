@@ -2,7 +2,7 @@
 
 A node has a *copy* if it holds all objects of the image. A copy is missing if there are fewer than the wanted number.
 One is also missing if several are wanted, all are in one zone, and a node in another zone could store one. No node acts
-before the shortage has lasted `SHORTAGE_DELAY_S`.
+before the shortage has lasted `PATIENCE_S`.
 
 Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first those whose zone
 has the fewest copies, then by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N
@@ -40,7 +40,7 @@ MANY_HOLDERS: Final = 64
 
 If every object of an image has plenty of holders, their holder lists are not intersected to find the complete copies.
 """
-SHORTAGE_DELAY_S: Final = 120.0
+PATIENCE_S: Final = 120.0
 """How long a shortage of copies must last before a node acts on it. A holder that only restarts is back by then."""
 TURN_S: Final = 900.0
 """The length of a round: how long the chosen nodes have before further nodes fetch the image. A smaller value risks
@@ -203,7 +203,7 @@ class Shortages:
         if not lacking:
             self._known.pop(spread.image, None)
             return False
-        shortage = self._known.setdefault(spread.image, _Shortage(now + SHORTAGE_DELAY_S, copies, now))
+        shortage = self._known.setdefault(spread.image, _Shortage(now + PATIENCE_S, copies, now))
         if shortage.copies != copies:
             shortage.copies, shortage.changed = copies, now
         if now < shortage.acts_at:

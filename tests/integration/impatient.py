@@ -11,7 +11,7 @@ from mirror.cli import main
 from mirror.prefetch import automatic, copies, in_use, worker
 
 if __name__ == "__main__":
-    copies.SHORTAGE_DELAY_S, automatic.COPIES_S, in_use.LIST_INTERVAL_S_MIN = 3.0, 1.0, 1.0
+    copies.PATIENCE_S, automatic.COPIES_S, in_use.LIST_INTERVAL_S_MIN = 3.0, 1.0, 1.0
     worker.EXPIRE_S = 1.0
     python, _, module, *arguments = sys.argv[1:]
     assert module == "mirror", f"{python} is to run an agent"

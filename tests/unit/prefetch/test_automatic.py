@@ -73,7 +73,7 @@ class Stage:
 def short_intervals(monkeypatch):
     monkeypatch.setattr(automatic, "POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(automatic, "COPIES_S", 0.001)
-    monkeypatch.setattr(copies, "SHORTAGE_DELAY_S", 0.01)
+    monkeypatch.setattr(copies, "PATIENCE_S", 0.01)
     monkeypatch.setattr(joining, "ALONE_S", 0.01)
 
 

@@ -9,7 +9,7 @@ from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import ClusterUses
 from mirror.p2p.cluster.keys import UseFlag, content_key
 from mirror.p2p.cluster.rendezvous import LiveMember
-from mirror.prefetch.copies import AGAIN_S, SHORTAGE_DELAY_S, TURN_S, TURNS_MAX, Copies, Shortages, Spread
+from mirror.prefetch.copies import AGAIN_S, PATIENCE_S, TURN_S, TURNS_MAX, Copies, Shortages, Spread
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 
 places = st.builds(LiveMember, st.uuids().map(str), st.sampled_from(["", "a", "b", "c"]))
@@ -49,12 +49,12 @@ def test_the_first_node_acts_after_two_minutes_of_shortage_and_others_join_later
     spread = Spread(b"image", 1, [], [LiveMember("one", ""), LiveMember("two", "")])
     first, second = spread.in_turn()
     assert not any(shortages.is_turn(name, spread, 100) for name in (first, second))
-    assert not shortages.is_turn(first, spread, 99 + SHORTAGE_DELAY_S)
-    assert shortages.is_turn(first, spread, 100 + SHORTAGE_DELAY_S)
-    assert not shortages.is_turn(second, spread, 100 + SHORTAGE_DELAY_S)
-    assert shortages.is_turn(second, spread, 100 + SHORTAGE_DELAY_S + TURN_S)
-    assert not shortages.is_turn(first, Spread(b"image", 1, [LiveMember("three", "")], []), 200 + SHORTAGE_DELAY_S)
-    assert not shortages.is_turn(first, spread, 300 + SHORTAGE_DELAY_S), "it begins anew"
+    assert not shortages.is_turn(first, spread, 99 + PATIENCE_S)
+    assert shortages.is_turn(first, spread, 100 + PATIENCE_S)
+    assert not shortages.is_turn(second, spread, 100 + PATIENCE_S)
+    assert shortages.is_turn(second, spread, 100 + PATIENCE_S + TURN_S)
+    assert not shortages.is_turn(first, Spread(b"image", 1, [LiveMember("three", "")], []), 200 + PATIENCE_S)
+    assert not shortages.is_turn(first, spread, 300 + PATIENCE_S), "it begins anew"
 
 
 def test_a_limited_number_of_nodes_try_an_image_that_none_can_fetch() -> None:
@@ -84,9 +84,9 @@ def test_a_manifest_without_its_layers_is_not_a_copy() -> None:
     _, copies = copying_node(cluster, "empty")
     assert to_fetch_now(copies, 0) == []
     cluster.nodes["discards"].remove(UseFlag.COPIES.value)
-    assert to_fetch_now(copies, SHORTAGE_DELAY_S) == [ROOT]
+    assert to_fetch_now(copies, PATIENCE_S) == [ROOT]
     copying_node(cluster, "whole", ROOT, LAYER)
-    assert to_fetch_now(copies, SHORTAGE_DELAY_S) == []
+    assert to_fetch_now(copies, PATIENCE_S) == []
 
 
 def test_a_deleted_image_is_not_fetched_again_for_half_a_day() -> None:
@@ -94,10 +94,10 @@ def test_a_deleted_image_is_not_fetched_again_for_half_a_day() -> None:
     node, copies = copying_node(cluster, "only", ROOT, LAYER)
     to_fetch_now(copies, 0)
     node.keys = {UseFlag.COPIES.value}
-    for at in (1.0, SHORTAGE_DELAY_S + 10, AGAIN_S):
+    for at in (1.0, PATIENCE_S + 10, AGAIN_S):
         assert to_fetch_now(copies, at) == []
     assert to_fetch_now(copies, AGAIN_S + 10) == []
-    assert to_fetch_now(copies, AGAIN_S + 10 + SHORTAGE_DELAY_S) == [ROOT]
+    assert to_fetch_now(copies, AGAIN_S + 10 + PATIENCE_S) == [ROOT]
 
 
 def test_a_runtime_that_discards_layers_makes_no_copies() -> None:
