@@ -2,7 +2,7 @@
 
 A runtime answers the challenge that the agent relays, and then sends the token without saying who issued it.
 `mirror.upstream.mirrors` therefore assigns a token to the first endpoint that it sends the token to, and shows it to no
-other endpoint. Requests that go straight to the registry, such as those for a list, do not use this record.
+other endpoint.
 
 A password is not assigned to an endpoint. The runtime chooses it by the image's name, and without the agent would send
 the same one to the registry and to its caches. `mirror.upstream.mirrors` decides which mirrors get credentials at all.

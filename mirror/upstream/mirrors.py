@@ -112,6 +112,11 @@ class Mirrors:
             # The runtime has already answered a cache's challenge, and would ignore a second one.
             raise refusal.without_challenge() from refusal
 
+    def is_mirrors_token(self, registry: str, authorization: str | None) -> bool:
+        """Whether this Authorization header is a token that is assigned to one of the registry's mirrors."""
+        url = self._logins.place(authorization)
+        return url is not None and any(url == mirror.url for mirror in self._registries.endpoints(registry)[:-1])
+
     async def _ask_itself(self, itself: Endpoint, request: Request, ask: Ask[T]) -> T:
         """Ask the last endpoint. It is the registry, or a cache if the runtime's files replace the registry
         with one.

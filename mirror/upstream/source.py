@@ -541,9 +541,12 @@ class Upstream:
         *,
         login: str | None = None,
     ) -> Response:
-        """Call `_request`, unless the endpoint is a registry from which the agent is cut off."""
-        if (why := self.condition.cut_off.get(registry)) and endpoint == self._itself(registry):
-            raise CutOffError(f"{registry} does not answer the agent: {why}")
+        """Call `_request`. The registry itself is not asked while the agent is cut off, and gets no cache's token."""
+        if endpoint == self._itself(registry):
+            if why := self.condition.cut_off.get(registry):
+                raise CutOffError(f"{registry} does not answer the agent: {why}")
+            if self._mirrors.is_mirrors_token(registry, headers.get("Authorization")):
+                headers = {name: value for name, value in headers.items() if name != "Authorization"}
         return await self._request(method, registry, endpoint, path, headers, is_real=path != "/v2/", login=login)
 
     async def _request(

@@ -272,7 +272,7 @@ class ContainerdStore:
         data = await self._content.read(digest, MANIFEST_BYTES_MAX)
         matches, media_type = await in_thread(lambda: (digest.matches(data), manifest_media_type(data)))
         if not matches:
-            raise CorruptError(f"the file of {digest} has other bytes; remove it with `ctr content rm`")
+            raise CorruptError(f"the file of {digest} has other bytes; remove it with `ctr -n NAMESPACE content rm`")
         if media_type is None:
             raise NotFoundError(f"{digest} is not a manifest")
         return Descriptor(media_type, digest, len(data)), data

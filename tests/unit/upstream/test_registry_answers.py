@@ -286,7 +286,15 @@ async def test_a_token_of_the_cache_is_not_shown_to_the_registry() -> None:
                 with pytest.raises(RefusedError) as refusal:
                     await upstream.open(blob(LAYER, authorization="Bearer a", past_mirrors=past_mirrors))
                 assert not refusal.value.has_challenge, "the runtime would answer that of the cache again"
-    assert [heard.headers.get("Authorization") for heard in registry.heard] == [None, None]
+            request = blob(LAYER, authorization="Bearer a")
+            for ask in (
+                upstream.list(ListingRequest(request.repository, None, (), request.authorization)),
+                upstream.authorize(request),
+                upstream.greet(request.repository.registry, request.authorization),
+            ):
+                with pytest.raises(RefusedError):
+                    await ask
+    assert [heard.headers.get("Authorization") for heard in registry.heard] == [None] * 5
 
 
 async def test_a_token_of_the_registry_is_not_shown_to_a_cache() -> None:
