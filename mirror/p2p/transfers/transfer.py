@@ -266,7 +266,9 @@ class Transfer:
             async with asyncio.timeout(limit_s):
                 await self.reach(position)
         except TimeoutError:
-            if not (is_open_ended or self._comes_in_pieces()):
+            # A blob that might have come in pieces may by now be streaming from the registry. A reader at the start
+            # stays in that case too, for the reason given at `FIRST_BYTES_S`.
+            if position and not (is_open_ended or self._comes_in_pieces()):
                 raise
 
     def _comes_in_pieces(self) -> bool:

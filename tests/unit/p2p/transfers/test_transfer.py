@@ -12,7 +12,7 @@ import socket
 import threading
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import cast
 
@@ -35,7 +35,7 @@ from mirror.core.errors import (
 from mirror.core.notifier import Notifier
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import ByteRange, Descriptor, Digest, Kind, Repository
-from mirror.p2p.transfers import spool, spool_window, transfer
+from mirror.p2p.transfers import single_flight, spool, spool_window, transfer
 from mirror.p2p.transfers.single_flight import InFlight, SharedSource, Transfers
 from mirror.p2p.transfers.spool import PUNCH_BYTES, Spool
 from mirror.p2p.transfers.writer import GATHERED_BYTES_MAX
@@ -71,10 +71,13 @@ class Place:
 
 
 @asynccontextmanager
-async def place(directory: Path, bytes_max: int = 10**9) -> AsyncGenerator[Place]:
+async def place(directory: Path, bytes_max: int = 10**9, *, pieces: bool = False) -> AsyncGenerator[Place]:
     corrupt: list[tuple[Digest, list[str], list[str]]] = []
     async with Transfers(
-        Spool(directory, bytes_max), FakeStore(), lambda digest, *who: corrupt.append((digest, *who))
+        Spool(directory, bytes_max),
+        FakeStore(),
+        lambda digest, *who: corrupt.append((digest, *who)),
+        pieces=lambda: pieces,
     ) as transfers:
         yield Place(transfers, corrupt)
 
@@ -100,8 +103,9 @@ async def has_given(source: FakeRegistry, given: int) -> None:
     await until(lambda: source.given >= given)
 
 
+@pytest.mark.parametrize("allows_pieces", [False, True])
 async def test_a_node_that_writes_the_first_bytes_late_does_not_fetch_the_blob_twice(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, allows_pieces: bool
 ) -> None:
     write = spool.SpoolFile.write
 
@@ -110,10 +114,12 @@ async def test_a_node_that_writes_the_first_bytes_late_does_not_fetch_the_blob_t
         return await write(file, chunks)
 
     monkeypatch.setattr(transfer, "FIRST_BYTES_S", 0.01)
+    monkeypatch.setattr(transfer, "QUEUED_S", 0.05)
+    monkeypatch.setattr(single_flight, "PIECES_FROM_BYTES", len(DATA))
     monkeypatch.setattr(spool.SpoolFile, "write", write_late)
     source = FakeRegistry(DATA, len(DATA))
-    async with place(tmp_path) as here:
-        assert await here.read(source) == DATA
+    async with place(tmp_path, pieces=allows_pieces) as here:
+        assert await here.read(source, replace(BLOB, size=len(DATA))) == DATA
     assert len(source.opened) == 1
 
 
