@@ -17,10 +17,14 @@ that key in its record. To rotate without downtime, add the new secret above the
 one. Then delete the old line and restart them again.
 
 **Files that are not ASCII.** The whole content of such a file is the current secret, for compatibility with the first
-release. That is right for a binary file, but it also hits a text file with a byte order mark, or with an `ö` in a
-comment. The secrets on the lines of such a text file are accepted as previous secrets, so nodes with a plain ASCII copy
-can still be members. But they cannot use this node as their seed, because they lack the key with which it listens.
-`ClusterSecret.remark` warns about this.
+release. That is right for a binary file.
+
+But the rule also hits a text file with a byte order mark, or with an `ö` in a comment. The secrets on its lines then
+count as previous secrets, and `ClusterSecret.remark` has a warning. For example, n1 has such a file, and n2 has the
+same secret in plain ASCII:
+
+- Both can be members, because n1 accepts n2's secret as a previous one.
+- n2 cannot use n1 as its seed, because it cannot derive the key with which n1 listens.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Runs a whole cluster of real `Replica`s in one thread, in simulated time, on an unreliable network.
 
-A run is determined by its seed, whatever the PYTHONHASHSEED. Each node's clock has its own offset, which exposes code
-that compares the clocks of two nodes. Every message is encoded to count its bytes, and is decoded again unless
+A run is determined by its random seed, whatever the PYTHONHASHSEED. Each node's clock has its own offset, which exposes
+code that compares the clocks of two nodes. Every message is encoded to count its bytes, and is decoded again unless
 `decode_every` skips that.
 
 While checks are on, the simulation keeps a *history*: the elements of every owner's set at each version. A check
@@ -9,6 +9,9 @@ compares a replica's copy of each set with the history at the same version.
 
 `Machine.life` is a counter that increases when a machine's process starts or ends. An event for a process carries that
 number, and is dropped if the number has changed.
+
+A machine (`host` in the code) has two ports. `Machine.port` is its publish port, and the next number is its router
+port. A `listener` is a machine that subscribes to another one's publish port.
 
 Bandwidth, queues and CPU time are not modelled, except as a busy event loop (`Machine.turn_s`).
 """
@@ -99,7 +102,10 @@ class Simulation(Network):
         self._by_port: dict[int, Machine] = {}
         """The machine that currently has each router port."""
         self._listeners: dict[int, dict[tuple[int, str], Machine]] = {}
-        """The subscribers of each publish port, keyed by their own port and the name that they expect there."""
+        """For each publish port, its subscribers.
+
+        The inner key is the subscriber's own publish port, and the name of the member that it subscribed to.
+        """
         self._acts = 0
         self._history: dict[tuple[str, Epoch, int], list[Addition]] = {}
         self._forked: set[tuple[str, Epoch]] = set()

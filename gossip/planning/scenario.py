@@ -1,4 +1,10 @@
-"""The input of a simulation: a cluster, its network and its events, validated on construction."""
+"""The input of a simulation: a cluster, its network and its events, validated on construction.
+
+An *event* is a death, a pause or a partition. The rollout does not count as one. A *digest* is a key that a node holds.
+
+Up to `FULL_NODES_MAX` nodes run in the *full* model, in which each is a real replica. Larger clusters run in the
+*reduced* model (`gossip.planning.reduced`), which has no pauses, stalls or partitions.
+"""
 
 from __future__ import annotations
 
@@ -110,9 +116,9 @@ class Scenario:
 
     seed: int = 1
     end_s: float = field(init=False)
-    """The effective duration."""
+    """The length of the run: `duration_s`, or its default if that is None."""
     rollout_rate: float = field(init=False)
-    """The effective rate of the rollout, in digests per second."""
+    """The rate of the rollout: `rollout_adds_per_s`, or its default if that is None. 0 means no rollout."""
 
     def __post_init__(self) -> None:
         rate = 0.4 * self.nodes if self.rollout_adds_per_s is None else self.rollout_adds_per_s

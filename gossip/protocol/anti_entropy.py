@@ -160,7 +160,14 @@ class AntiEntropy:
             self.incoming = None
 
     def part(self, source: str, part: Part, now: float) -> tuple[list[tuple[str, Cell]], list[Message]] | None:
-        """Handle a `Part`. Return the cells that it completes and the replies, or None if the part is unusable."""
+        """Handle a `Part`. Return the cells that it completes and the replies, or None if the part is unusable.
+
+        When a transfer ends, another round with the same member is queued in three cases:
+
+        - The part does not continue the transfer, for example because an earlier one was lost.
+        - The transfer had several parts, so it took long enough for new changes to appear.
+        - The round left out some of the differing buckets, and its only part was not empty.
+        """
         if part.number == 1:
             self._expect(source, now)  # it may be the response to a `Pull` that needs several messages
         incoming = self.incoming
@@ -171,8 +178,6 @@ class AntiEntropy:
         if cells is None or part.last:
             incoming.abandon()
             self.incoming = None
-            # Compare again if a part was lost, if the transfer took long enough for new changes to appear, or if this
-            # round left out some of the differing buckets.
             if cells is None or part.number > 1 or (not incoming.whole and part.substantial):
                 self._not_before.pop(source, None)
                 self.compare_with(source, now)
@@ -182,8 +187,8 @@ class AntiEntropy:
             incoming.expires = now + PART_S
             self._parts_since_wait += 1
             if now - self._last_part_at > IDLE_S:
-                # The receiver waited for this part. If that happens at least once per window, the network's latency is
-                # the limit, so the window grows. After rarer waits a larger window would not help.
+                # The receiver waited for this part. If at most `_credit` parts have arrived since its previous wait,
+                # the network's latency is the limit, so the window grows. After rarer waits that would not help.
                 if self._parts_since_wait <= self._credit < CREDIT_MAX:
                     self._credit += 1
                     more.append(More())

@@ -1,8 +1,12 @@
 """The inverted index from a key to its holders, compact enough for a million (key, holder) pairs.
 
-The index is derived from the replicated sets (`gossip.state.or_set`). It identifies a holder's cell by a *slot*, a
-small integer that is reused after the cell is dropped. Each key is stored once, and referred to elsewhere by its *id*,
-which the code calls an *identity*. The application can assign keys to *groups*, to list related keys quickly.
+The index is derived from the replicated sets (`gossip.state.or_set`). It uses small integers for both sides:
+
+- A *slot* stands for a holder, or more exactly for its cell. It is reused after the cell is dropped.
+- An *id*, which the code also calls an `identity`, stands for a key, so that each key is stored only once. It is reused
+  after the key has lost its last holder. `Index.pinned` delays that.
+
+The application can assign keys to *groups*, to list related keys quickly.
 
 Each key's *audit hash* (`audit_of`), with which replicas check their copies of a set, is cached here. Computing it
 would otherwise be most of the cost of adding a holder.
@@ -53,7 +57,8 @@ class Index:
         self._free_slots: list[int] = []
         self.slots_claimed = 0  # an exclusive upper bound of all slots; releasing one does not lower it
         self._groups: dict[bytes, dict[int, None]] = {}
-        self._grown_at: dict[bytes, int] = {}  # `group_changes` when a group last got a key; the latest comes last
+        self._grown_at: dict[bytes, int] = {}
+        """For each group, the value of `group_changes` when it last gained a key. Sorted by that value."""
         self.group_changes = 0
         """A counter that grows whenever a group gains or loses a key."""
 

@@ -312,8 +312,12 @@ def _settings_text(options: argparse.Namespace, machine: Machine, record: Record
     load({"secret_file": str(SECRET_FILE)} | flags, {}, None)  # called only to reject invalid values
     text = read(SETTINGS_FILE) or HEAD
     written = settings_in(text)
-    # A first install adds defaults for the address and the paths, without replacing values that the file has. The file
-    # may exist before the first install, because an operator may have written registry rules into it.
+    # Add defaults for the address and the paths, without replacing values that the file has. This happens if the file
+    # has no `secret_file`, and one of these holds:
+    #
+    # - The file has no settings at all.
+    # - This is the first install. The file may exist already, for example with an operator's registry rules.
+    # - The command has --secret-file.
     if "secret_file" not in written and (not written or not RECORD.exists() or options.secret_file):
         files = {"secret_file": SECRET_FILE, "epoch_file": STATE_DIRECTORY / "epoch", "spool_dir": STATE_DIRECTORY}
         text = with_settings(text, {"address": AUTO} | {name: str(path) for name, path in files.items()} | written)
@@ -408,6 +412,7 @@ def _configure_docker(machine: Machine, settings: Settings, steps: Steps, record
     ports = {each.registry: each.port for each in settings.registry_ports}
     # `hub` is the URL that daemon.json needs, or "" if it needs none.
     hub = "" if engine.reads_hosts_toml else url_of(settings.client_address, ports[DOCKER_HUB])
+    # `config.mirrors` are the mirrors in Docker's configuration, and `engine.mirrors` those that it uses now.
     if added_mirror(record) != hub:  # an earlier install may have added a URL that is no longer right
         _restore_daemon_json(steps, record, reload=reload)
     if hub and config.mirror_flag and hub not in config.mirrors:

@@ -1,8 +1,9 @@
 """The queue of prefetch jobs: the images that this node should fetch, and the state of each.
 
-A job is requested by a command, by the settings, or by activity in the cluster (`Source`). Several requests for one
-image share one job. A failed job is retried after `RETRIES_S`. A job that only a command requested is not retried,
-because the user sees the failure.
+A job is requested by a command, by the settings, or by activity in the cluster. In this module, such a requester is a
+*source* (`Source`), which has nothing to do with the sources of content. Several requests for one image share one job.
+A failed job is retried after `RETRIES_S`. A job that only a command requested is not retried, because the user sees the
+failure.
 
 A job either pulls its image or *stages* it. Staging puts the content on the node without the image's name, so a pod
 still has to pull it with its own credentials.
@@ -265,6 +266,7 @@ class JobQueue:
 
 
 def _is_due(each: Status, now: float) -> bool:
+    """Whether a job may run now. If it has a retry time, that decides. Otherwise it may run if it is waiting."""
     return each.state is State.WAITING if each.again_at is None else each.again_at <= now
 
 

@@ -53,8 +53,8 @@ class Authorize(Enum):
     """Which clients get the images that nodes hold."""
 
     OPEN = "open"
-    """Any client gets an image by digest. It also gets one by tag whenever the registry is not asked for that pull: if
-    the tag's digest is cached or comes from another node, or if the registry is down.
+    """The agent does not check clients, so any client gets an image by digest. By tag, only the registry can refuse a
+    client. It has no say if the tag's digest is cached or comes from another node, or during an outage.
     """
     UPSTREAM = "upstream"
     """Clients that the registry authorizes, under the image's own repository only (`mirror.pull.authorization`)."""
@@ -208,8 +208,10 @@ def _rules_of(registries: Mapping[str, RegistryPolicy], registry: str) -> Regist
 def _covers(pattern: str, name: str, tag: Tag | None, *, whole: bool) -> bool:
     """Whether an image pattern matches the repository `name` and a tag.
 
-    If `tag` is None, as for a request by digest, `whole` decides about a pattern that has a tag. With `whole`, the
-    pattern must match as a whole, so it does not match. Without it, the pattern's tag is ignored.
+    A request by digest has no `tag`. If the pattern has one, such as `app:v1`, the result then depends on `whole`:
+
+    - True: the pattern does not match.
+    - False: the pattern's tag is ignored, so only the repository has to match.
     """
     repositories, colon, tags = pattern.partition(":")
     if repositories != "*" and not fnmatchcase(name, repositories):

@@ -4,7 +4,8 @@ A pushing client skips a manifest that HEAD finds, so HEAD must not find the man
 
 A *record* maps a name in a repository to a manifest, and the *catalog* has all records (`mirror.push.catalog`). A
 repository has the manifests of its records, and all manifests *below* those: the *children* that an index lists, their
-children, and so on. Each node derives this from the catalog and the manifests, so nothing more is gossiped.
+children, and so on. The manifest of a record is called a *root*. Each node derives all this from the catalog and the
+manifests, so nothing more is gossiped.
 
 A pull by digest finds two more kinds of images (`Repositories.can_pull`):
 
@@ -84,6 +85,7 @@ class Repositories:
         """Like `has`, but replaced images and those of 0.2.0 count too."""
         if await self.has(repository, digest, replaced_too=True):
             return True
+        # `State.SHARED` marks the images that 0.2.0 stored.
         shared = (record.digest for mark, record in self._reports.catalog.marks() if mark is State.SHARED)
         return await self._is_below_any(repository, [each for each in shared if each], digest)
 
@@ -106,9 +108,10 @@ class Repositories:
         return digest in self._children
 
     async def _is_below_any(self, repository: Repository, roots: list[Digest], digest: Digest) -> bool:
-        """Whether `digest` is one of `roots` or below one. An unreadable root raises only if no other root has it.
+        """Whether `digest` is one of `roots`, or below one of them.
 
-        Roots whose children are cached are searched first, because they usually need no read.
+        A root that cannot be read is skipped. Its `SourceError` is raised only if `digest` is found nowhere else. Roots
+        whose children are cached are searched first, because they usually need no read.
         """
         if digest in roots:
             return True

@@ -6,9 +6,12 @@ one transfer, and a node that has pulled it serves it, as with any other image.
 The *catalog* is the gossiped list of pushed names with their digests (`mirror.push.catalog`). A node's *push directory*
 holds its copies of pushed images, separately from the store.
 
-A tag is resolved from the catalog, without a cache. A client gets an object under a pushed name only if some node has
-it in its push directory. So a client cannot use a pushed name to read a blob of another registry, or to pull a removed
-image that a runtime still has. Clients get a manifest only in its own repository (`mirror.push.repositories`).
+A pull of a pushed name follows three rules:
+
+- A tag is resolved from the catalog, without a cache.
+- An object is served only if some node has it in its push directory. So a client cannot use a pushed name to read a
+  blob of another registry, or to pull a removed image that a runtime still has.
+- A client gets a manifest only from a repository that has it. `mirror.push.repositories` lists the exceptions.
 """
 
 from __future__ import annotations
@@ -123,7 +126,8 @@ class PushedImages:
             record = self._reports.catalog.find(name)
             if record is None or record.digest is None:
                 raise NotFoundError(f"{name} was not pushed, was removed or has expired; see `skvaller images`")
-            # Gossip may know of a newer push whose record this node lacks. Do not serve the older image then.
+            # The tag is unavailable if no node that is up has its image. It is also unavailable if gossip knows of a
+            # newer push whose record this node lacks, because the older image must not be served then.
             if not self._reports.exists(record.digest) or self._commits.last_push_ms(name) > record.version:
                 raise UnavailableError(f"all nodes that hold {name} are down; start one of them or push it again")
             digest = record.digest

@@ -73,13 +73,13 @@ class BlobUrl:
     ) -> None:
         self.request = request
         self.latency_s = min(latency_s, LATENCY_S_MAX)
-        self._repeat = first.repeat
+        self._repeat = first.repeat  # sends a request to the current URL
         self._url_expiry = _read_expiry(first)
         self._token_expiry = _read_token_expiry(request)
         self._ask_registry = ask_registry
         self._get_token = get_token
         self._renewing = asyncio.Lock()
-        self._unused_urls = 0  # how many new URLs were needed in a row, because the previous one was refused
+        self._renewals_in_a_row = 0  # reset when a URL is reused successfully
 
     @property
     def is_reusable(self) -> bool:
@@ -89,7 +89,7 @@ class BlobUrl:
         """
         # One of the two is enough: a valid URL needs no token, and a valid token gets a new URL.
         expiry = max(self._url_expiry, self._token_expiry)
-        return self._unused_urls < 2 and expiry - time.time() > EXPIRY_MARGIN_S
+        return self._renewals_in_a_row < 2 and expiry - time.time() > EXPIRY_MARGIN_S
 
     async def open_range(self, positions: range) -> Response:
         """Request exactly these bytes, and return when the first have arrived. Raises `UnavailableError`."""
@@ -124,7 +124,8 @@ class BlobUrl:
                 if _is_unreachable(error) and _now() < until:
                     delay_s = RETRY_S
                 elif attempts_left > 1 and (error.retry_s or isinstance(error, BadRangeError)):
-                    # A 429 or a server error has a `retry_s`. A bad range normally has none.
+                    # A 429 or a server error has a `retry_s`, and uses up one attempt. A bad range normally has none,
+                    # and leaves only the last attempt.
                     delay_s, attempts_left = error.retry_s, attempts_left - 1 if error.retry_s else 1
                 else:
                     raise
@@ -148,7 +149,7 @@ class BlobUrl:
             except (OSError, ValueError) as error:
                 raise UnavailableError(reason(error)) from error
             if (status := response.status) in OPENED:
-                self._unused_urls = 0
+                self._renewals_in_a_row = 0
                 return response
             response.close()
             if status == 429 or status >= 500:
@@ -158,7 +159,7 @@ class BlobUrl:
             async with self._renewing:  # blob stores report an expired URL with 400, 401, 403 or 410
                 if self._repeat is repeat:  # otherwise another range has renewed the URL, so try that one
                     response = await self._renew(part)
-                    self._repeat, self._unused_urls = response.repeat, self._unused_urls + 1
+                    self._repeat, self._renewals_in_a_row = response.repeat, self._renewals_in_a_row + 1
                     self._url_expiry = _read_expiry(response)
                     return response
 
@@ -184,6 +185,7 @@ def _read_expiry(response: Response) -> float:
     The URLs of S3 and GCS state a lifetime in seconds (`X-Amz-Expires`, `X-Goog-Expires`), which is counted from now.
     Those of CDNs state an absolute time (`Expires`).
     """
+    # `found[1]` is the prefix `x-amz-` or `x-goog-`, if any, and `found[2]` is the number.
     found = _EXPIRES.search(response.target) if response.other_origin else None
     return 0.0 if found is None else int(found[2]) + (time.time() if found[1] else 0.0)
 

@@ -144,14 +144,15 @@ class Images:
     def _image(self, repository: Repository, tag: Tag) -> Image | None:
         """Return the image that nodes hold under a tag, or None if no node holds one.
 
-        The tag's last known digest is preferred. If no node has that digest, the newest stored one is used.
+        The tag's last known digest (`TagStatus.shown`) is preferred. If no node has that manifest, the digest that the
+        nodes' stores have under the tag (`TagStatus.stored`) is tried.
         """
         known = self._cluster.cluster_tags.known(repository, tag, time.time())
         for digest in filter(None, (known.shown, known.stored)):
             key = content_key(digest)
             here, holders = self._node.holds(key), self._node.holders(key, HOLDERS_MAX)
             if here or holders:
-                lacking = self._cluster.without_layers(digest)
+                lacking = self._cluster.without_layers(digest)  # the names of members that cannot serve all layers
                 holders = [holder for holder in holders if holder.name not in lacking]
                 here = here and self._node.me.name not in lacking
                 zones = {holder.zone for holder in holders} | ({self._node.me.zone} if here else set())

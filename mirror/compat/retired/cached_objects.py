@@ -1,7 +1,8 @@
 """Released methods that open a cached object without blocking. Each returns None if the caller must use `open`.
 
 Each public function is the body of the method that its docstring names. `mirror.compat.released.Method` attaches it to
-that class. In the names, "at hand" means cached.
+that class. In the names, "at hand" means that the object can be opened at once, without waiting for a disk or the
+network. "Cached" has that meaning here too: an object that is merely in the store may not be at hand.
 """
 
 from __future__ import annotations
@@ -105,6 +106,7 @@ def _has_recent_atime(status: os.stat_result) -> bool:
 
 
 def _open(path: Path, accepts: Callable[[os.stat_result], bool]) -> int | None:
+    """Open a file without blocking. Return None if that fails, or if `accepts` rejects the file's status."""
     with suppress(OSError):  # the store's `open` will report the error
         if (file := open_cached(str(path))) is not None:
             with closed_on_failure(file):

@@ -80,9 +80,10 @@ class ConfigureOptions:
 
     - `root` is containerd's `config_path`: a directory, or several separated by colons.
     - `mirror` is the URL of the agent's client port.
-    - `registries` lists the registries that get their own directory. Each value is the URL that pulls fall back to,
-      or None for the registry's usual one. It is ignored if the operator has a hosts.toml for that registry. For a
-      registry of pushed images the value is `mirror`. That value always applies, so that pulls never fall back.
+    - `registries` lists the registries that get their own directory. Each has one of three values:
+      - The same URL as `mirror`: this is a registry of pushed images, and pulls never fall back.
+      - Another URL: pulls fall back to it, unless the operator has a hosts.toml for that registry.
+      - None: the same, with the registry's usual URL.
     - `mode` is the mirror's position in a file that already lists other hosts.
     - `only_named` mirrors only `registries`. The mirror is then removed from `_default` and from other directories.
     - `transfer_service` creates the combined directory if `root` is a list. False removes that directory.
@@ -240,6 +241,7 @@ def _configure_file(file: Path, mirror: Mirror, options: ConfigureOptions) -> Ch
     old, mode = read(file), options.mode
     referrers = has_referrers(old or "", mirror.url) if options.referrers is None else options.referrers
     mirror = Mirror(mirror.url, mirror.server, referrers)
+    # `base` is the text without the block. `created` is what the block records, or None if there is no block yet.
     base, created = without_block(old or "")
     if created is None:
         created = Created(old is None, len(missing_directories(file)))
@@ -265,7 +267,9 @@ def _why_skip(file: Path, text: str, mode: Mode) -> str:
     Since 1.7.32 and 2.0, containerd uses implicit certificates only if hosts.toml is missing, empty or invalid. This
     function does not know containerd's version, so it assumes an older one.
     """
-    hosts = hosts_of(text)  # None without a `host` table, which is when certificates may be used implicitly
+    # `hosts` is None without a `host` table, and {} for an empty one. Only in the first case may containerd use
+    # certificates implicitly.
+    hosts = hosts_of(text)
     if hosts:
         return "it has hosts of its own, which are kept" if mode is Mode.KEEP else ""
     if hosts is not None or not _has_certificates(file.parent):

@@ -181,7 +181,7 @@ class ResponseRecord:
     source_s: float = 0.0
     """The time spent waiting for the source after the first bytes. The rest was spent waiting for the client."""
     progress: Callable[[], int] = int
-    """Returns how many bytes of content have been sent so far."""
+    """Returns how many bytes of content have been sent so far. The default, `int`, returns 0."""
     complete: bool = False
     """Whether all of the content was sent."""
     described: Digest | None = None
@@ -189,9 +189,10 @@ class ResponseRecord:
 
     @property
     def source(self) -> str:
-        """The origin of the content, as in `Content.source`.
+        """Where the content came from, as in `Content.source`. A response without content has one of two values:
 
-        Without content, this is `aside` if the runtime falls back to the registry, and otherwise `none`.
+        - `aside`: the request was for an object, and the status makes the runtime fall back to the registry.
+        - `none`: any other response, such as that to a successful HEAD.
         """
         if self.content is not None:
             return self.content.source

@@ -4,7 +4,8 @@ A sender gives the kernel as many bytes as it accepts, and then waits on the eve
 thread. The sender uses a duplicate of the connection's file descriptor, because event loops refuse to watch a
 descriptor that a transport uses.
 
-In this module, a *window* is the next `WINDOW_BYTES` of a file. It is unrelated to the windows of the spool.
+In this module, a *window* is the next `WINDOW_BYTES` of a file. It is unrelated to the windows of the spool. Likewise,
+`piece` is the chunk that is being sent, and not one of the pieces that nodes exchange.
 """
 
 from __future__ import annotations
@@ -48,10 +49,10 @@ Clients that fetch parallel ranges request everything from an offset on, and dis
 the kernel's default queue (tcp_wmem, 4 MiB), those queued bytes would cross the network for nothing.
 """
 UNSENT_SHARE: Final = 16
-"""The limit for unsent bytes doubles, up to `WINDOW_BYTES`, once this many times the new limit has been sent.
+"""How much must be sent before the limit for unsent bytes doubles, as a multiple of the doubled limit.
 
-For example, it grows to 1 MiB after 16 MiB of a chunk. A higher limit needs fewer wake-ups, which saves a third of the
-CPU time.
+For example, the limit grows to 1 MiB after 16 MiB of a chunk, and to 2 MiB after 32 MiB. It stops at `WINDOW_BYTES`. A
+higher limit needs fewer wake-ups, which saves a third of the CPU time.
 """
 PIPES_MAX: Final = 256
 """The maximum number of pipes of one server. Further responses copy their bytes instead of splicing them."""
@@ -95,7 +96,8 @@ class Sender:
     async def send_file(self, piece: FileChunk, disk: Executor) -> None:
         """Send a range of a file, one window at a time.
 
-        Once a window is missing from the page cache, a thread of `disk` loads each further window before it is needed.
+        A window that is in the page cache is sent directly. At the first one that is missing, the sender waits while a
+        thread of `disk` loads it. From then on, a thread loads each next window while the current one is sent.
         """
         file, stop = piece.descriptor, piece.start + piece.length
         # The file is known to be in the page cache up to `cached_to`. `reading` is the thread's load of the window that

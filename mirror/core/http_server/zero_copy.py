@@ -1,6 +1,8 @@
 """uvicorn's HTTP/1.1 protocol, with the extensions of `mirror.core.http_server.asgi_extensions` on plain connections.
 
-`mirror.core.http_server.sendfile` sends the bytes. uvicorn still does the parsing, keep-alive and pipelining.
+`mirror.core.http_server.sendfile` sends the bytes. uvicorn still does the parsing, keep-alive and pipelining. In the
+code, a `cycle` is uvicorn's object for one request and its response. A `piece` is the chunk of a file or socket that
+one message asks to send, and not one of the pieces that nodes exchange.
 
 uvicorn has no public way to do this, so this module uses a few of its private names. If one is missing, `MISMATCH`
 names it and the server copies the bytes instead.
@@ -116,6 +118,7 @@ class ZeroCopyProtocol(LimitedProtocol):
             self.transport.close()
 
     async def _send(self, cycle: RequestResponseCycle, send: Send, message: Message) -> None:
+        """Send one ASGI message. Those of the zero-copy extensions are handled here, and uvicorn sends the others."""
         if REASON in message:
             with with_reason(cycle, message[REASON]):
                 await send(message)

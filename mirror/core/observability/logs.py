@@ -27,9 +27,7 @@ if TYPE_CHECKING:
 WARNINGS_MAX: Final = 10
 """How many warnings and errors with the same logger and format string are written within `WINDOW_S`."""
 WINDOW_S: Final = 60.0
-"""The period to which `WARNINGS_MAX` applies. If warnings were left out, the first such warning after the period says
-how many.
-"""
+"""The period to which `WARNINGS_MAX` applies. The first warning of the next period says how many were left out."""
 KINDS_MAX: Final = 256
 """The maximum number of format strings that the rate limit tracks."""
 LATE_S: Final = 0.05
@@ -84,9 +82,10 @@ class BatchingHandler(logging.StreamHandler[TextIO]):
         self._records: list[logging.LogRecord] = []
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Handle a record. If a batch has begun and is not full, a response's record joins it directly.
+        """Handle a record, with a shortcut for most records of responses.
 
-        That shortcut skips the filters.
+        The shortcut appends the record to the buffer, and skips the filters and `emit`. It does not apply to the first
+        record of a batch, for which `emit` schedules the write, nor to the one that fills the batch.
         """
         if type(record) is ResponseLogRecord and self.lock is not None:
             with self.lock:

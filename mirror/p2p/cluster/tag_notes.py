@@ -134,7 +134,8 @@ class TagNotes:
         self._awaited: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self._keys: dict[bytes, list[bytes]] = {}  # the advertised keys, by tag
         self._answers: dict[bytes, Fact] = {}  # the registry's newest answer, by tag
-        self._disputed: dict[bytes, bool] = {}  # disputed tag -> whether this node advertises its entry in `_answers`
+        # The disputed tags. The value is True if this node advertises its remembered answer for the tag (rule 2).
+        self._disputed: dict[bytes, bool] = {}
         self._seen_changes = 0  # the value of `node.group_changes` when the cluster was last read
         self._content_events = 0  # counts added and removed objects, to notice a change during a read
         self._rescan_at = 0.0
@@ -293,10 +294,10 @@ class TagNotes:
         await asyncio.sleep(0)
 
     def _may_have_been_served(self, digest: Digest, group: bytes, arrived_ms: int) -> bool:
-        """Whether an agent may have served a pulled image. If not, the runtime pulled it directly from the registry.
+        """Whether the runtime may have pulled an image through an agent, and not directly from the registry.
 
-        The caller records a direct pull (`Origin.PULL`), which can win over the registry's answer, only if the result
-        is false. Either of these makes it true:
+        If not, the caller records a direct pull (`Origin.PULL`), which can win over the registry's answer. The result
+        is true in two cases:
 
         - There is a fact about the image whose origin is neither `PULL` nor `NAME`, such as a registry's answer. The
           image's notes about other tags count too, because `ctr tag` can give a served image a second name.
@@ -353,8 +354,13 @@ class TagNotes:
             saved_fact = next(
                 (each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None
             )
-            # The note is the first of these that exists: the tag's answer, the fact that is already saved, and how
-            # the image arrived. An invalidation that still applies is saved beside it.
+            # The note is the first of these that exists:
+            #
+            # 1. The tag's answer. `_renewed` may keep an older fact that says the same.
+            # 2. The fact that is already saved.
+            # 3. How the image arrived.
+            #
+            # An invalidation that still applies is saved beside it.
             fact = self._renewed(group, saved_fact, answer, facts) if answer else saved_fact or _arrival(digest, facts)
             self._set_note(digest, group, tuple(filter(None, (fact, invalidation))))
 

@@ -89,11 +89,11 @@ class ClusterTags:
     def pulled_directly(self, registry: str, failing_s: float | None, now: float) -> bool:
         """Whether a runtime has pulled from a registry without its agent, while the agents got no answer from it.
 
-        Such a pull suggests that the registry is up, and that only the agents cannot reach it. `failing_s` selects the
-        pulls that count:
+        Such a pull suggests that the registry is up, and that only the agents cannot reach it. `failing_s` is how long
+        this agent has had no answer, or None if it never had one:
 
-        - Normally it is how long this agent has had no answer, and the pulls in that time count.
-        - It is None if this agent never had an answer. The pulls since any agent's last answer count instead.
+        - With a number, the pulls in the last `failing_s` seconds count.
+        - With None, the pulls since the newest answer that any agent got from the registry count.
 
         At most `GROUPS_MAX` tags are examined.
         """
@@ -199,13 +199,15 @@ class ClusterTags:
         return facts, max(verified, default=(0, None))
 
     def _known(self, group: bytes, now: float) -> TagStatus:
+        """Return the status of a group's tag. `TagStatus` explains its fields."""
         (facts, (verified_at, digest)), now_ms = self._read(group, now), int(now * 1000)
         deciding, invalidation = decide(facts, self._platform, now_ms), last_invalidation(facts, now_ms)
         # `deciding` is the fact that gives the tag its digest. A verification of another digest is outdated, so ignore
         # it.
         if deciding is None or deciding.digest != digest:
             verified_at, digest = 0, None
-        # For a verified tag, `stored` is what the image names in the stores alone would give (see `TagStatus`).
+        # `stored` is normally the deciding fact too. But if a verification remains, it is decided from the image names
+        # in the nodes' stores alone.
         stored = deciding
         if digest is not None:
             stored = decide([each for each in facts if each.origin is Origin.NAME], self._platform, now_ms)

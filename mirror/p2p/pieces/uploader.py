@@ -126,6 +126,8 @@ class PieceUploader:
         """Serve a piece, or tell a member that asks for a popular blob to use pieces."""
         asks_for_piece = scope.get("path") == PATH and scope.get("method") == "GET"
         headers, app = Headers(raw=scope.get("headers", [])), self._app
+        # In a request for a stream, `TAKES_PIECES_HEADER` says that the member could use pieces instead. In the 503
+        # below, the same header tells it to do so.
         if asks_for_piece or headers.get(TAKES_PIECES_HEADER) == "1":
             reader = read_member(headers.get(READER_HEADER))
             # The response names a few other members that the requester can ask for pieces.
@@ -154,8 +156,11 @@ class PieceUploader:
         answer = self._uploader.answer([(each, each.wanted) for each in wanted], now)
         if isinstance(answer, Upload):
             return partial(self._upload, answer, headers | {PIECE_HEADER: str(wanted.index(answer.object))})
-        # There is nothing to send now. A 503 (no free upload slot) and a 404 (no suitable piece) tell the requester to
-        # ask again later. If this node neither has nor fetches any of the blobs, a 410 tells it to ask for a stream.
+        # There is nothing to send now. The status tells the requester what to do:
+        #
+        # - 503: no upload slot is free, so ask again later.
+        # - 404: this node has no suitable piece, so ask again later.
+        # - 410: this node neither has nor fetches any of the blobs, so ask for a stream.
         if any(self._supply.takes_part(each.repository.registry, each.digest) for each in wanted):
             return Response(None, 503 if isinstance(answer, Full) else 404, headers)
         return Response(None, 410, headers)

@@ -137,8 +137,8 @@ def needs_retry(failures: tuple[Failure, ...]) -> bool:
     *earlier, last = failures
     if last.outcome is Outcome.REFUSED or len(failures) >= TRIES_MAX:
         return False
-    # containerd repeats rate limits and broken connections. Other failures are repeated until one occurs twice in a
-    # row.
+    # Rate limits and broken connections are repeated up to `TRIES_MAX`, because containerd repeats them too. Any other
+    # failure is repeated only if it differs from the one before.
     return last.outcome in {Outcome.RATE_LIMIT, Outcome.BROKEN} or earlier[-1:] != [last]
 
 
@@ -148,6 +148,7 @@ def decide(seen: Evidence) -> Verdict:
     A probe without a result counts as timed out.
     """
     last, agent, runtime = seen.last, seen.agent or Outcome.TIMEOUT, seen.runtime or Result.FAILED
+    # `answered` is about the agent's probe, and `listening` about the runtime's.
     answered, listening = agent is Outcome.ANSWERED, runtime is Result.LISTENING
     is_trying = not seen.is_overdue and needs_retry(seen.failures)
     has_failed = seen.token or bool(seen.failures) or seen.agent not in {None, Outcome.ANSWERED}
@@ -192,7 +193,8 @@ def decide(seen: Evidence) -> Verdict:
 def is_settled(seen: Evidence) -> bool:
     """Whether the pull need not wait any longer.
 
-    That is so if the verdict is not `RETRY`, and no result of a pending probe could change whether it is `OUTAGE`.
+    While the verdict is `RETRY`, it must wait. Otherwise, every possible result of the pending probes is tried. The
+    pull is settled if all of them give `OUTAGE`, or if none does.
     """
     if decide(seen) is Verdict.RETRY:
         return False
