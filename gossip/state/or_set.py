@@ -231,11 +231,12 @@ class ORSet:
         return key in self._own
 
     def begin(self, epoch: Epoch, former: Iterable[bytes] = ()) -> Generator[None, None, None]:
-        """Start a new epoch of this node's set, with its current keys in sorted order as the base.
+        """Start a new epoch of this node's set. The set keeps its keys, and by default they become the base.
 
         `former` lists the keys that the other replicas hold from the previous epoch. If it is given, those keys become
-        the base instead. The differences to the current keys follow as operations, so that only the differences have to
-        be sent. `former` is ignored if there are too many differences to save anything.
+        the base instead, and the differences to the current keys follow as operations. For example, if the others hold
+        {a, b} and this node has {a, c}, the base is {a, b}, and only "remove b" and "add c" have to be sent. `former`
+        is ignored if there are too many differences to save anything.
 
         This runs in steps of about 1 ms. Do not add or remove keys between the steps.
         """
@@ -363,8 +364,10 @@ class ORSet:
         """Move a cell to its owner's new epoch without a transfer, if the new base equals the cell's keys.
 
         Return None if the head already rules that out. Otherwise return a generator with steps of about 1 ms, whose
-        result is whether the cell was moved. A cell that changes between the steps is not moved. Unless the head is
-        older than the cell, the base's size and hash are remembered for the heads that this replica forwards.
+        result is whether the cell was moved. A cell that changes between the steps is not moved.
+
+        Whether or not the cell moves, the base's size and hash are remembered for the heads that this replica forwards,
+        unless the head lacks them or is from an earlier epoch than the cell.
         """
         epoch, version = self.at(head.owner)
         if not head.base_hash or head.owner == self.me or head.epoch < epoch:

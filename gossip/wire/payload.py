@@ -1,18 +1,20 @@
 """Encodes and decodes the binary frames that carry the keys of deltas and snapshots. Numbers are LEB128 varints.
 
-An owner gives each key that it adds a *sequence number*. Lists of these are stored as differences from the previous
-number. A difference is at least 1, so the numbers always ascend. There are three kinds of frame:
+There are three kinds of frame:
 
     delta             count, count x (sequence number, length, key), [count, count x sequence number]
     keys of a part    count, count x (length, key)
     piece             count, count x (sequence number, the key's number in the transfer)
 
-A *delta* (`gossip.state.or_set`) first lists the added keys. A `Snapshot` ends there. The second list has the removed
-keys in an `Interval`, and the older keys that remain in a `LiveSet`.
+An owner gives each key that it adds a *sequence number*. In a list, each is stored as its difference from the previous
+one, which is at least 1. For example, 3, 4, 9 is stored as 3, 1, 5.
 
-A *part* is one message of a state transfer (`gossip.wire.messages.Part`), and a *piece* is the share of one owner's
-snapshot that a part carries. Many owners have the same keys, so a transfer sends each key once, and its pieces refer to
-the keys by number.
+A *delta* (`gossip.state.or_set`) first lists the added keys. A `Snapshot` ends there. A second list, in brackets above,
+has the sequence numbers of the removed keys in an `Interval`, and of the older keys that remain in a `LiveSet`.
+
+A *state transfer* sends the snapshots of many owners, in messages called *parts* (`gossip.wire.messages.Part`). A
+*piece* is the share of one owner's snapshot that a part carries. Many owners have the same keys, so a transfer sends
+each key once, and its pieces refer to the keys by number.
 """
 
 from __future__ import annotations

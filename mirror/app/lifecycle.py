@@ -81,9 +81,11 @@ async def run_agent(
     - `little_cpu` says that the process gets very little CPU time. The agent then lists its store only after it has
       begun to serve, and the watchdog's limits are longer.
 
-    The agent also stops if its event loop stalls or its automatic address changes. The exit code is then not 0. If the
-    agent cannot start or continue, raises `mirror.SettingsError`, `mirror.core.http_server.listener.ListenError`,
-    `gossip.GossipError` or `OSError`, alone or in an exception group.
+    The agent also stops, with an exit code other than 0, if its event loop stalls or if this node's address changes
+    while the setting `address` is `auto`.
+
+    If the agent cannot start or continue, raises `mirror.SettingsError`, `gossip.GossipError`, `OSError` or
+    `mirror.core.http_server.listener.ListenError`, alone or in an exception group.
     """
     stopping, stalled, loop = asyncio.Event(), asyncio.Event(), asyncio.get_running_loop()
     await prepare_loop(loop, stopping.set, grpc=settings.store != LAYOUT)
@@ -134,6 +136,7 @@ async def serve(
         def start(*coroutines: Coroutine[Any, Any, None]) -> None:
             background.extend(tasks.create_task(each) for each in coroutines)
 
+        # `cluster.advertise` lists the store once this is set: at once, or with `little_cpu` after the ports are open.
         listing_allowed = asyncio.Event()
         start(
             cluster.advertise(

@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from mirror.upstream.source import Upstream
 
 RUNNING_MAX: Final = 192
-"""The maximum number of blob transfers that run at a time on one port. Further ones wait.
+"""The maximum number of blob downloads and uploads that run at a time on one port. Further ones wait.
 
-The same limit applies separately to all other requests. Each transfer of an uncached blob takes more than 1 MiB of
+The same limit applies separately to all other requests. Each download of an uncached blob takes more than 1 MiB of
 memory.
 """
 RUNNING_PER_CLIENT_MAX: Final = 128
@@ -103,8 +103,8 @@ class LimitMiddleware:
         self._refusals = refusals
         self._tags_share = tags_share
         self._requests: Counter[str] = Counter()
-        # Other requests have their own queue, because a transfer can take minutes and clients do not wait that long for
-        # a manifest.
+        # Downloads and uploads of blobs have one queue, and all other requests have another. A blob can take minutes,
+        # and clients do not wait that long for a manifest.
         self._transfers = FairSemaphore(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
         self._others = FairSemaphore(RUNNING_MAX, RUNNING_PER_CLIENT_MAX)
 

@@ -30,9 +30,7 @@ _HOST_NAME: Final = re.compile(r"(?!\d+$)[\w.-]{1,253}", re.ASCII)
 
 
 class Default(int):
-    """Marks a number as a setting's default, so that code can distinguish it from the same number set by the
-    operator.
-    """
+    """A number that is a setting's default. Its type tells it apart from the same number set by the operator."""
 
 
 def option(parse: Callable[[str], Any], help_text: str, *, default: Any = MISSING, factory: Any = MISSING) -> Any:
@@ -150,6 +148,7 @@ def read_size(text: str) -> int:
     whole, _, fraction = match[1].partition(".") if match else ("", "", "")
     if match is None or (fraction.strip("0") and not match[2]):  # `1.5` has probably lost its unit
         raise ValueError("a number of bytes, such as 500000000, 1.5G or 10Gi")
+    # Integer arithmetic avoids rounding errors: `1.5G` is 15 * 10**9 // 10.
     return int(whole + fraction) * _UNITS[match[2]] // int("1" + "0" * len(fraction))
 
 

@@ -52,8 +52,8 @@ RETRY_S_MAX: Final = 300.0
 class ImagesInUse:
     """Lists the containers after they have changed, and calls `used` with all images in use.
 
-    `started` is called for a container that has appeared since the previous listing. Its argument is True if the image
-    was on the node before the pod. `images_were_present` says which containers are left out.
+    `started` is called for each container that has appeared since the previous listing, except for restarts and for
+    containers whose image or pod is unknown. Its argument is True if the image was on the node before the pod.
 
     In a `namespace` other than `k8s.io`, containerd's own container records are read instead of the CRI's, and
     `started` is not called.
@@ -161,6 +161,7 @@ def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[
             found.add(Use(name, digest))
         else:  # before Kubernetes 1.30, the CRI reports only the image ID
             all_names = names.get(digest, [])
+            # A name with "@" has a digest, and is used only if the image has no other name.
             found.update(Use(name, digest) for name in [each for each in all_names if "@" not in each] or all_names)
     return frozenset(found)
 

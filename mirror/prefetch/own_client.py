@@ -1,7 +1,7 @@
 """A registry client that pulls through the agent's own client listener.
 
 Prefetching thereby gets the same rules, coordination between nodes and logging as a runtime's pull. The client reads
-one object at a time, and the pullers decide where the bytes go.
+one object at a time. Its caller, a `mirror.prefetch.pullers.Puller`, decides where the bytes go.
 """
 
 from __future__ import annotations
@@ -157,7 +157,8 @@ class OwnConnection:
     async def _authorize(self, refusal: Response) -> dict[str, str]:
         """Return the Authorization header with which to retry after a 401: a bearer token, or else Basic credentials.
 
-        The password is never sent to a host that the registry redirects to, or to that host's token server.
+        If `refusal` has `REDIRECTED_HEADER`, the 401 came from a host that the registry redirects to. The password is
+        then not used, so that neither that host nor its token server gets it.
         """
         basic = None
         if self._login and REDIRECTED_HEADER not in refusal.headers:

@@ -1,8 +1,8 @@
 """Prefetches an image into containerd: writes its layers one by one, and then has containerd pull it.
 
-The pull is requested as a kubelet would request it. It finds the layers already there and fetches whatever is missing.
-So the job succeeds if this pull succeeds, even if writing the layers failed. The pull uses the image's name from the
-prefetch job, such as a tag, because a kubelet looks an image up under the name in the pod's spec.
+containerd's pull is requested as a kubelet would request it. It finds the layers already there and fetches whatever is
+missing. So the job succeeds if this pull succeeds, even if writing the layers failed. The pull uses the image's name
+from the prefetch job, such as a tag, because a kubelet looks an image up under the name in the pod's spec.
 
 Outside the `k8s.io` namespace there is no such pull. There, the agent unpacks the layers and creates the image record
 itself.
@@ -74,6 +74,7 @@ DIRECTORIES_S: Final = 60.0
 
 _REFERENCE: Final = re.compile(r"(:[^/:@]+)?(@.*)?$")
 """Matches the tag and the digest at the end of an image's name."""
+# Pairs of a pattern in containerd's error and the message for the user. `reason` fills in `{}`.
 _REASONS: Final = (
     (r"no match for platform", "it does not exist for this node's platform"),
     (
@@ -183,12 +184,13 @@ class RuntimePuller:
         """Put an image into the content store and unpack it. Raises `PullFailedError` and `UnavailableError`.
 
         Layers are unpacked separately for each *snapshotter*, containerd's storage driver, and a node can have several.
-        The image is unpacked for those that this node's containers of the same repository use. If there is no such
-        container, it is unpacked for the default snapshotter. There are two exceptions:
+        The image is unpacked for those that this node's containers of the same repository use. The default snapshotter
+        depends on `runtime_unpacks`, which says that containerd's pull follows:
 
-        - A snapshotter that loads layers lazily is skipped.
-        - `runtime_unpacks` means that containerd's pull follows. That pull unpacks for the default snapshotter, so this
-          method skips the default.
+        - If it is set, this method skips the default, because that pull unpacks for it.
+        - Otherwise the default is also used if there is no container of the same repository.
+
+        A snapshotter that loads layers lazily is always skipped.
         """
         repository, reference = parse_image_name(image)
         default, lease = (await unpacker.default_snapshotter()).name, lease_name(image)

@@ -109,6 +109,7 @@ class Names:
             now = int(self._replica.now())
             expires_at = now + self._expiry_s if self._expiry_s else 0
             record = Record(name, digest, sum(sizes.values()), manifest.subject, now, expires_at)
+            # A renewal is `partial`, so `gather` may skip missing manifests. A smaller size shows that some are gone.
             if renews is not None and record.size < renews.size:
                 raise NotFoundError(f"no node that is up has all of {name}")
             with self._reports.marking(State.PINNED, record) if pinned else nullcontext():
@@ -124,8 +125,9 @@ class Names:
         A skipped push should have the effect of a real one. So the image's expiry restarts, once `RENEWAL_SHARE` of the
         configured lifetime has passed.
 
-        Returns False if the client has to push, so that the HEAD must get 404. Returns True if the caller should answer
-        the HEAD as it would for a pull. That answer can be 404 too, for example for an unknown tag.
+        - False means that the client has to push, so the HEAD must get 404.
+        - True does not mean that the manifest exists, only that the caller should answer the HEAD as it would for a
+          pull. An unknown tag, for example, still gets 404 that way.
         """
         await self._reports.joined.wait()
         repository, reference = name.repository, name.reference
@@ -163,10 +165,10 @@ class Names:
         if digest and not records and await self._repositories.has(repository, digest):
             raise InUseError(f"{name} is part of another image; remove that image")
         collector, catalog = self._replica.collector, self._reports.catalog
-        # An image whose tag has moved is kept for a while. Removing its digest ends that too.
+        # When a tag moves to a new image, the *replaced* image is kept for a while. Removing its digest ends that too.
         replaced = [each for each in catalog.replaced_in(repository) if each.digest == digest]
         is_known = bool(records or replaced) or name in catalog.winners
-        # The requested name's tombstone needs a version above this one, in order to win.
+        # The requested name's tombstone needs a version above `newest_version`, in order to win.
         newest_version = max((each.version for each in (*records, *replaced)), default=0)
         if digest and (records or replaced):
             # Remove the digest before its tags. Otherwise the holders would see an image that has only lost its tag,

@@ -158,8 +158,9 @@ def _embedded_by_site_nat64(octets: bytes) -> list[IPv4Address]:
     Such an address consists of the site's prefix, the four octets of the IPv4 address, and zeros. Octet 8 is skipped
     (RFC 6052, section 2.2). The prefix has 48, 56, 64 or 96 bits, and the address does not show which.
 
-    So the length is inferred from where the trailing zeros begin. An IPv4 address that itself ends in 0 defeats this,
-    and may be read as a different address that begins earlier.
+    So the length is inferred from where the trailing zeros begin. For example, 64:ff9b:1:7f00:0:100:: has 127.0.0.1
+    after a prefix of 48 bits. An IPv4 address that itself ends in 0 defeats this, and may be read as a different
+    address that begins earlier.
     """
     embedded = []
     # 96 bits: no shorter prefix can fill octets 13 to 15. This length is also assumed if octets 9 to 11 are all 0.

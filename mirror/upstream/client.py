@@ -128,6 +128,8 @@ class Client:
         for redirects in range(REDIRECTS_MAX + 1):
             is_home = is_same_server(home, current_url.origin)
             has_left |= not is_home
+            # `private` goes only to `home`. Once a redirect has led elsewhere, credentials are filtered too, even if a
+            # later redirect leads back.
             fields = [*without(private, headers), *headers] if is_home else headers
             if has_left:
                 fields = self._challengers.allowed(home, current_url.origin, fields)
@@ -160,8 +162,11 @@ class Client:
     async def _send_tls_first(self, method: str, url: Url, headers: Fields, choices: Sequence[Tls]) -> Response:
         """Try an http URL with TLS first.
 
-        Plain HTTP is used if the handshake is answered in plain text, if the URL is for port 80 and the connection to
-        port 443 is refused, or if a plain connection to the server is already open.
+        Plain HTTP is used instead in these cases:
+
+        - A plain connection to the server is already open.
+        - The server answers the handshake in plain text.
+        - The URL is for port 80, and the connection to port 443 is refused.
         """
         secured = url.origin.with_tls()
         if not self._is_connected(url, choices[0]):

@@ -4,7 +4,8 @@ The doctor must work on a broken node. So a fact that cannot be collected is lef
 requests have timeouts.
 
 This module also runs the *test pull*: containerd is told to pull an image that does not exist, and the agent is asked
-whether that request reached it.
+whether that request reached it. `Probe`, `_probe` and the `PROBE_` constants belong to the test pull. `_probe_members`
+is unrelated: it connects to other nodes' ports.
 """
 
 from __future__ import annotations
@@ -100,7 +101,8 @@ async def gather(places: DoctorPaths) -> NodeFacts:
     # A pod cannot always see containerd's configuration, but the chart passes the directories to the agent.
     chart_dirs = None if config else os.environ.get("SKVALLER_REGISTRIES_DIR")
     certs_dir = places.certs_dir or Path(":".join(map(str, configured_dirs)) or chart_dirs or DEFAULT_CONFIG_PATH)
-    # containerd reads hosts.toml files only if its configuration names their directory. If it does not, say how to.
+    # containerd reads hosts.toml files only if its `config_path` names their directory. If that is unset, advise on
+    # how to set it.
     advice = (
         _advise(places.config, version, places.certs_dir or split(certs_dir)[0])
         if config and not configured_dirs
@@ -141,7 +143,11 @@ async def gather(places: DoctorPaths) -> NodeFacts:
 async def _ask_agent(url: str) -> tuple[Agent | None, str, bool]:
     """Request the agent's description of itself.
 
-    Returns the description or None, the error message, and whether the URL answered without a description.
+    Returns the description, the error message, and `NodeFacts.foreign`:
+
+    - `(description, "", False)` if the agent answers.
+    - `(None, message, False)` if nothing answers.
+    - `(None, message, True)` if the URL answers, but not with a description.
     """
     try:
         return await asyncio.to_thread(ask_agent, url, "node"), "", False
@@ -220,9 +226,9 @@ async def _probe(
 
     The runtime asks its mirrors before the registry, so the result is usually known before the pull fails.
 
-    The test needs a running agent, and a hosts.toml in `_default`. The pull names a registry that does not exist, so
-    only that file can send it to the agent. If either is missing, the result is unknown. The function then still waits
-    briefly for the pull, because its error would reveal that containerd has no CRI plugin.
+    The result is unknown if no agent runs, or if `_default` has no hosts.toml. The pull names a registry that does not
+    exist, so only that file can send it to the agent. Even in these cases the function waits briefly for the pull,
+    because its error would reveal that containerd has no CRI plugin.
     """
     if agent_url is None or (hosts is not None and not any(file.directory == DEFAULT_DIRECTORY for file in hosts)):
         await asyncio.wait([pull], timeout=PROBE_S_STEP)

@@ -256,7 +256,7 @@ async def running_agents(
             Agent(name, directory, [_reserve_port(stack) for _ in range(5)], zones[position % len(zones)])
             for position, name in enumerate(names)
         ]
-        seeds = ""
+        seeds = ""  # the first agent starts without a seed, and is the seed of all others
         for agent in agents:
             stack.push_async_callback(agent.stop)
             await agent.start(seeds=seeds, registry_url=registry_url, push=push)

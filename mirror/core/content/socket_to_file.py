@@ -210,18 +210,21 @@ def write_all(file: int, part: bytes | memoryview, position: int) -> None:
 def _take_all(wanted: int, take: Callable[[int], int]) -> int:
     """Call `take` until `wanted` bytes are moved or no more are ready, and return their number.
 
+    If the socket runs empty, pause and try again, provided that the source is fast and `BATCH_S` has not passed. The
+    source counts as fast if the bytes moved have reached `pause_threshold`, which rises with each pause.
+
     If the connection fails after some bytes were moved, return normally. The next call then sees the broken connection.
     """
-    taken, next_pause_bytes, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
+    taken, pause_threshold, ends_at = 0, FIRST_PAUSE_BYTES_MIN, time.monotonic() + BATCH_S
     while taken < wanted:
         try:
             size = take(wanted - taken)
         except BlockingIOError:
             if not taken:
                 raise
-            if taken < next_pause_bytes or time.monotonic() >= ends_at:
+            if taken < pause_threshold or time.monotonic() >= ends_at:
                 break
-            next_pause_bytes = taken + PAUSE_BYTES_MIN
+            pause_threshold = taken + PAUSE_BYTES_MIN
             time.sleep(PAUSE_S)
             continue
         except WriteError:

@@ -46,7 +46,8 @@ class ResponseParser:
     `head_bytes_max` limits the size of the head, and of any other run of bytes that are not part of the body, such as
     trailers. `has_body` is false for a response to HEAD or CONNECT.
 
-    llhttp parses heads and chunked bodies. Other bodies are only counted, which saves a copy and lets them be spliced.
+    llhttp parses heads and chunked bodies, and reports what it finds by calling the `on_` methods. Other bodies bypass
+    llhttp and are only counted, which saves a copy and lets them be spliced.
     """
 
     def __init__(self, head_bytes_max: int, *, has_body: bool) -> None:
@@ -154,8 +155,9 @@ class ResponseParser:
         return head
 
     def on_message_begin(self) -> None:
-        """Called by llhttp, like all `on_` methods, when a response starts. If a second response follows the first, the
-        connection is not reused.
+        """Handle the start of a response. If a second response follows the first, the connection is not reused.
+
+        For the first response, `on_headers_complete` sets `keeps_connection` afterwards. For a second one it does not.
         """
         self.keeps_connection = False
 

@@ -4,8 +4,8 @@ uvicorn's parser, httptools, accepts a request head of any size at any speed. uv
 sends nothing, or that stops reading, even during a close. `LimitedProtocol` adds the missing limits, and
 `mirror.core.http_server.zero_copy` builds on it.
 
-A request that exceeds a limit gets an error response if that is still possible. Its connection is closed, and an
-observer counts it. A request that arrives too slowly is closed and counted without a response.
+A request that exceeds a limit is counted by an observer, and its connection is closed. Before that it gets an error
+response, unless it arrived too slowly or a response has already begun.
 
 A full listener closes the connection that has been idle longest, so that idle clients cannot block new requests. A few
 connections are reserved for `/livez` and `/readyz`.
@@ -88,8 +88,11 @@ class LimitedProtocol(HttpToolsProtocol):
         self._stall_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Accept the connection. If the listener is full, close the connection that has been idle longest, or this one
-        if none is idle.
+        """Accept the connection. If the listener is nearly full, these cases apply:
+
+        - Above the limit, close the connection that has been idle longest, or this one if none is idle.
+        - Within the last `1 / PROBES_SHARE` of the limit, if no other connection is idle, serve only health probes on
+          this one.
         """
         super().connection_made(transport)
         self.quiet_since = self.loop.time()

@@ -142,9 +142,9 @@ class Claims:
             # Otherwise the claim could arrive first, and the release would end the lease that it was granted.
             await asyncio.wait([releasing])
         began, ranked = _now() - claim.waited_s, self._coordinators(claim)
+        # In a large zone (`Claim.crowd`), the claims of all other nodes may be queued ahead of this one.
         queue_s = min(self.roster().size * self._timing.claim_s, self._timing.allowance_s_max) if claim.crowd else 0.0
-        # In a large zone (`Claim.crowd`), the timeout includes `queue_s`, because the claims of all other nodes may be
-        # queued ahead of this one. The time for which the coordinator has already been silent is deducted.
+        # `left_s` is the timeout of stage 1. The time for which the coordinator has already been silent is deducted.
         first, left_s = ranked[0], self._timing.busy_answer_s + queue_s - self._silent_s(ranked[0])
         if patient and left_s > 0 and not self.closed_s(first):
             with suppress(UnansweredError, UnavailableError), self._probe_if_late(first, [] if claim.crowd else ranked):
@@ -186,9 +186,11 @@ class Claims:
     def release(self, release: Release, *, renewed: bool = False) -> None:
         """Send a release in the background. A later claim for the same object waits until the release has been sent.
 
-        A `renewed` lease is released at all coordinators. Any other lease is known only to the coordinator that granted
-        it, so the release goes to the first in rank. If a coordinator is silent, a fallback may have granted the lease,
-        so the release goes to all.
+        The release goes to the coordinators that may know of the lease:
+
+        - Normally only to the first in rank, which granted it.
+        - To all if the lease was `renewed`, because renewals go to all.
+        - To all if a coordinator is silent, because a fallback may have granted the lease.
         """
         key, ranked = (release.scope, release.object), self._coordinators(release)
         names = ranked if renewed or any(map(self._silent_s, ranked)) else ranked[:1]
@@ -257,9 +259,10 @@ class Claims:
     async def _ask_briefly(self, name: str, question: Question) -> Verdict:
         """Ask a member, with the short timeout `Timing.answer_s`.
 
-        Several calls may wait for the same member. When one of them times out, the others fail at once, instead of each
-        using up its own timeout. The exception is when the member has answered one of them meanwhile: it is alive, so
-        the others keep waiting.
+        Several calls may wait for the same member. If one of them times out:
+
+        - Normally the others fail at once, instead of each using up its own timeout.
+        - If the member has answered one of them meanwhile, it is alive, so the others keep waiting.
         """
         async with self._waits.of(name):
             waiting = self._waits.by_name[name]

@@ -241,8 +241,8 @@ class Progress:
     rival: str = ""
 
 
-# Actions. A `Release` is one too. The first five (`Sleep` to `ProbeRegistry`) come only at the end of a list of
-# actions, and their result is the next event.
+# Actions. A `Release` is one too. The first five (`Sleep` to `ProbeRegistry`) are *questions*: a question comes only at
+# the end of a list of actions, and its result is the next event.
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,8 +358,8 @@ class Plan:
         self._verdict = Follow("")  # the verdict that this round follows
         self._verdict_s = 0.0  # when the last claim was answered
         self._asked_s = 0.0  # when peers were last asked
-        self._hold_s = timing.hold_s
-        self._accepted: list[Action] = []  # what to do if the zone's coordinator confirms
+        self._hold_s = timing.hold_s  # when the search ends, and the plan falls back to the registry
+        self._accepted: list[Action] = []  # the actions that `_accept` returns: a `Note`, if a verdict was followed
         self._old_holders: frozenset[str] = frozenset()  # the holders at the time when the registry was opened
         self._switch_tries = SWITCH_TRIES_MAX
         self._switch_after_s = 0.0  # when the next attempt to leave the registry may start
@@ -483,9 +483,10 @@ class Plan:
             case State.SWITCHING, PeersAnswered(holder=str() as holder):
                 released = self._release([Scope.CLUSTER], End.LOST)
                 return self._enter(State.DONE, *released, Note(StepKind.FOLLOWED, "peer", holder))
-            # One peer was full, and another answered 404. That happens if the full peer has overtaken this node: its
-            # followers still list this node as a source of their bytes, and answer 404 to avoid a cycle. So ask again
-            # and report `OVERTAKING_WAIT_S`, which earns an extra upload slot.
+            # One peer had no free slot, and another answered 404. For example, b used to read from this node and has
+            # overtaken it, and c follows b. Now b has no slot left, and c answers 404 to avoid a cycle, because it
+            # still lists this node as a source of its bytes. So ask again and report `OVERTAKING_WAIT_S`, which earns
+            # an extra upload slot.
             case State.SWITCHING, PeersAnswered(search, error=FullError()) if search.absent and self._may_switch():
                 return self._switch(self._switching_to, OVERTAKING_WAIT_S)
             case State.SWITCHING, PeersAnswered(search):
@@ -566,10 +567,10 @@ class Plan:
 
     def _claim(self, state: State, scope: Scope) -> list[Action]:
         peers = self._peers
-        # Reporting a lost peer makes the coordinator hold a contest for the follower with the most bytes. Two kinds of
-        # peer are not reported. One is a peer that was only slow, because it may lead others well. The other is, for a
-        # small object, a peer that this node was not told to follow: no node has only a part of such an object, so a
-        # contest would be pointless.
+        # Reporting a lost peer makes the coordinator look for the follower with the most bytes. These are left out:
+        # - A peer that was only slow, because it may lead others well.
+        # - For a small object, a peer that this node was not told to follow. No node has only a part of such an object,
+        #   so there are no bytes to compare.
         lost = [name for name in peers.lost if name not in peers.slow]
         lost = [name for name in lost if name in peers.followed or not self._wanted.is_small]
         waits_for_zones = scope is Scope.CLUSTER and self._view.roster().zoned

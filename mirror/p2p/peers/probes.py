@@ -46,7 +46,7 @@ log = logging.getLogger("mirror.peers")
 class _Path:
     """The state of a peer that is being probed.
 
-    - `size`: the size of the largest sample that has been requested.
+    - `size`: the kind of `Probe` to run, which is also the size of its sample. It only grows.
     - `watch`: the task that repeats the probe until the peer passes.
     - `probe`, `probed_at`, `deadline`: the running probe, its start time and its timeout.
     - `cuts`: callbacks that abort the peer's stalled or very slow downloads. They are called if a probe fails.
@@ -206,7 +206,7 @@ class Paths:
     async def _watch(self, path: _Path) -> None:
         """Probe a peer until it passes, which is usually at the first try.
 
-        While the peer is down, the pauses between the probes double, up to a limit.
+        A peer that fails is probed again after a pause. The pauses double, up to a limit.
         """
         name, timing, health = path.name, self._timing, self.health
         pause_s, probed_size = timing.reprobe_s_min, -1
@@ -216,8 +216,9 @@ class Paths:
                 within_s = None if probed_size == Probe.COMPARE else timing.probe_factor * self.late_s
                 await self._probe(path, probed_size, within_s, self.late_s)
             failed_at = _now()
-            # A probe that failed slowly may only mean that the peer is busy, as is usual when a rollout starts. Try
+            # If the probe took a while to fail, the peer may only be busy, as is usual when a rollout starts. So try
             # again at once, because this node may take an extra copy from the registry while the peer counts as down.
+            # A peer that failed the comparison of speeds (`trickles`) gets no such retry.
             if health.reason(name) and not health.trickles(name) and failed_at - path.probed_at > timing.late_s_min / 2:
                 await self._probe(path, path.size, timing.reprobe_s_min, counts=False)
             while health.reason(name):
@@ -245,7 +246,7 @@ class Paths:
     ) -> None:
         """Run one probe, and record its result in `health`. It has up to two steps:
 
-        1. Unless `within_s` is None, download `size` bytes, but at most `Probe.SAMPLE`, within that time.
+        1. Download a sample of `size` bytes, but at most `Probe.SAMPLE`, within `within_s`. With None, skip this step.
         2. If `size` is `Probe.COMPARE`, compare the peer's speed with another peer's.
 
         `connect_s` is the timeout for connecting. `counts` says whether a failure counts towards `is_dead`.

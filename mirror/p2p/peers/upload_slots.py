@@ -3,11 +3,12 @@
 More uploads would only slow each other down. So a node without a free slot answers 503 at once, and names other nodes
 to ask. The status is never 429, which runtimes retry at once.
 
-The node names its *readers*, the members that are downloading the same blob from it, before other holders. Readers can
-forward the blob while it arrives. So a node also refuses a request if that blob already has enough readers.
+A blob's *readers* are the members that are downloading it from this node. They can forward the blob while it arrives,
+so a refusal names them before other holders.
 
-In a small zone one reader is enough, and the nodes form a chain. In a large zone they form a tree with two readers per
-node, unless they exchange pieces (`mirror.p2p.pieces`).
+For the same reason, the number of readers per blob is limited, even while slots are free. In a small zone the limit is
+one, and the nodes form a chain. In a large zone it is two, and the nodes form a tree in which a node's readers are its
+*children*, unless they exchange pieces (`mirror.p2p.pieces`).
 
 A node that is slow refuses a request whenever it can name another node, unless the reader has earned an extra slot.
 
@@ -197,13 +198,14 @@ class UploadSlots:
         # Readers in this zone and readers in other zones are counted separately. `same_side` has the current readers of
         # the same sort as `reader`.
         same_side = {each for each in readers if near(each) == near(reader)}
-        # A reader that reports `OVERTAKING_WAIT_S` may exceed the limit for other zones by one.
+        # The limit for other zones is one higher if the reader reports `OVERTAKING_WAIT_S`. `extra * WAIT_S` is the
+        # reported wait, rounded down.
         if not near(reader) and len(same_side) >= FAR_CHILDREN_MAX + (extra * WAIT_S >= OVERTAKING_WAIT_S):
             return True
         if self._dependencies.chains():
-            # A chain allows one reader, plus the extra slots. But `only_reader` keeps no copy, so a late member cannot
-            # follow it. For a member that was refused and has come back, `only_reader` is therefore not counted, and
-            # that member starts a second chain here.
+            # A chain allows one reader, plus one for each extra slot. So normally a second member is refused.
+            # But `only_reader` keeps no copy, so that member cannot follow it. When the refused member comes back,
+            # `only_reader` is therefore not counted, and the member starts a second chain here.
             return len(same_side - {blob.only_reader if reader in blob.redirected else None}) > extra
         return len(readers) >= CHILDREN_MAX + extra
 

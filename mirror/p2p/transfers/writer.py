@@ -101,30 +101,30 @@ class Writer:
         that chunk's `sent` is final. Such a chunk is therefore always the last one in the queue.
         """
         gaps = self._readers.gaps
-        async with aclosing(self._content.body.pieces()) as pieces:
-            async for piece in pieces:
+        async with aclosing(self._content.body.pieces()) as chunks:
+            async for chunk in chunks:
                 # The body has switched from pieces to a single response. Stop the tasks that write pieces, because the
                 # writer now appends to the file itself.
-                if gaps is not None and not (gaps.in_order or isinstance(piece, PieceMapChunk)):
+                if gaps is not None and not (gaps.in_order or isinstance(chunk, PieceMapChunk)):
                     await gaps.stop()
-                if isinstance(piece, SocketChunk | PieceMapChunk):
-                    self._queue.append(piece)
+                if isinstance(chunk, SocketChunk | PieceMapChunk):
+                    self._queue.append(chunk)
                     self._changed.notify()
                     while self._queue:
                         await self._changed.wait()
                     continue
-                async with aclosing(read_piece(piece)) as chunks:
-                    async for chunk in chunks:
+                async with aclosing(read_piece(chunk)) as parts:
+                    async for part in parts:
                         while self._queued_bytes >= GATHERED_BYTES_MAX:
                             await self._changed.wait()
-                        self._queue.append(chunk)
-                        self._queued_bytes += len(chunk)
+                        self._queue.append(part)
+                        self._queued_bytes += len(part)
                         self._changed.notify()
 
     async def _write_next(self) -> None:
-        piece = self._queue[0]
-        if not isinstance(piece, bytes):
-            await (self._follow(piece) if isinstance(piece, PieceMapChunk) else self._splice(piece))
+        chunk = self._queue[0]
+        if not isinstance(chunk, bytes):
+            await (self._follow(chunk) if isinstance(chunk, PieceMapChunk) else self._splice(chunk))
             self._queue.clear()
             return
         chunks, length = [each for each in self._queue if isinstance(each, bytes)], self._queued_bytes
@@ -136,54 +136,54 @@ class Writer:
             raise UnavailableError("the disk took no more")
         self._readers.grown()
 
-    async def _follow(self, piece: PieceMapChunk) -> None:
+    async def _follow(self, chunk: PieceMapChunk) -> None:
         """As pieces arrive in the file, count the bytes up to the first missing piece as written.
 
-        Return early if no more pieces will arrive (`piece.failure`). Also record in the content which members the bytes
+        Return early if no more pieces will arrive (`chunk.failure`). Also record in the content which members the bytes
         originate from (`givers`), and which only passed them on (`relays`).
         """
-        start, gaps = self._file.written, piece.gaps
-        while piece.sent < piece.length:
-            stop = min(gaps.reached, start + piece.length)
+        start, gaps = self._file.written, chunk.gaps
+        while chunk.sent < chunk.length:
+            stop = min(gaps.reached, start + chunk.length)
             if stop > self._file.written:
                 if not await self._file.extend(stop):
                     raise UnavailableError("what came in pieces cannot be read")
-                piece.sent = self._file.written - start
+                chunk.sent = self._file.written - start
                 self._content.givers += {*chain.from_iterable(gaps.givers.values())}.difference(self._content.givers)
                 self._content.relays += gaps.relays.difference(self._content.relays, self._content.givers)
                 self._readers.grown()
-            elif piece.failure:
+            elif chunk.failure:
                 return
             else:
                 await gaps.changed()
 
-    async def _splice(self, piece: SocketChunk) -> None:
+    async def _splice(self, chunk: SocketChunk) -> None:
         """Move bytes from a connection into the file. They pass through Python only if the file is hashed.
 
-        If the connection fails, set `piece.failure` and return early. Raises `UnavailableError` if the file cannot be
+        If the connection fails, set `chunk.failure` and return early. Raises `UnavailableError` if the file cannot be
         written.
         """
         length = wanted = 0  # the bytes that the last write moved, and the bytes that it was asked to move
-        while piece.sent < piece.length:
+        while chunk.sent < chunk.length:
             # If the last write moved all that it was asked to, more bytes are probably ready, so do not wait for them.
             is_fast = 0 < length == wanted
-            wanted = min(BATCH_BYTES, piece.length - piece.sent)
+            wanted = min(BATCH_BYTES, chunk.length - chunk.sent)
             await self._readers.wait_for_space(wanted)
             try:
                 if not is_fast:
                     enough = min(wanted, worth_waking(self._file.written, self._size - self._file.written))
-                    await readable(piece.socket, enough, piece.silence_s, self._readers.gather_s())
-                length = await finished(self._file.write_from(piece.socket, wanted))
+                    await readable(chunk.socket, enough, chunk.silence_s, self._readers.gather_s())
+                length = await finished(self._file.write_from(chunk.socket, wanted))
             except (WriteError, NoThreadError) as error:
                 raise UnavailableError(f"nothing more can be written: {error}") from None
             except BlockingIOError:
                 length = 0
                 continue
             except OSError as error:
-                piece.failure = str(error)
+                chunk.failure = str(error)
                 return
             if not length:
-                piece.failure = f"it ended {piece.length - piece.sent} bytes early"
+                chunk.failure = f"it ended {chunk.length - chunk.sent} bytes early"
                 return
-            piece.sent += length
+            chunk.sent += length
             self._readers.grown()
