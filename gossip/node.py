@@ -70,10 +70,13 @@ class Node:
     need not send them again. With `Config.epoch_file`, where it keeps state across restarts, it sends only what changed
     since it left. Keys that are added or removed while `__aenter__` runs take effect when it finishes.
 
-    A running node can fail, for example with `DuplicateNameError`. To learn of that, keep a task waiting in `run`,
-    which raises the error. The error also ends the wait of a `wait_` method. Without a task in `run`, it is also
-    logged, and raised by `add`, `add_all`, `remove`, `members`, `member`, `holders` and `ask`. If no method has raised
-    it, leaving the `async with` block normally does.
+    A running node can fail, for example with `DuplicateNameError`. To learn of that, keep a task waiting in `run`. The
+    error reaches the program in these ways:
+
+    - `run` raises it, and so does a `wait_` method that is waiting.
+    - Without a task in `run`, it is logged, and raised by `add`, `add_all`, `remove`, `members`, `member`, `holders`
+      and `ask`.
+    - If no method has raised it, it is raised when the `async with` block ends without an exception of its own.
 
     The optional callbacks are:
 
@@ -123,7 +126,7 @@ class Node:
         self._failure_trace: TracebackType | None = None
         self._failure_raised = False
         self._supervisors = 0
-        """The number of tasks that wait in `run`, or that `run` has already raised the failure in."""
+        """The number of tasks that wait in `run`. A task in which `run` has raised the failure still counts."""
         self._held_back: list[tuple[Change, bytes]] | None = None
         """The additions and removals of keys that are postponed while `__aenter__` sorts the initial keys."""
         self._questions = PendingQuestions(self.counters, self._rng)

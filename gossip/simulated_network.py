@@ -66,19 +66,20 @@ class Change:
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """A node's machine, which outlives the node's process.
+    """A node's machine, which outlives the node's process. The simulation also calls it a *host*.
 
     - `port`: the publish port, which serves as the machine's address. The router port is `port + 1`.
     - `clock_s`: the offset of the machine's clock from simulated time.
     - `counter`: the content of the epoch file.
     - `saved`: the content of the key file, as an epoch counter and keys.
     - `replica`: the running process, or None.
-    - `life`: a number that identifies the process. It changes whenever a process starts or ends.
+    - `life`: a number that identifies the process, unrelated to `Member.life`. It changes whenever a process starts or
+      ends.
     - `listens_to`: the publish port of each neighbour.
     - `stalled_until`: the simulated time until which the process is paused.
     - `awaits`: the tracked changes (`Change`) that have not arrived here yet, by owner, epoch and version.
-    - `turn_s`: the length of one iteration of a busy event loop, which delays all work to the next iteration. It is 0
-      for an idle loop.
+    - `turn_s`: the length of one iteration of a busy event loop. Work that becomes due waits for the next iteration. It
+      is 0 for an idle loop.
     """
 
     name: str

@@ -158,11 +158,12 @@ class Knock(Enum):
 class Transport:
     """The sockets of one node.
 
-    `curve_keys` has a key pair for each cluster secret, the current one first. An empty list turns security off. The
-    node listens with the current pair, and accepts clients that use any pair.
+    `curve_keys` has a key pair for each cluster secret, the current one first. An empty list turns security off. There
+    are several pairs while the secret is rotated:
 
-    While the secret is rotated, another node may know only the pair with which it listens. So as a client, this node
-    uses the server's pair if it has that pair, and otherwise the current one.
+    - As a server, this node listens with the current pair, and accepts clients that use any pair.
+    - As a client, it uses the pair with which the server listens, because the server may know no other. If this node
+      lacks that pair, it uses the current one.
     """
 
     def __init__(self, handler: Handler, curve_keys: Sequence[CurveKeys] = ()) -> None:

@@ -184,8 +184,10 @@ class FullRun:
     def _on_claim(self, publisher: str, claim: Claim) -> None:
         """Record when a dead node is first suspected, and count false suspicions and false DOWN records.
 
-        A record is *false* if its node is running and not cut off from the publisher. Many nodes forward each record.
-        So a suspicion counts only when the suspecting node (`accuser`) publishes it, and DOWN when it first appears.
+        A suspicion or DOWN record is *false* if its node is running and not cut off from the publisher.
+
+        Many nodes forward each of them, and those copies must not be counted. So a suspicion counts only when the
+        suspecting node (`accuser`) publishes it, and a DOWN record only when it first appears.
         """
         if not self._began_at:
             return
@@ -216,15 +218,15 @@ class FullRun:
     def _count_hidden_pairs(self) -> None:
         """Count the pairs of running nodes in which one hides the other.
 
-        `within` counts pairs on the same side of the current or last partition, and `across` the others. The latter are
-        not reported while the partition lasts, because those nodes are right to hide each other.
+        `within` counts pairs on the same side of the current or last partition, and `across` those on different sides.
+        `across` is not reported while the partition lasts, because those nodes are right to hide each other.
         """
         within = across = 0
         for name in self._cluster.running():
-            here = name in self._side
+            is_on_side = name in self._side
             for other, seen in self._cluster.replica(name).membership.gone.items():
                 if seen.visibility is Visibility.HIDDEN and other not in self._dead:
-                    if (other in self._side) == here:
+                    if (other in self._side) == is_on_side:
                         within += 1
                     else:
                         across += 1

@@ -86,8 +86,10 @@ class Cell:
     def displaced(self, after: int, live: int) -> int:
         """Return how many elements a `LiveSet` delta would have to remove or copy, whichever is fewer.
 
-        Such a delta lists the elements that remain among those with sequence numbers up to `after`, and `live` is their
-        number. Applying it either removes the others, or copies the remaining ones into a new cell (see `only`).
+        Such a delta covers the elements with sequence numbers up to `after`, and says that `live` of them remain.
+        Applying it either removes the others, or copies the remaining ones into a new cell (see `only`).
+
+        For example, if the cell has 100 such elements and 90 remain, the result is 10. If 5 remain, it is 5.
         """
         return min(live, bisect_right(self.sequences, after) - live)
 

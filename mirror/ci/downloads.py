@@ -55,9 +55,11 @@ NO_SPACE_S: Final = 60.0
 RETRY_PAUSES_S: Final[tuple[float, ...]] = (2.0, 4.0, 8.0, 16.0)
 """The pauses between the retries of a blob, for clients that cannot fall back to the registry.
 
-Buildah and skopeo retry a registry's 429, but not the agent's 503, so the agent retries for them. The first retry
-follows any `UnavailableError`, so that a single failed request does not fail all the jobs that share it. Further
-retries follow only if the registry's rate limit was hit.
+Buildah and skopeo retry a registry's 429, but not the agent's 503, so the agent retries for them:
+
+- The first retry follows any `UnavailableError`, so that a single failed request does not fail all the jobs that share
+  it.
+- Further retries follow only if the registry's rate limit was hit.
 """
 
 
@@ -137,8 +139,8 @@ class Downloads:
         if not self._no_space.get(request.digest):
             with suppress(NotFoundError):  # the range is far ahead of the download
                 copy = await self._open_copy(request)
-                # `started` names the real source. So the request that started the download counts as a cache miss, even
-                # if the blob is in the store by now.
+                # Take only the bytes from `copy`, and keep the source that `started` names. The request that started
+                # the download then counts as a cache miss, even if the blob is in the store by now.
                 return replace(started, positions=copy.positions, body=copy.body) if started else copy
         return resuming(self._uncached, request, await self._uncached.open(request))
 
@@ -203,7 +205,7 @@ class _PassThrough:
         return await self._registries.resolve(request)
 
     async def open(self, request: Request) -> Content:
-        # The client verifies the bytes. Hashing them here would take 8 MB for each stream.
+        # `hashes=True` says that the client verifies the bytes. Hashing them here would take 8 MB for each stream.
         request = replace(request, hashes=True)
         try:
             return await self._registries.open(request)

@@ -8,8 +8,10 @@ in another directory. Polling costs only a few system calls per file.
 
 If the settings file is invalid, the error is logged, the old settings stay, and each poll tries again.
 
-Only the settings in `RELOADED` take effect on a reload. The others need a restart, and the log says so. The kill switch
-`mirroring` is reloaded too, and a command can also change it (`mirror.admin.api.control`).
+Only the settings in `RELOADED` take effect on a reload. The others need a restart, and the log says so.
+
+The kill switch `mirroring` can be changed both in the file and by a command (`mirror.admin.api.control`). The later
+change wins.
 """
 
 from __future__ import annotations

@@ -1,13 +1,17 @@
 """Decides whether this node should fetch an image so that the cluster has enough copies of it.
 
-A node has a *copy* if it holds all objects of the image. A copy is missing if there are fewer than the wanted number.
-One is also missing if several are wanted, all are in one zone, and a node in another zone could store one. No node acts
-before the shortage has lasted `PATIENCE_S`.
+A node has a *copy* if it holds all objects of the image. There is a *shortage* in two cases:
+
+- The cluster has fewer copies than are wanted.
+- Several copies are wanted and there are enough, but all are in one zone. One copy then counts as missing, if a node in
+  another zone could store it.
+
+No node acts before the shortage has lasted `PATIENCE_S`.
 
 Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first those whose zone
 has the fewest copies, then by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N
-nodes fetch the image. Those nodes may fail, for example with full disks. So after each *round* of `TURN_S` without a
-new copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
+nodes fetch the image. Those nodes may fail, for example with full disks. So after each *round* (a *turn* in the code)
+of `TURN_S` without a new copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
 
 This module deletes no copy. During a partition both sides make copies, which is harmless.
 
@@ -64,12 +68,13 @@ class Copies:
         self._here: set[Digest] = set()
         self._not_before: dict[Digest, float] = {}
         self.needed: set[Digest] = set()
-        """The images on this node that it should keep, as of the last `look`.
+        """The images on this node that it should keep, as of the last `look`. An image is needed in two cases:
 
-        An image is needed if the other nodes have too few copies of it. It is also needed if several copies are wanted
-        and the other copies are all in one zone. A cluster with a single zone therefore keeps surplus copies for as
-        long as the image is in use. That costs disk space, but the holders cannot all give up an image at the same
-        moment.
+        - The other nodes have too few copies of it.
+        - Several copies are wanted, and those of the other nodes are all in one zone.
+
+        In a cluster with a single zone, the second case keeps surplus copies for as long as the image is in use. That
+        costs disk space, but the holders cannot all give up an image at the same moment.
         """
 
     def look(

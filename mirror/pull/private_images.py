@@ -110,7 +110,10 @@ class PrivateImages:
             self._checks[repository] = asyncio.create_task(self._check(anonymous, delay_s, self._hurry))
 
     def _is_open(self, registry: str) -> bool:
-        """Whether a registry is *open*: it is not protected, and the operator has not set `authorize` for it."""
+        """Whether a registry is *open*: it is not protected, and the operator has not set `authorize` for it.
+
+        A registry for which the operator has set `authorize` to any value is therefore neither checked nor reported.
+        """
         policy = self._policy()
         return not policy.is_protected(registry) and not policy.of(registry).authorize_is_set
 

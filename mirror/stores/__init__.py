@@ -67,7 +67,11 @@ StoreEvent = ContentAdded | ContentRemoved | TagSet | TagRemoved
 
 
 class Ingest(Protocol):
-    """An object that is being written to a file. It can be read while it grows, and is then committed or aborted."""
+    """An object that is being written to a file. It can be read while it grows, and is then committed or aborted.
+
+    Bytes that arrive in order are appended with `write`, `write_from` or `take_from`. Bytes that arrive out of order
+    are stored with `put` or `put_from`, and `extend` counts them as `written` once no gap is left before them.
+    """
 
     @property
     def keeps(self) -> bool:

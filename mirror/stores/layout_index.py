@@ -77,8 +77,10 @@ class LayoutIndex:
 
     @cached_property
     def tags(self) -> Mapping[TagName, TagRecord]:
-        """The digest of each entry that has a full image name, and when the agent learned it (0 if another program
-        wrote the entry). Entries without such a name are served only by digest.
+        """The digest of each full image name, and when the agent learned it.
+
+        The time is 0 if another program wrote the entry. Entries without a full name are left out, and are served only
+        by digest.
         """
         found: dict[TagName, TagRecord] = {}
         for entry in self.document["manifests"]:

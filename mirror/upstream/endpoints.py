@@ -127,7 +127,7 @@ _GROUP = re.compile(r"\$(?:\{(\w+)\}|(\$|\w+))")
 class ExistingHosts:
     """What an existing hosts.toml of the runtime configures.
 
-    - `mirrors` are the registry's other mirrors, in order.
+    - `mirrors` are the registry's mirrors other than this agent, in order.
     - `itself` has the settings for the registry, if there are any. An empty `url` means the default address.
     - `replaces_registry` means that the last mirror is asked instead of the registry, with the client's credentials.
     """
@@ -141,8 +141,11 @@ class ExistingHosts:
 class RuntimeTls:
     """What the agent knows about the runtime's TLS settings for a registry.
 
-    - `is_custom` is whether the runtime has, or may have, TLS settings of its own.
-    - `is_shared` is whether the agent is known to use the same settings as the runtime.
+    `Registries.runtime_tls` returns one of three combinations:
+
+    - Only `is_shared`: the runtime uses the default TLS settings, and so does the agent.
+    - Both fields: the runtime has TLS settings of its own, and the agent uses the same ones.
+    - Only `is_custom` (the default): unknown. The runtime may have settings that the agent lacks.
     """
 
     is_custom: bool = True
@@ -300,8 +303,9 @@ class Registries:
     def contexts(self, endpoint: Endpoint) -> tuple[ssl.SSLContext | bool, ...]:
         """Return an endpoint's values for `connecting.Route.tls`. Raises `OSError`.
 
-        There is one context for each client certificate, or a single one if the endpoint has only CA files. If it has
-        neither, the only value is a bool that says whether to verify the server.
+        - With client certificates, there is one context for each certificate.
+        - With only CA files, there is a single context.
+        - With neither, the only value is a bool that says whether to verify the server.
         """
         ca_files, certificates, skip_verify = key = (
             endpoint.ca_files,

@@ -218,7 +218,7 @@ class ParallelBody:
         self._ramp = Ramp(downloads.connections_max, self._progress())
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """The bytes in order. Raises `UnavailableError`."""
+        """Yield the body's chunks in order. These are not the pieces that peers exchange. Raises `UnavailableError`."""
         while self._position < self._stop:
             self._check_open()
             in_stream = self._stream is not None or not self._ranges
@@ -280,8 +280,12 @@ class ParallelBody:
     async def _continues(self, first: _Range, overlap: bytes) -> bool:
         """Whether the first range can replace the stream. If not, all ranges are dropped.
 
-        `overlap` has the stream's bytes from the position at which that range begins. The range must begin with the
-        same bytes.
+        `overlap` has the stream's bytes from the position at which that range begins. The result is False in these
+        cases:
+
+        - Some range has failed.
+        - The first range does not begin within `LATE_S`, or not with the bytes of `overlap`. This counts as a refusal.
+        - The stream has more unread bytes than `BACKLOG_BYTES_MAX`, and more than all ranges have received.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(LATE_S):

@@ -1,8 +1,10 @@
 """Builds the local API's responses about the agent: its status, members, transfers, recent pulls and settings.
 
-Each view is computed on request from the agent's memory. No view contacts another node or reveals a secret. A member's
-`state` is `alive`, `suspect` (unresponsive, or reported as failing), `down` (reported as failed) or `left` (shut down
-cleanly).
+Each response (a *view*) is computed on request from the agent's memory. No view contacts another node or reveals a
+secret.
+
+A member's `state` is `alive`, `suspect` (unresponsive, or reported as failing), `down` (reported as failed) or `left`
+(shut down cleanly).
 """
 
 from __future__ import annotations
@@ -160,8 +162,9 @@ class Views:
 
         The main keys of the result:
 
-        - `images` lists the matching images.
-        - `holders` lists the nodes that have the digest, or the image if exactly one matches.
+        - `images` lists the matching images, each with its number of `holders`.
+        - `digest` is the given digest, or that of the image if exactly one matches. Otherwise it is None.
+        - `holders` lists the nodes that have that digest, except for those in `without_layers`.
         - `without_layers` lists the nodes that have the image's manifest but not its layers.
         - `meant` suggests what the user may have meant, if the cluster knows the repository only at other registries.
 

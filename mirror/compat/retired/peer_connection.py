@@ -1,7 +1,8 @@
 """The connections of the former peer client. `mirror.core.http_client.connection` has replaced them.
 
 A program can still pass such a connection to `PeerClient.keep` or to `PeerResponse`. The functions `keep` and
-`init_response` adapt it to the current HTTP client.
+`init_response` do the work of those two calls, which is why their first parameter is `self`. They give the current HTTP
+client the connection's `adapted` form.
 """
 
 from __future__ import annotations
@@ -154,9 +155,9 @@ class PlainConnection:
 
     async def body(self, length: int) -> AsyncGenerator[Chunk, None]:
         """Yield the whole body as one `SocketChunk`."""
-        piece = SocketChunk(self._socket, length, BODY_SILENCE_S)
-        yield piece
-        self.failure = piece.failure
+        chunk = SocketChunk(self._socket, length, BODY_SILENCE_S)
+        yield chunk
+        self.failure = chunk.failure
 
     def received(self) -> int | None:
         """Return the kernel's count of received bytes."""

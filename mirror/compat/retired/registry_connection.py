@@ -63,7 +63,8 @@ class Connection(asyncio.Protocol):
     def send(self, request: bytes, silence_s: float, *, has_body: bool = True) -> Response:
         """Send a request and return its pending response.
 
-        `silence_s` limits the whole wait for the status line and headers, and by default each pause in the body.
+        `silence_s` limits the whole wait for the status line and headers. It is also the default limit for each
+        `Response.read` of the body.
 
         Pass `has_body=False` if the response has no body, as for HEAD.
         """
@@ -129,7 +130,10 @@ class Connection(asyncio.Protocol):
                 self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the pending response with an error, except that a clean close completes a body without a length."""
+        """End the pending response with an error, and call `lost`.
+
+        A body without a length ends with its connection, so a clean close completes such a response instead.
+        """
         self.is_open = False
         self._break_off(exc)
         self._lost(self)

@@ -6,8 +6,10 @@ once the gap is filled. After `skip`, the start of the file stays empty and must
 
 Every write names its offset, because the readers' file descriptors share one file position with the writer's.
 
-After a failed append, readers can still read the valid bytes, but no more can be added. If only the connection fails,
-the file stays usable.
+An append can fail in two ways:
+
+- The file fails, as on a full disk. No more bytes can be added, but open readers can still read the valid ones.
+- The connection that supplies the bytes fails. The file stays usable.
 """
 
 from __future__ import annotations

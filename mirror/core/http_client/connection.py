@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 READ_BYTES: Final = 16 * 1024
-"""The size of a read outside a body. It is small because body bytes that are read together with the head cannot be
-spliced.
+"""The size of a read outside a body. It is small because body bytes that are read together with the response's headers
+cannot be spliced.
 """
 RECORD_BYTES_MAX: Final = 16 * 1024
 """The most plaintext in one TLS record (RFC 8446 section 5.1)."""
@@ -104,8 +104,9 @@ class Connection:
         return data
 
     def is_quiet(self) -> bool:
-        """Whether an idle connection is still open and has received no bytes. Such bytes would be mistaken for the next
-        response.
+        """Whether an idle connection is still open and has received no bytes.
+
+        Bytes that arrive while it is idle would be mistaken for the next response.
         """
         try:
             return not (self.poll() or self._has_ended)

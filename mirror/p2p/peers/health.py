@@ -4,14 +4,16 @@
 - *Slow*: a recent download from the peer failed or was too slow, or it does not answer as a coordinator. Such a peer is
   still asked, but last.
 - *Down*: a *probe* (a test connection or test download) failed, or took far longer than another peer's. The peer is not
-  asked for content until a probe succeeds. A request that has no other source probes it again early, and accepts a peer
-  that is down only for being slow.
+  asked for content until a probe succeeds.
+
+A peer *trickles* if it responds but sends very few bytes. A request that has no other source probes a down peer again
+early, and accepts one that is down only for trickling.
 
 `mirror.p2p.peers.probes` reports the probes, `mirror.p2p.peers.download` reports on downloads, and
-`mirror.p2p.coordination.claims` reports on coordinators. A peer *trickles* if it responds but sends very few bytes.
+`mirror.p2p.coordination.claims` reports on coordinators.
 
 A low rate alone does not show that a peer is slow: a whole rollout may wait for its registry, or share a slow network.
-So in a rollout the downloader reports its rate to the uploader, which decides (`Health.too_slow`). It calls itself too
+So in a rollout the downloader reports its rate to the uploader, which decides (`Health.too_slow`). The uploader is too
 slow if it has many bytes that it has not sent yet, and recent downloads of either node were much faster. If there is no
 rate to compare with, or the uploader does not answer, the fixed minimum `Timing.floor_bytes_s` applies.
 
@@ -422,9 +424,11 @@ class Health:
     def should_leave(self, download: Download, rate: float, says_slow: bool | None, now: float) -> bool:
         """Record a measured rate. Return whether to end the download, because too many rates in a row were too low.
 
-        Usually the uploader judges the rate: `says_slow` is the result of its `too_slow`. A True does not count while
-        this agent lags. If the uploader was not asked or did not answer, `says_slow` is None, and a rate below
-        `Timing.floor_bytes_s` is too low.
+        `says_slow` is the uploader's judgement of the rate, from its `too_slow`:
+
+        - True: the rate counts as too low, unless this agent lags.
+        - False: the rate is accepted.
+        - None: the uploader was not asked or did not answer. A rate below `Timing.floor_bytes_s` is too low.
         """
         is_slow = rate < self.timing.floor_bytes_s if says_slow is None else says_slow and not self.is_lagging(now)
         download.slow_rates = download.slow_rates + 1 if is_slow else 0

@@ -21,9 +21,12 @@ disk may also have been full, or the user may have cancelled the pull. So the bl
 - `mirror.p2p.peers.audit` hashes the copies of suspect holders, and then clears or blames each.
 
 **Blame.** An origin is *blamed* for a digest if the agent finds a wrong hash, and that origin alone sent the bytes,
-with no relay in between. For `BLAME_S`, a blamed peer does not count as a holder of that digest, and is not asked for
-pieces of it. While it is blamed for `DIGESTS_MAX` digests, that applies to every digest. It may still be asked for a
-stream if a coordinator or a peer names it. A blamed registry is still asked, but its configured mirrors are skipped.
+with no relay in between. The blame lasts `BLAME_S`:
+
+- A blamed peer does not count as a holder of that digest, and is not asked for pieces of it. It may still be asked for
+  a stream if a coordinator or another peer names it.
+- A blamed registry is still asked, but its configured mirrors are skipped.
+- An origin that is blamed for `DIGESTS_MAX` digests at once is treated as blamed for every digest.
 
 **Relays.** A relay names its origins when its response starts, but may switch to another source later. So before the
 runtime's retry is served, the relays are asked for their origins again, and those become suspects too.
@@ -59,10 +62,10 @@ SUSPECT_S: Final = 600.0
 BLAME_S: Final = 300.0
 """How long a source stays blamed for a digest after it served wrong bytes for it."""
 LISTS_MAX: Final = 64
-"""The maximum number of `Lists` that are kept for one delivery.
+"""The maximum number of `Lists` that are kept for one delivery. Beyond it, the two oldest are merged into a copy.
 
-A response's `Lists` are shared with its transfer, not copied, so that names which the transfer adds later are seen here
-too. Beyond this limit, the two oldest are merged into a copy, which does not see later additions.
+A response's `Lists` are otherwise not copied. They are shared with its transfer, so that names which the transfer adds
+later are seen here too. The merged copy misses such names.
 """
 DIGESTS_MAX: Final = 3
 """The number of digests with wrong bytes at which a member no longer counts as a holder of any digest.

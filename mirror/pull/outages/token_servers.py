@@ -69,12 +69,17 @@ to fail, as it would without the mirror.
 class _Logins:
     """What is known about the logins at one registry. All fields are times of the event loop, and infinite until set.
 
-    - `challenged_at`: the oldest challenge that no credentials have followed, or inf if there is none. Setting it to
-      -inf makes the token server suspect at once.
     - `worked_at`: the latest successful test, or request with credentials.
     - `failed_at`: the start of the latest failed test.
     - `test_at`: when the next routine test is due. Up to `TESTS_BURST` tests may run ahead of it.
     - `advised_at`: when the log last suggested `refused = "keep"`.
+
+    `challenged_at` decides whether the token server is suspect:
+
+    - inf: no challenge is waiting for credentials, and the server is not suspect.
+    - A time: that of the oldest challenge that no credentials have followed. The server is suspect `TAG_MOMENT_S`
+      later.
+    - -inf: a test has failed, and the server is suspect now.
     """
 
     challenged_at: float = inf
@@ -149,7 +154,8 @@ class TokenServers:
             if kept and is_known and logins.withholds_basic(is_fresh=is_fresh):
                 return self._apply_rule(request, as_unanswered(str(refusal), kept=kept))
         elif (is_known or logins.is_suspect) and self._is_due(registry, challenge, kept=kept):
-            # Wait for the test if its result could help this pull, unless it would only repeat a recent failure.
+            # Wait for the test if its result could help this pull. But if the agent's last test failed, wait only for a
+            # suspect server.
             if is_known and (logins.is_suspect or not self._fails_agent(registry)):
                 unanswered = await self._test(repository, challenge, kept=kept)
             else:  # test in the background, so that the pull does not wait
@@ -187,10 +193,10 @@ class TokenServers:
             raise
 
     def _is_due(self, registry: str, challenge: Challenge, *, kept: bool) -> bool:
-        """Whether the token server should be tested now. A result of True for a routine test uses up one of those
-        tests.
+        """Whether the token server should be tested now.
 
-        A test that is already running costs nothing, because the caller shares it.
+        - True if it is suspect, or if the same test is already running, which the caller then shares.
+        - Otherwise True only if a routine test is allowed. This call then uses up that test.
         """
         logins, now = self._logins_of(registry), loop_time()
         if logins.is_suspect or self._tests.find(_key(registry, challenge, kept=kept)):

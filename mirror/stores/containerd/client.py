@@ -223,8 +223,11 @@ class Containerd:
     ) -> None:
         """Write an object into a namespace under a lease. `read(offset)` must yield its bytes from that offset on.
 
-        The call returns without writing if the object exists, or if another client is writing it. It also does so if
-        containerd is down from the start, because that has the same gRPC status as a competing write.
+        A normal return does not show that the object is there. The call returns without writing in three cases:
+
+        - The object exists.
+        - Another client is writing it.
+        - containerd is down from the start, which has the same gRPC status as a competing write.
 
         If the write is cancelled, containerd keeps the bytes so far for as long as the lease exists. The next writer
         with the same `new.ref` continues from there.
@@ -255,8 +258,8 @@ class Containerd:
                             async for chunk in chunks:
                                 answer = await send(WRITE, offset=answer.offset, data=chunk)
                 except UnavailableError:
-                    # A small blob may have broken off because it failed the agent's verification. Discard the bytes
-                    # so far, so that the next writer does not continue from wrong ones.
+                    # A small blob may have broken off because it failed the agent's verification. Discard the bytes so
+                    # far with a write at offset 0, so that the next writer does not continue from wrong ones.
                     if answer.offset < VERIFY_FIRST_BYTES_MAX:
                         await send(WRITE, offset=0)
                     raise
