@@ -37,9 +37,10 @@ no running node is hidden. If a node is hidden again within this time, the parti
 class DeathOutcome:
     """The detection times for the nodes of one `Death`.
 
-    - `victims` names the failed nodes, and `seen` has those that some running node does not hide yet.
+    - `victims` names the failed nodes. `seen` has those that are still visible to some running node.
     - `suspected_at` is when a node first suspected a victim, and `hidden_first_at` when a node first hid one.
-    - `hidden_everywhere_at` is when a victim last left `seen`. It is final only once `seen` is empty.
+    - `hidden_everywhere_at` is the latest time at which a victim became hidden on all running nodes. Once `seen` is
+      empty, it holds for all victims.
 
     A time is `inf` until its event has happened.
     """
@@ -119,8 +120,8 @@ class Record:
     def hidden(self, within: int, pairs: int) -> None:
         """Record how many pairs of running nodes there are now in which one node hides the other.
 
-        `pairs` counts the pairs whose nodes can reach each other. `within` counts only the pairs on the same side of
-        the current or last partition.
+        - `pairs` counts the pairs whose nodes can reach each other. A partition that has ended is healed while it is 0.
+        - `within` counts only the pairs on the same side of the current or last partition.
         """
         self._hidden_pairs = max(self._hidden_pairs, pairs)
         # Only the latest partition, if there is one, is still being watched.

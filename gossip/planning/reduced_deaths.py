@@ -160,13 +160,14 @@ class Deaths:
     def _expiry(self, suspicion: _Suspicion) -> float:
         """Return when a suspicion times out.
 
-        As in Lifeguard, the wait shrinks with the logarithm of the confirmations. The shorter wait counts from the
-        first confirmation, but ends no later than the longest wait would have.
+        Without a confirmation, that is `suspicion_max_s` after the suspicion started. As in Lifeguard, the wait shrinks
+        towards `suspicion_min_s` with the logarithm of the number of confirmations. The shortened wait counts from the
+        first confirmation, and applies only if it ends earlier.
         """
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
-        confirmed = min(suspicion.accusers - 1, CONFIRMATIONS)
-        wait_s = most - (most - least) * math.log(confirmed + 1) / math.log(CONFIRMATIONS + 1)
-        return min((suspicion.confirmed if confirmed else suspicion.started) + wait_s, suspicion.started + most)
+        confirmations = min(suspicion.accusers - 1, CONFIRMATIONS)
+        wait_s = most - (most - least) * math.log(confirmations + 1) / math.log(CONFIRMATIONS + 1)
+        return min((suspicion.confirmed if confirmations else suspicion.started) + wait_s, suspicion.started + most)
 
     def _expire(self, node: int, victim: _Victim, expires: float) -> None:
         suspicion = victim.suspicions[node]
@@ -179,6 +180,7 @@ class Deaths:
         self._flood.claim(node, victim.down_bit)
 
     def _declare_down(self, node: int, victim: _Victim, suspicion: _Suspicion, *, certain_at: float) -> None:
+        """Mark the member as DOWN at `node`, which hides it no earlier than `certain_at`."""
         suspicion.down = True
         # A node that declares DOWN itself hides the member at once. Others do so at their next periodic check.
         wait_s = self._dice.uniform(0, REVISE_S) if certain_at > self._flood.now else 0.0

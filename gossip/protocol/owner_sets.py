@@ -5,16 +5,17 @@ reveals a gap, which is pulled (`gossip.protocol.gaps`).
 
 A head carries a version but no keys. It matters in three cases:
 
-- If the owner restarted with the same keys, the head is enough to *rebase* the local copy, which means to move it to
+- The owner restarted with the same keys. The head is then enough to *rebase* the local copy, which means to move it to
   the new epoch.
-- Any other head that is ahead of the local copy reveals a gap. The exception is version 0, which means that the set is
-  empty, so there is nothing to pull.
-- If the owner sends a head with the version of the local copy but another audit hash, the copy is dropped and pulled
-  again.
+- The head is ahead of the local copy in any other way. That reveals a gap, unless the head has version 0: the set is
+  then empty, so there is nothing to pull.
+- The head comes from the owner itself, and has the version of the local copy but another audit hash. The copy is then
+  dropped and pulled again.
 
-A set is never accepted for an epoch above that of its owner's record. The reason is that an owner that has lost its
-stored epoch continues above the epoch in its record, as the other members have it. Suppose that they had its record at
-epoch 3 but its set at epoch 5. The owner would then choose epoch 4, and its new set would be ignored as stale.
+A set is never accepted for an epoch above the one in its owner's member record. That protects an owner that has lost
+its stored epoch, because such an owner learns its record from the other members and continues above that epoch. Suppose
+that they had its record at epoch 3 but its set at epoch 5. The owner would choose epoch 4, and they would ignore its
+new set as stale.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class OwnerSets:
         self._hash = state.hash
         self._counters = state.counters
         self._rebases: dict[str, _Rebase] = {}
-        """The running checks of whether an owner's new epoch starts with the keys that this replica already has."""
+        """The running rebases, by owner. Each first checks that the new epoch starts with the local copy's keys."""
 
     def consider(self, head: Head, source: str, now: float) -> None:
         """Handle a head from `source`: rebase the set to a new epoch, check its audit hash, or pull what is missing."""

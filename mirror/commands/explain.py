@@ -1,8 +1,8 @@
 """`skvaller explain IMAGE`: show which nodes have each object of an image, and where this node would get it.
 
 This module formats the agent's JSON response (`mirror.admin.api.explain.Explanation`). In it, a `part` is one object of
-the image, and `last` is the last request for an object or for the image's name (`mirror.core.observability.journal`).
-These fields of a request need an explanation:
+the image, and a `last` describes a request: the most recent one for that object, or for the image's name
+(`mirror.core.observability.journal`). These fields of a request need an explanation:
 
 - `at` is the Unix time at which it began.
 - `seconds` is the time until the first byte, and `duration_s` the time until the last.
@@ -127,7 +127,8 @@ def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     objects = [(f"{part['role']} {part['digest']}", part["last"]) for part in answer["parts"] if part["last"]]
     fetched = [(name, last) for name, last in objects if last["method"] == "GET"]
     pull: list[tuple[str, dict[str, Any]]] = []
-    # Go back in time from the newest download, as long as the pause before the collected ones is short enough.
+    # Start with the download that ended last, and go back in time. An earlier download belongs to the same pull if it
+    # ended at most `PULL_GAP_S_MAX` before the first one in `pull` began.
     for name, last in sorted(fetched, key=lambda each: -_end(each[1])):
         if not pull or min(each["at"] for _, each in pull) - _end(last) <= PULL_GAP_S_MAX:
             pull.append((name, last))

@@ -7,12 +7,14 @@ not count as a shortage here.
 A control group has a *quota*, which is the most cores that it may use, and a *weight*, which decides its share of a
 busy machine. In Kubernetes, they come from the pod's CPU limit and CPU request.
 
-There are two states. The agent is *limited* if its control group would slow a download. It is *short* of CPU while that
-really happens, for `POLLS_MIN` polls in a row. Either the quota or the weight can be the cause:
+There are two states. The agent is *limited* if its control group would slow a download, and *short* of CPU while that
+really happens. Either the quota or the weight can be the cause:
 
-- A quota below `CORES_MIN` makes the agent limited. The agent is short if it also uses most of that quota.
-- A weight below the default makes the agent limited if it has recently waited for a core much longer than it ran. The
-  agent is short if it also waits for much of the time, and gets less than `CORES_MIN`.
+- The quota. The agent is limited if its quota is below `CORES_MIN`. It is short if it also uses most of that quota.
+- The weight. The agent is limited if its weight is below the default, and it has recently waited for a core much longer
+  than it ran. It is short if it also spent much of the last interval waiting, and got less than `CORES_MIN`.
+
+A shortage counts only once `POLLS_MIN` polls in a row have found it.
 """
 
 from __future__ import annotations
@@ -116,10 +118,10 @@ class CpuWatch:
         cores = (after.process_s - before.process_s) / seconds
         self._ran_s = DECAY * self._ran_s + after.ran_s - before.ran_s
         self._waited_s = DECAY * self._waited_s + waited_s
-        has_quota = limits.quota < CORES_MIN
+        has_low_quota = limits.quota < CORES_MIN
         is_outweighed = limits.has_low_weight and self._waited_s >= max(WAIT_FACTOR * self._ran_s, WAITED_S_MIN)
-        self.is_limited = has_quota or is_outweighed
-        is_throttled = has_quota and cores >= QUOTA_USED_MIN * limits.quota
+        self.is_limited = has_low_quota or is_outweighed
+        is_throttled = has_low_quota and cores >= QUOTA_USED_MIN * limits.quota
         is_waiting = is_outweighed and waited_s >= WAITING_SHARE_MIN * seconds and cores < CORES_MIN
         self._short_polls = self._short_polls + 1 if is_throttled or is_waiting else 0
         if not self.is_short:

@@ -264,7 +264,10 @@ class ByteRange:
         return range(self.first, size if self.last is None else min(self.last + 1, size))
 
     def closed(self, size: int | None) -> ByteRange:
-        """Return the range with an explicit last position for an object of `size` bytes, which some servers require."""
+        """Turn `first-` into `first-last` for an object of `size` bytes, because some servers require a last position.
+
+        Other forms of range are returned unchanged. So is this one if `size` is None or `first` is beyond the end.
+        """
         if size is None or self.last is not None or self.suffix is not None or self.first >= size:
             return self
         return ByteRange(self.first, size - 1)

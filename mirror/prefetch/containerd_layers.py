@@ -112,10 +112,10 @@ async def put_layers(
     container image, and for a blob that has no size or does not use `HASH`.
     """
     # The lowest layers may be unpacked already. They are skipped, because containerd's own pull would not fetch them
-    # either. Each snapshotter has its own count of such layers, and `choose_count` picks one:
+    # either. Snapshotters can differ in how many layers they have unpacked, so `choose_count` decides how many to skip:
     #
-    # - If the caller names the snapshotters, all of them need the image, so the lowest count applies.
-    # - Otherwise it is unknown which one will be used, and the highest count applies.
+    # - If the caller names the snapshotters, all of them need the image. Skip only the layers that all of them have.
+    # - Otherwise it is unknown which one will be used. Skip the layers that any of them has.
     choose_count = max if snapshotters is None else min
     snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
     if not snapshotters or not EAGER_SNAPSHOTTERS.issuperset(snapshotters):
@@ -142,8 +142,9 @@ async def put_layers(
     try:
         if unpacking is None:
             await asyncio.gather(*downloads.values())
-        else:  # the configuration comes last: only an object that containerd lacks can be locked
-            # A write that reads from `_never` is the lock on the configuration.
+        else:
+            # `unpacking` can lock the configuration with a write that reads from `_never`. That works only while
+            # containerd lacks the configuration, so its real bytes are written last.
             await unpacking.run(layers, downloads, partial(put_config, _never))
             await writer.put_all(config.role, config.digest, config.size, partial(_from, image.config))
     finally:
@@ -176,7 +177,8 @@ class _Writer:
         self._control = control
         self._put_blob = self.put_all if awaits_others else self.put
         self._reading = asyncio.Lock()
-        self._open = asyncio.Semaphore(2)  # the next blob downloads while containerd flushes the previous one
+        # Two writes may be open, but only one reads: the next blob downloads while containerd commits the previous one.
+        self._open = asyncio.Semaphore(2)
 
     async def download(self, role: str, blob: Described) -> None:
         """Fetch a blob from the agent. Blobs are read one at a time, in the order of the calls."""

@@ -192,9 +192,12 @@ class PodPulls:
         """Whether a response belongs to a pod's pull.
 
         The module's docstring has the usual rules. The hard case is a repository that the runtime is pulling for the
-        worker. That pull requests the job's name once by HEAD, and once by GET if the name is a digest. It also
-        downloads blobs and further manifests. So two things reveal a pod: a HEAD for another name, and a second request
-        for the job's name with the same method.
+        worker. The worker's pull requests the job's name once by HEAD, and once by GET if the name is a digest. It also
+        downloads blobs and further manifests. So in that repository:
+
+        - A request for a blob, or a GET for another manifest, is the worker's.
+        - A HEAD for another manifest is a pod's.
+        - A request for the job's name is the worker's until one with that method has succeeded. Later ones are a pod's.
         """
         request = answer.request
         if request is None or request.user_agent == OWN_CLIENT:

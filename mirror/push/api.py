@@ -137,7 +137,9 @@ class PushApi:
         self._receiving = 0
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
-        """Return middleware that answers pushes and leaves all other requests to `app`.
+        """Return middleware that answers pushes, removals, `/v2/` and `TOKEN_PATH`, and leaves the rest to `app`.
+
+        It also inspects each HEAD before `app` gets it, and may refuse it (`_check_before_push`).
 
         Install it behind the check that accepts only loopback clients.
         """
@@ -269,12 +271,17 @@ class PushApi:
     # Blobs.
 
     async def _begin(self, http: Request, repository: Repository) -> Response:
-        """Start an upload, unless the client asks to mount a blob that the cluster has."""
+        """Handle the POST that starts an upload. Usually the bytes follow in later requests, with two exceptions:
+
+        - The query's `mount` names a blob that the cluster has. Nothing needs to be uploaded.
+        - The query has a `digest`. This request then carries the whole blob, and also ends the upload.
+        """
         query = http.query_params
         await self._names.admit()
         if "mount" in query and await self._names.keep_blob(repository, mounted := Digest.parse(query["mount"])):
             return _created(repository, "blobs", mounted)
-        if re.fullmatch("[0-9]{1,18}", query.get("size", "")):  # from `skvaller load`, to be refused before it sends
+        # `skvaller load` announces the size, so that a blob that does not fit is refused before it is sent.
+        if re.fullmatch("[0-9]{1,18}", query.get("size", "")):
             await self._directory.blobs.require(int(query["size"]))
         if len(self._sessions) >= UPLOADS_MAX:
             raise PushError(503, "UNAVAILABLE", f"this node has {UPLOADS_MAX} unfinished uploads; try again later")
@@ -373,7 +380,8 @@ class PushApi:
             data += chunk
             if len(data) > MANIFEST_BYTES_MAX:
                 raise PushError(413, "MANIFEST_INVALID", f"a manifest may have at most {MANIFEST_BYTES_MAX} bytes")
-        query = http.query_params  # from `skvaller load`, to keep a vendor's digest and another load's platforms
+        # `skvaller load` sends these parameters, which are not in the specification. `Names.push` explains them.
+        query = http.query_params
         record, holders = await self._names.push(
             name,
             bytes(data),

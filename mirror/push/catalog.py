@@ -149,8 +149,8 @@ class State(Enum):
     DECLINES = "declines"
     """The member could not take a copy, for the given reason."""
     KNOWS = "knows"
-    """The member remembers a record that no running node holds. The report names no member, so all nodes
-    share one key.
+    """Some member remembers a record that no running node holds. The report names no member, so all nodes that make
+    it share one key.
     """
     EXPIRES = "expires"
     """The member votes to remove the image, because no name or container needs it any more
@@ -161,7 +161,7 @@ class State(Enum):
     MOVES = "moves"
     """The member holds the image, and requests that another node hold it instead."""
     RETAINS = "retains"
-    """The member still has all blobs of this replaced image. This report and the four kinds below name no member."""
+    """A member still has all blobs of this replaced image. Reports of this and the following kinds name no member."""
     PLATFORMS = "platforms"
     """The reason lists the image's platforms, separated by commas."""
     SHARED = "shared"
@@ -424,8 +424,10 @@ class Catalog:
         self._marks = {key: record for key, record in self._marks.items() if key[1:] in images}
         tombstones = [each for each in self.winners.values() if each.digest is None]
         dates = sorted((each.pushed_at for each in tombstones), reverse=True)
-        # Tombstones from before the horizon are forgotten. The horizon is normally `TOMBSTONE_S` ago. With too many
-        # tombstones, it is the date of the `TOMBSTONES_MAX`-th newest one. The slice has that date, or is empty.
+        # Tombstones from before the horizon are forgotten. The horizon is the later of two times:
+        #
+        # - `TOMBSTONE_S` ago.
+        # - The date of the `TOMBSTONES_MAX`-th newest tombstone. If there are fewer, the slice below is empty.
         previous_horizon, self._horizon = (
             self._horizon,
             max([now - TOMBSTONE_S, *dates[TOMBSTONES_MAX - 1 : TOMBSTONES_MAX]]),

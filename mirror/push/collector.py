@@ -79,8 +79,8 @@ class Collector:
                 self._changed.set()  # wakes `_watch_untagged`, because a container may have started
                 expired = (each for each in placement.catalog.winners.values() if _has_expired(each, now))
                 used = {each: self._expiry.may_be_used(each, self._directory.manifests(each)) for each in expired}
-                # `used` maps each expired image to whether it may be in use. Search again only if the records or `used`
-                # have changed, or once per `sweep_s`.
+                # `used` maps each expired image to whether it may be in use. `searched` has the inputs of the last
+                # search, which is repeated only if the records or `used` have changed, or once per `sweep_s`.
                 if searched != (searched := (placement.catalog.revision, used, monotonic() // self._timing.sweep_s)):
                     await self._find_removable(placement, used)
                 await self._vote()
@@ -215,12 +215,12 @@ class Collector:
 
         subjects = [each for each in images if not subject_of(each.record)]
         referrers = [each for each in images if subject_of(each.record)]
-        # A subject must be removed before its referrers. So when the referrers are judged, an expired subject still
-        # counts as present. No referrer is removed until this node has read the root manifest of each current image,
-        # because an unread one may be an index that lists the referrer's subject.
+        # Referrers and subjects are judged separately, and all referrers stay unless this node knows the root manifest
+        # of each current image. An unread one may be an index that lists a referrer's subject.
         stay = {each.record for each in referrers}
         current = (each.record for each in subjects if catalog.find(each.record.name) == each.record)
         if all(each.digest and self._repositories.knows(each.digest) for each in current):
+            # Expiry is not applied to the subjects here. So an expired subject keeps its referrers until it is removed.
             stay &= staying([*subjects, *map(with_expiry, referrers)])
         return stay | staying(map(with_expiry, subjects))
 

@@ -274,12 +274,13 @@ class OciLayout:
         return reference
 
     def _add_found(self, found: list[FoundBlob], removed: list[Digest]) -> Iterator[None]:
-        """Add the blobs that were found on disk to the state. Yields after every `STEP_BLOBS` blobs, to allow a pause.
+        """Add the blobs that were found on disk, oldest first in `found`, to the state. Yields regularly for a pause.
 
-        The digests of blobs that do not fit are appended to `removed`. Those are the least recently used blobs, and any
-        single blob that is larger than the store's limit.
+        The digests of blobs that do not fit are appended to `removed`:
+
+        - A blob that alone exceeds the store's limit. It does not affect the others.
+        - The newest blob for which no room is left, and all older ones.
         """
-        # Go from the newest blob to the oldest. Once one no longer fits, all older ones are removed too.
         full = False
         for number, blob in enumerate(reversed(found), 1):
             if number % STEP_BLOBS == 0:
@@ -301,7 +302,10 @@ class OciLayout:
         _log.warning("%s has %d bytes, more than the store's limit of %d", digest, size, self._bytes_max)
 
     def _admit(self, digest: Digest, size: int) -> list[Digest]:
-        """Add a blob as the most recently used. Returns the digests whose files must now be deleted."""
+        """Add a blob as the most recently used, and return the digests whose files must now be deleted.
+
+        Those are the blobs that were evicted to make room, or the new blob itself if it exceeds the store's limit.
+        """
         if size > self._bytes_max:
             self._warn_too_large(digest, size)
             return [digest]

@@ -101,10 +101,10 @@ class CacheLogins:
     def refused(self, registry: str, endpoint: Endpoint, *, is_final: bool) -> bool:
         """Record a cache's 401 or 403. Return whether that cache has ever served a request.
 
-        Usually the runtime may still retry with a login of its own. So the cache counts as refusing only after
-        `LOGIN_S`, and only if it has not served by then.
+        `is_final` is true if the runtime will not retry with a login of its own. The cache counts as refusing:
 
-        `is_final` is true if the runtime will not retry. A cache that has never served then counts as refusing at once.
+        - at once, if `is_final` is true and the cache has never served;
+        - otherwise after `LOGIN_S`, unless it serves a request before then.
         """
         host = read_host(endpoint.url)
         cache = self._caches.setdefault(host, _Cache())
@@ -138,19 +138,20 @@ class CacheLogins:
         if response.status != 401 or response.other_origin:
             return response
         try:
-            login = await self._log_in(repository, endpoint, Challenge.find(response.headers.items()))
+            header = await self._log_in(repository, endpoint, Challenge.find(response.headers.items()))
         except BaseException:
             response.close()
             raise
-        if login is None:
+        if header is None:
             self._headers.pop(key, None)
             return response
         response.close()
-        response = await send(login)
+        response = await send(header)
+        # Remember a header that was accepted, and pause a refused password. A refused token changes nothing.
         if response.status != 401 or response.other_origin:
-            _put(self._headers, key, login)
-        elif login.startswith("Basic "):
-            self._pause(endpoint, login, "it answered 401")
+            _put(self._headers, key, header)
+        elif header.startswith("Basic "):
+            self._pause(endpoint, header, "it answered 401")
         return response
 
     async def _log_in(self, repository: Repository, endpoint: Endpoint, challenge: Challenge | None) -> str | None:

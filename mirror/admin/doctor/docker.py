@@ -50,8 +50,8 @@ class DockerFacts:
     """The facts about Docker.
 
     - `machine` describes the runtimes, and is None if Docker's settings cannot be read.
-    - `asked` says whether the test pull reached the agent. If it is None, the pull could not be tried, and `error` says
-      why.
+    - `asked` says whether the test pull reached the agent, and is None if the pull could not be tried.
+    - `error` says why `machine` or `asked` is None.
     - `outdated` has the hosts.toml files that need another `skvaller configure --runtime docker`, or that this command
       cannot handle.
     """
@@ -84,8 +84,8 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
         return DockerFacts(machine, error=f"Docker does not answer at {SOCKET}.") if machine.docker_installed else None
     if agent is None:
         return DockerFacts(machine, error="no agent is running")
-    every_registry = machine.docker.reads_hosts_toml and not machine.docker_config.insecure_networks
-    name = f"{PROBE_REGISTRY}/probe/" if every_registry else f"{DOCKER_HUB}/library/skvaller-doctor-"
+    mirrors_every_registry = machine.docker.reads_hosts_toml and not machine.docker_config.insecure_networks
+    name = f"{PROBE_REGISTRY}/probe/" if mirrors_every_registry else f"{DOCKER_HUB}/library/skvaller-doctor-"
     try:
         ports, referrers = list(agent["registry_ports"].values()), await asyncio.to_thread(machine.knows_referrers)
         with rehearsal():
@@ -104,9 +104,8 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
 def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
     """Whether a change that `skvaller configure` would make means that the hosts.toml file is out of date.
 
-    Most changes do. The exception is a plain edit of an existing file (`CHANGED`, without a `detail`). The operator may
-    have run the command with other flags, such as `--mode`, so the lines may differ for a good reason. Such an edit
-    counts only in two cases:
+    Most changes do. But if the command would merely edit an existing file (`CHANGED`, without a `detail`), the operator
+    may have run it with other flags, such as `--mode`. So such an edit counts only in two cases:
 
     - The file does not list the agent as a mirror.
     - The mirror's capability "referrers" is wrong. It should be present exactly if `referrers` is true.

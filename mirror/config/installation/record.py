@@ -58,10 +58,12 @@ class Record:
             self._save()
 
     def write(self, path: Path, text: str | bytes, mode: int = MODE, *, over_changes: bool = False) -> Change:
-        """Write a file and record it. A file that already has this text is neither written nor recorded.
+        """Write a file and record it. If the file exists, the result depends on what it has:
 
-        If someone else created or edited the file, and its text differs, the result is a failure. With `over_changes`,
-        such a file is replaced but not recorded, so that `skvaller uninstall` keeps it.
+        - The same text: it is neither written nor recorded.
+        - A recorded version: it is replaced, and the new version is recorded too.
+        - Text from someone else: the result is a failure. With `over_changes`, the file is replaced but not recorded,
+          so that `skvaller uninstall` keeps it.
 
         A new file gets `mode`. An existing file keeps its owner, loses the permissions that `mode` lacks, and gains
         none.

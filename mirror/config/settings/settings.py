@@ -613,6 +613,8 @@ def load(
 
     If `content` is passed, it is used instead of reading `file`, so that a file can be checked before it is written.
     """
+    # `tables` has the rules for each registry. `texts` maps every other setting to its unparsed value and to where that
+    # was given, for error messages. The file fills both, and then the environment and the flags override them.
     tables, texts = _read_file(file, content) if file is not None else ({}, {})
     known = {setting.name: setting for setting in fields(Settings)}
     for name, setting in known.items():

@@ -175,8 +175,12 @@ def refuse_encoded(response: Head, length: int | None = None, size: int | None =
 
     `length` is the object's size according to the response, and `size` its size according to the manifest.
 
-    Some servers report an encoding for a compressed layer although they send it unchanged. So such a body is accepted
-    in two cases: the two sizes are equal, or the object is small enough to be verified before it is sent.
+    Some servers report an encoding for a compressed layer although they send it unchanged. So a body with an encoding
+    is accepted in two cases:
+
+    - `length` is known and equals `size`.
+    - The object is small enough to be verified before it is sent. Its size is `length`, or else `size`. If both are
+      unknown, it counts as large.
     """
     encoding = read_encoding(response)
     if encoding and (length is None or length != size) and (length or size or inf) > VERIFY_FIRST_BYTES_MAX:

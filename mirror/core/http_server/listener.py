@@ -69,6 +69,8 @@ class HttpServer:
         self.port = port
         self.socket: socket.socket | None = None
         self._zero_copy = ZeroCopy(observer)
+        # Choose the factory that makes each connection's protocol: zero-copy if this uvicorn supports it, and otherwise
+        # one that copies. `Backlog` wraps that factory, so that waiting connections are accepted in batches.
         protocol: Any = self._zero_copy.protocol  # uvicorn declares a class here, but any callable works
         if MISMATCH:
             log.error("bytes are copied, which takes several times the CPU: this uvicorn has no %s", MISMATCH)

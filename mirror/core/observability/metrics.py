@@ -55,7 +55,10 @@ disable_created_metrics()  # type: ignore[no-untyped-call]
 
 
 class Metrics:
-    """All metrics of one agent. `zone` is this node's zone, and `render` returns the text that Prometheus scrapes."""
+    """All metrics of one agent. `zone` is this node's zone, and `render` returns the text that Prometheus scrapes.
+
+    The attribute `registry` is Prometheus' collector registry. Elsewhere, *registry* means an image registry.
+    """
 
     def __init__(self, zone: str = "", version: str = "") -> None:  # noqa: PLR0915 (one line for each metric)
         self.registry = CollectorRegistry()
@@ -244,7 +247,8 @@ class Metrics:
     def totals(self) -> Totals:
         """The agent's totals since it started.
 
-        What was served twice because it was prefetched (`repeats`) is subtracted, so that each image counts once.
+        A prefetched image is served twice: to the prefetcher, and later to the runtime. The second time (`repeats`) is
+        subtracted from `served_bytes` and `pulls`, so that each image counts once.
         """
         served, pulls = sum(self.client_bytes().values()), self.client_pulls()
         failed = [
@@ -347,7 +351,7 @@ class ListenerObserver:
         elif step.what in HERD:
             metrics.herd.labels(step.what.value).inc()
         else:
-            metrics.resumes.labels(step.source).inc()
+            metrics.resumes.labels(step.source).inc()  # the remaining kind is `StepKind.RESUMED`
 
     def answered(self, answer: ResponseRecord) -> None:
         """Count a response when its status line is sent."""

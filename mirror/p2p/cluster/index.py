@@ -40,10 +40,10 @@ STEP_EVENTS: Final = 256
 """The number of store changes that are handled before other tasks may run. They take a few milliseconds."""
 
 ROSTER_S: Final = 0.0001
-"""The time for which `Cluster.roster` is cached, for each member: 0.1 s for 1,000 members.
+"""How long `Cluster.roster` is cached, in seconds per member. With 1,000 members, that is 0.1 s.
 
-The cache saves CPU, because building the roster takes 2 µs per member. But leaders do not renew at a new coordinator
-until their cache expires. So the time should be short: a coordinator that has just started waits only
+The cache saves CPU, because building the roster takes 2 µs per member. But it has to be short: a leader renews its
+lease at a new coordinator only once its cached roster has expired, and that coordinator waits only
 `mirror.p2p.coordination.leases.GRACE_S` to hear from existing leaders.
 """
 
@@ -123,7 +123,7 @@ class Cluster:
     ) -> None:
         """Keep this node's keys in the index in step with its store, until cancelled.
 
-        - `listeners` are called with each event of the store, because a store can have only one watcher.
+        - `listeners` are callbacks, not ports. They get each event of the store, which can have only one watcher.
         - `after`, if given, is an event to wait for before starting.
         - `notebook`, if given, is where facts about tags are saved (`mirror.p2p.cluster.tag_notes`).
         """
@@ -140,6 +140,7 @@ class Cluster:
                         for listener in listeners:
                             listener(event)
                 await self._publish()
+                # The first batch is the store's whole content. With notes, their task sets `listed` instead.
                 if notes is None:
                     self.listed.set()
                 elif notes_task is None:

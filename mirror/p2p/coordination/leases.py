@@ -250,11 +250,12 @@ class _Lease:
         So that not all members ask the leader, a member is usually *referred* to an earlier follower. If `referrals`
         names none, the member follows the leader itself.
 
-        Returns None without `claim.crowd`, or if the member has lost the leader or found that it lacks the bytes. If
-        the leader is not getting bytes that the member lacks, it also returns None:
+        The result is None in these cases:
 
-        - for a member that would follow the leader itself;
-        - for any member that has waited for `PATIENCE_S`, so that it can escape.
+        - The zone is not large (`claim.crowd`).
+        - The member has lost the leader, or found that it lacks the bytes.
+        - There is no `progress`, and the member has waited for `PATIENCE_S`. It may then be allowed to escape.
+        - There is no `progress`, and `referrals` names no follower.
         """
         is_moving = self.done_at is not None or now - self.progressed_at <= DOUBTED_S + allowance_s
         # `progress` says that the leader has finished, or is receiving bytes that this member lacks.
@@ -380,12 +381,14 @@ class _Object:
         self.referrals.leads(member)
 
     def still_leads(self, lease: _Lease, claim: Claim, now: float) -> Lead | Wait:
-        """Answer a leader that claims again. It usually keeps its lease.
+        """Answer a leader that claims again.
 
-        If the lease has just ended for lack of bytes, the leader has to wait, so that another node can take over.
+        - Usually its lease is renewed.
+        - If the lease has just ended for lack of bytes, it waits, so that another node can take over. If none does
+          within `DOUBTED_S`, it gets a fresh lease.
+        - It also gets a fresh lease if it had finished the download, or now has fewer bytes than it had reported.
         """
         overdue_s = now - lease.barren_until()
-        # If no other node takes over within `DOUBTED_S`, this leader gets a fresh lease below.
         if 0 <= overdue_s < DOUBTED_S:
             return Wait(AGAIN_S)
         if overdue_s >= 0 or lease.done_at is not None or claim.offset < lease.offset:
@@ -523,7 +526,12 @@ class Leases:
         return Noted()
 
     def _slow_claim(self, member: str, claim: Claim, state: _Object, now: float) -> Verdict:
-        """Answer a member whose download is already running, and too slow."""
+        """Answer a member whose download is already running, and too slow. The claim is one of three requests:
+
+        - Without `trial`, the member wants to take the lease from the uploader that `slow` names.
+        - With `trial` and the member's own name in `slow`, it wants to leave the object to its runtime.
+        - With `trial` and another name, it wants to sample the registry.
+        """
         lease = state.lease
         running = lease if lease is not None and lease.done_at is None and self._held(lease, now) else None
         if not claim.trial:
@@ -564,9 +572,10 @@ class Leases:
             return Probe()
         if (rest_s := self._grace_s(claim, state, now)) > 0:
             return Wait(min(AGAIN_S, rest_s))
-        # Hold a contest even if the member lost a complete holder: other nodes with more bytes probably lost it too.
-        orphaned = claim.lost or state.contest_since is not None or (lease is not None and lease.done_at is None)
-        if orphaned and (waiting := _contend(member, claim, state, now, held=False)):
+        # A contest decides if the member has lost any source, if a contest is running, or if a lease ended unfinished.
+        # The lost source may be a holder instead of a leader: other nodes with more bytes probably lost it too.
+        needs_contest = claim.lost or state.contest_since is not None or (lease is not None and lease.done_at is None)
+        if needs_contest and (waiting := _contend(member, claim, state, now, held=False)):
             return waiting
         if lease is not None and lease.done_at is None:
             # Remember the replaced leader so that it can lead again, unless it has dropped bytes that followers need.

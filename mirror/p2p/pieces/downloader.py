@@ -93,6 +93,9 @@ class PieceDownloader:
     """Wraps `Peers` for `mirror.p2p.coordination.source`, and adds downloads in pieces.
 
     `own` lists the known participants in this node's `zone`, and `pace` measures this node's download rate.
+
+    There is one `_Download` for each blob. A `downloader` is something else: there is one for each zone, and it decides
+    which member to ask next (`mirror.p2p.pieces.download_policy.Downloader`).
     """
 
     def __init__(
@@ -143,7 +146,8 @@ class PieceDownloader:
                 while not (gaps.pieces.coming or gaps.reached > start or download.rest.failure):
                     await gaps.changed()
         except TimeoutError:
-            # No piece has started. Accept the blob as queued, or let the caller ask the coordinator again.
+            # No piece has started. Queue the blob in the two cases that the module's docstring lists. Otherwise raise,
+            # so that the caller asks the coordinator again.
             are_uploaders_busy = download.is_queued or any(other.pieces.coming for other in self._downloads)
             if not are_uploaders_busy:
                 search.barren.add(name)  # the entry seems to have no bytes of the blob yet
@@ -402,7 +406,8 @@ class PieceDownloader:
     def _lose(self, name: str, error: UnavailableError) -> None:
         """Handle a member that does not respond. The downloads that it seems to lead may need a new leader.
 
-        A member seems to lead a download if it is the entry, or an origin of a blob that has no holder.
+        A member seems to lead a download if it is the entry. It also does if no node holds the whole blob, the member
+        is the origin of one of its pieces, and the request has not missed that member before.
 
         - If the member is gone, those downloads fail, so that their requests ask the coordinator again.
         - If it may only be busy, as after a timeout, they continue while pieces arrive (`_Download.doubted`). A
@@ -460,8 +465,9 @@ class _Download:
         self.gaps.ring()
 
     async def pieces(self) -> AsyncGenerator[Chunk, None]:
-        """Yield the rest of the blob as a single `PieceMapChunk`, which stands for bytes that arrive in the transfer's
-        file.
+        """Yield the rest of the blob as a single `PieceMapChunk`, which stands for bytes that arrive in the file.
+
+        The name comes from `Body`, where `pieces` means a body's chunks, not the pieces that nodes exchange.
         """
         yield self.rest
         if self.rest.sent < self.rest.length:
@@ -496,6 +502,7 @@ async def put_into(
     """Write a body to the file from `position` on, and yield the length of each write. Raises `OSError`, and what the
     body raises.
     """
+    # `pieces` and `read_piece` yield the body's chunks here, not the pieces that nodes exchange.
     async with aclosing(answer.pieces()) as parts:
         async for part in parts:
             if not isinstance(part, SocketChunk):

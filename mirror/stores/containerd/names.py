@@ -69,7 +69,7 @@ class ImageNames:
         self._reconcile_interval_s = reconcile_interval_s
         self._absence = absence
         self._known: TagRecords = {}  # the newest record of each tag
-        # All records of each tag, by record name. A tag can have several: `docker.io/...` and `index.docker.io/...`.
+        # For each tag, the newest record under each of its names, such as `docker.io/...` and `index.docker.io/...`.
         self._records: dict[TagName, dict[str, TagRecord]] = {}
         self._versions: dict[str, int] = {}  # for each record name, a hash of its records in all namespaces
         self.answering_since: float | None = None
@@ -168,7 +168,11 @@ class ImageNames:
         return batch
 
     def _set(self, name: str, images: Sequence[Image]) -> list[StoreEvent]:
-        """Replace the records that have this name by `images`, and return the resulting change of the tag, if any."""
+        """Replace the records that have this name by `images`, and return the resulting change of the tag, if any.
+
+        One tag can have several names (see `_records`), and each name has at most one record in each namespace. The tag
+        resolves to the newest of all those records.
+        """
         tag = _parse(name)
         if tag is None:
             return []
