@@ -1,7 +1,10 @@
 """Connects one ZeroMQ socket to the event loop, through aiozmq or, on Python 3.14, `gossip.network.zmq_connection`.
 
-A channel can send, connect and close as soon as it is created. aiozmq needs one loop iteration to create its transport,
-and messages sent before that are queued here.
+A channel can send, connect and close as soon as it is created, although it is *open* only once aiozmq has created its
+transport, which takes one loop iteration. An outgoing message can therefore wait in two places before libzmq has it:
+
+- Until the channel is open, it waits in the list `Channel.waiting`.
+- After that, it waits in aiozmq's *write buffer* if the socket does not accept it at once.
 
 When a message arrives, the channel also handles those that wait behind it in the socket, for up to about `TURN_S`. It
 pauses aiozmq's reading during that batch. Without the pause, each reply would make aiozmq schedule two more reads, and
@@ -55,7 +58,7 @@ class Channel:
     - `receive`: called with the frames of each incoming message.
     - `used_at`: when this channel was last used for a request, so that idle ones can be closed.
     - `waiting`: the messages that were sent before the channel was open.
-    - `waiting_since`: when `stuck` first found messages in aiozmq's write buffer, or None. It is not about `waiting`.
+    - `waiting_since`: when `stuck` first found messages in the write buffer (not in `waiting`), or None.
     - `transport`: aiozmq's transport for the socket, or None until the channel is open.
     - `monitor`: the channel that receives this socket's connection events.
     """
@@ -126,11 +129,11 @@ class Channel:
             self.socket.disable_monitor()
             self.monitor.close()
         if self.transport is not None:
-            # `close` would wait for unsent messages.
+            # The transport's `close` would wait for unsent messages.
             self.transport.abort()
         elif not self.opening:
             self._finish_closing()
-        # Otherwise aiozmq already watches the descriptor, and `connection_made` closes the socket.
+        # Otherwise `open` is under way, and aiozmq already watches the descriptor. `connection_made` closes the socket.
 
     # The protocol that aiozmq calls.
 

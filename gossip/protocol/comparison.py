@@ -12,6 +12,9 @@ Members that are DOWN or LEFT have no hash and their sets are not compared, beca
 times. A replica that still lists such a member as live is sent the newer record, as long as that record is still
 gossiped (`Membership.told`).
 
+A replica that is behind in a set asks for the changes with a `Pull`. `small_answer` responds to it if the changes fit
+into one message.
+
 If many buckets differ, as after a partition, each round compares only some of them. No step takes more than a few
 milliseconds.
 """
@@ -93,9 +96,10 @@ class StateHash:
         return tuple(bucket & _BUCKET_MASK for bucket in self._buckets)
 
     def portion(self, buckets: Sequence[int], most: int) -> tuple[int, ...]:
-        """Return a prefix of `buckets` that has about `most` live members, and at least one bucket."""
+        """Return the first few of `buckets`: as many as it takes to reach `most` live members, or all of them."""
         self._update()
         members = accumulate(self._sizes[bucket] for bucket in buckets)
+        # `before` is the number of live members in the buckets before `bucket`.
         return tuple(bucket for bucket, before in zip(buckets, chain((0,), members), strict=False) if before < most)
 
     def members(self, buckets: Iterable[int]) -> list[Member]:
@@ -192,6 +196,7 @@ def difference(
                 if held.at(name) > (BOTTOM, 0):
                     their_outdated.append((name, BOTTOM, 0))
             continue
+        # Both replicas know the member. Compare the records first, and then, for a live member, the sets.
         rank, their_rank = (member.life, member.status), (their.life, their.status)
         if rank > their_rank and (name not in membership.gone or membership.told(name, now)):
             newer_records.append(Claim(member, accuser(member)))

@@ -66,6 +66,12 @@ class _Change:
     - `removals`: the sequence numbers of the elements removed since, or None if they are unknown.
     - `entered`: whether the set moved to `epoch` just before this change, and that move is unpublished too. The head is
       then published before the delta, so that other replicas can move to the epoch and apply the delta.
+
+    At publication, the fields lead to one of three results, unless the delta is too large:
+
+    - The set is still in `epoch`, and `removals` is known: an `Interval` with the changes since `after`.
+    - The set has left `epoch`, which is not `BOTTOM`: only the head.
+    - The set was unknown, or `removals` is None: the delta that `ORSet.diff` computes.
     """
 
     epoch: Epoch

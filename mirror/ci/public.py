@@ -103,9 +103,9 @@ class PublicSource:
         """
         if not self._allows(request.repository, request.reference):
             raise NotFoundError(f"{request.repository} is not mirrored for jobs; see the setting job_registries")
-        # `all_or_nothing` turns off a check of `mirror.pull.sources`, which suspects a peer of wrong bytes if the
-        # runtime does not store that peer's blob. A job's blobs never reach this node's runtime, so the check would
-        # blame innocent peers.
+        # `mirror.pull.sources` suspects a peer of wrong bytes if this node's runtime does not store that peer's blob. A
+        # job's blobs never reach this node's runtime, so innocent peers would be blamed. `all_or_nothing` marks the
+        # request as one from such a client, which turns that check off.
         request = replace(request, authorization=None, protection="", all_or_nothing=True)
         try:
             request = request.by_digest(await self._digest(request))
@@ -123,6 +123,7 @@ class PublicSource:
         return (await self._resolve_tag(request, self._anonymous.ask)).digest
 
     async def _require_proof(self, request: Request) -> None:
+        """Apply the module's table. The proof's age is None if it is missing or expired, and 0 if it is from today."""
         age_days = self._proofs.age_days(request, self._clock())
         prove = partial(self._prove, request.in_part(None))
         if age_days is None:

@@ -159,6 +159,7 @@ def select_names(
     from mirror.push.saving import subject_of
 
     listed = {Name(*parse_image_name(each["name"])): each for each in view["images"]}
+    # `named` are the names that the user spelled out. `matched` are those that a pattern or a repository selects.
     patterns = [each for each in words if _WILDCARD.search(each)]
     named = [listed_name(each, view) for each in words if each not in patterns]
     for text in repositories:
@@ -176,9 +177,11 @@ def select_names(
         cutoff = view["now"] - older_than_s
         exempt = {n for n, e in listed.items() if e.get("in_use") or (subject_of(e) and not e.get("orphan"))}
         old = {name for name, each in listed.items() if each["pushed_at"] <= cutoff} - exempt
+        # Age decides now, so a name that was spelled out is treated like any other match.
         named, matched = [], [name for name in (*named, *matched) if name in old]
-    # Removing the name app@DIGEST also removes all tags of that image. So drop such a name from `matched` if one of the
-    # tags is not selected. `staying` has the repository and digest of each name that is not selected.
+    # Removing the name app@DIGEST also removes all tags of that image. For example, a pattern may match app@DIGEST but
+    # not app:v1, which points to the same image. app@DIGEST is then dropped from `matched`, so that app:v1 stays.
+    # `staying` has the repository and digest of each name that is not selected.
     staying = {(name.repository, listed[name]["digest"]) for name in listed.keys() - {*named, *matched}}
     matched = [name for name in matched if (name.repository, str(name.reference)) not in staying]
     return list(dict.fromkeys([*named, *matched]))

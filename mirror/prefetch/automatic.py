@@ -136,8 +136,8 @@ class Automatic:
     def _advertise(self) -> None:
         """Advertise this node's flags, and its images in use if any member has the flag `WANTED`.
 
-        - `WANTED` asks all members to advertise their images in use. Without it they do not, because most clusters have
-          no use for these keys, which take 60 to 150 bytes per image.
+        - `WANTED` asks all members to advertise their images in use. They do so only on request, because each image
+          takes a key of 60 to 150 bytes, and most clusters have no use for these keys.
         - `COPIES` says that this node fetches images that have too few copies.
         - `NEW` says that this node joined recently, so that its images are not yet typical of the cluster.
         """
@@ -200,6 +200,7 @@ class Automatic:
         nothing if its runtime deletes layers after unpacking them, because it could not keep a copy.
         """
         copies = self._settings().prefetch_copies
+        # `images` has a name for the digest of each image that is considered.
         images: dict[Digest, str] = {}
         if copies:
             platform = self._node.me.attributes.get(PLATFORM)
@@ -218,11 +219,14 @@ class Automatic:
                     to_fetch[digest_names[digest]] = digest
                 await asyncio.sleep(0)
         self._needed = {digest_names[digest] for digest in self._copies.needed if digest in digest_names}
+        # Compare `to_fetch` with the jobs for copies that are in the queue:
+        # - A job has succeeded, but its image is still to be fetched. It left no complete copy, so pause that image.
+        # - A job has not succeeded, and its image is no longer to be fetched. Withdraw it.
         for status in self._wishes.all():
             if Source.COPIES not in status.sources:
                 continue
             has_arrived = status.state in {State.PRESENT, State.DONE}
-            if status.image in to_fetch and has_arrived:  # the job left no complete copy, so pause this image
+            if status.image in to_fetch and has_arrived:
                 self._copies.leave(to_fetch.pop(status.image), now)
             elif status.image not in to_fetch and not has_arrived:
                 self._wishes.withdraw(JobRequest(status.image, Source.COPIES))

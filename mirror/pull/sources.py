@@ -77,9 +77,9 @@ class Pull:
 
     - `quarantine` tracks which blobs are in doubt, and which nodes sent their bytes.
     - `verify_all` makes the agent also hash the blobs that the runtime verifies anyway.
-    - `relayed` traces a blob in doubt. Some nodes (the quarantine's `relays`) passed it on while they were still
-      downloading it, and `relayed` asks them where they got it. It returns those *origins*, and whether the list is
-      complete.
+    - `relayed` traces a blob in doubt. It asks the nodes that passed the blob on while they were still downloading it
+      where they got it. It returns those *origins*, and whether the list is complete. The quarantine calls such nodes
+      `relays`, which is not the relay of the module's table.
     - `audit` starts to verify the copies from which the bytes of a blob in doubt came.
     - `holds`, `check` and `in_step` are passed to `ReadAhead`, which starts downloads before the runtime requests them.
     """
@@ -168,9 +168,9 @@ class Pull:
             content = await self._transfers.open(request, complete, complete, verify=True)
         elif self._verify_all:
             content = await self._transfers.open(request, self._herd, self._alone, verify=True)
-        elif self._is_shared(request) or is_hashed_in_transit(request, request.size):
+        elif self._is_shared(request) or is_hashed_in_transit(request, request.size):  # rows 3 to 5 of the table
             content = resuming(self._alone, request, await self._transfer(request))
-        else:
+        else:  # the last three rows
             opened = await self._transfers.join(request) or await FirstOf([self._holders, self._shared]).open(request)
             content = resuming(self._alone, request, opened)
         size = content.descriptor.size
@@ -191,9 +191,9 @@ class Pull:
         """Open a transfer. If enough nodes have the object and the store does not save it, try a holder first."""
         if self._is_shared(request):
             return await self._shared.open(request)
-        # The first source fills the transfer. The second serves the request if it cannot be part of a transfer.
-        holder, alone = FirstOf([self._holders, self._herd]), FirstOf([self._holders, self._alone])
-        return await self._transfers.open(request, holder, alone, verify=False)
+        # `filling` fills the transfer. `alone` serves the request if it cannot be part of a transfer.
+        filling, alone = FirstOf([self._holders, self._herd]), FirstOf([self._holders, self._alone])
+        return await self._transfers.open(request, filling, alone, verify=False)
 
     async def _stored(self, request: Request) -> Content | None:
         if self._store_fallback.lacks(request.digest):

@@ -170,6 +170,13 @@ class Tags:
     async def resolve(self, request: Request, log_in: LogIn | None = None) -> Descriptor:
         """Describe the image of the request's tag. Raises `SourceError`, or `NotFoundError` if the tag is not mirrored.
 
+        The first of these that applies gives the image:
+
+        1. The cluster's answer, if the rule is `tags = "cluster"`, the answer is within its TTL, and the client is
+           authorized. If that image cannot be described, the registry is asked after all.
+        2. The registry's answer.
+        3. The last known image, in the cases that the module lists.
+
         A job agent passes `log_in`, which answers the registry's challenge with an anonymous token. That agent serves
         only images that prove to be public, so its clients need no authorization here.
         """
@@ -215,8 +222,9 @@ class Tags:
         def send(*, is_first: bool = False) -> asyncio.Task[Descriptor]:
             known = self._known(request)
             key = repository, request.reference, request.accept, request.authorization, known.invalidated_at, log_in
-            # The first request may use another node's answer, and repetitions are sent `alone`. If the registry is
-            # considered down, the first is sent alone too: the pull then waits too briefly to go through another node.
+            # A request that is sent `alone` does not use another node's answer. That applies to all repetitions. It
+            # also applies to the first request if the registry is considered down, which shows in a wait below
+            # `WAIT_S`: the pull then has too little time to go through another node.
             alone = not is_first or outages.condition.wait_s(repository.registry) < WAIT_S
             # only the first request is traced, so that a pull counts as one miss
             sent = request if is_first else replace(request, trace=RequestTrace())
@@ -224,12 +232,12 @@ class Tags:
             return self._requests.send((key, is_waiting), lambda: (log_in or _as_client)(verify, sent))
 
         def ask() -> Coroutine[Any, Any, Descriptor]:
-            return outages.ask(Pull(repository, authenticated=authenticated, kept=kept), first, send)
+            return outages.ask(Pull(repository, authenticated=authenticated, kept=refusal_is_outage), first, send)
 
         first = send(is_first=True)
-        # `kept` makes a refusal by the token server count as an outage. It matters only for a job's request, because
-        # the agent logs in for a job. Other clients go to the token server themselves.
-        kept = log_in is not None and self._policy().of(repository.registry).refused is Refused.KEEP
+        # With `refused = "keep"`, a refusal by the token server counts as an outage. That matters here only for a job's
+        # request, because the agent logs in for a job. Other clients go to the token server themselves.
+        refusal_is_outage = log_in is not None and self._policy().of(repository.registry).refused is Refused.KEEP
         if self._known(request).last is None:
             await asyncio.wait([first])
             if isinstance(error := first.exception(), UnavailableError) and self._known(request).last is None:
@@ -255,11 +263,12 @@ class Tags:
         One exception: in an outage, a lookup of signatures without a last known image raises the outage's error.
         """
         if refusal.status == 404 and (deletion := await self._judge_deletion(request)):
+            # With `deleted = "keep"`, the 404 is presented as an outage, so that the last known image is served.
             deleted = as_unanswered(deletion.reason, kept=deletion.kept is not None)
             return await self._serve_last_known(request, deleted, refusal, self._kept)
         if self._token_servers is None:
             raise refusal
-        # A *lookup* is a request for a tag under which an image's signatures are stored. In an outage it can be
+        # A signature lookup asks for the tag under which an image's signatures are stored. In an outage it can be
         # answered with "no signatures", so it counts as known even without a last known image.
         known, is_lookup = self._known(request), is_signature_lookup(request)
         is_known, is_fresh = is_lookup or known.last is not None, known.fresh(self._clock(), FRESH_S) is not None

@@ -3,6 +3,9 @@
     GET /-/api/reach          probe the ports of some members, and have them probe this node's ports
     GET /-/reach?name=node-b  on the peer port: probe the ports of that member
 
+A probe of the peer port requests *samples*: test responses whose body has a chosen size. A tiny one shows that the port
+is open, and larger ones show whether the link loses large packets or is slow.
+
 The probes run in the agent, not in the `skvaller doctor` process. The agent is a member of the cluster, so other nodes
 do not count its connections as unauthorized.
 """
@@ -103,7 +106,7 @@ class Connectivity:
         self._seeds = seeds
 
     async def answer(self, _: QueryParams) -> object:
-        """Probe a sample of members in both directions. If no member is known, probe the seeds instead.
+        """Probe some members in both directions. If no member is known, probe the seeds instead.
 
         The result has these keys:
 
@@ -182,6 +185,7 @@ class Connectivity:
             return {}
 
     async def _try_peer_port(self, member: Member, result: ProbeResult) -> Port:
+        """Probe a member's peer port. Also set `result.clock_offset_s`, from the `Date` header of the response."""
         port = Port(member.name, member.address, int(member.attributes.get(PEER_PORT, 0)), "peer")
         holder = self._index.member(member.name)
         if holder is None:
@@ -204,7 +208,10 @@ class Connectivity:
             return f"no answer: {error}"
 
     async def _packet_bytes(self, member: Member) -> int:
-        """Find the approximate size of the largest packets that arrive from a member, by bisection."""
+        """Find the approximate size of the largest packets that arrive from a member, or 0 if no sample arrives.
+
+        The bisection is over the size of a sample's body. The result adds the headers that share the body's packet.
+        """
         holder = self._index.member(member.name)
         largest_arrived, smallest_lost, packet = 0, PACKET_BYTES_MAX, 0
         while holder is not None and smallest_lost - largest_arrived > PACKET_BYTES_STEP:

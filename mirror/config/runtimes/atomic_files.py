@@ -33,7 +33,15 @@ class FileTextError(ValueError):
 
 
 class Action(Enum):
-    """What happened to a file."""
+    """What happened to a file.
+
+    Four values mean that a change was not made:
+
+    - `UNCHANGED`: there was nothing to do.
+    - `SKIPPED`: a change was deliberately not made, for example because the operator has edited the file.
+    - `LEFT`: a file was deliberately not removed or restored.
+    - `FAILED`: an error prevented the change.
+    """
 
     CREATED = "created"
     CHANGED = "changed"
@@ -98,8 +106,8 @@ def read(file: Path) -> str | None:
 def replace(file: Path, text: str | bytes, mode: int | None = None) -> None:
     """Write a file atomically: a reader sees the old text or the new one, also after a power cut.
 
-    The file keeps its owner and mode unless `mode` is given. The temporary file never has wider permissions than the
-    result.
+    Without `mode`, an existing file keeps its owner and mode. With `mode`, it gets that mode and belongs to this
+    process's user. The temporary file never has wider permissions than the result.
     """
     if is_rehearsed():
         return
@@ -151,6 +159,7 @@ def remove(file: Path, directories: int) -> None:
     """
     if is_rehearsed():
         return
+    # Find the outermost of these directories that holds only the path to `file`. One rename then hides all of it.
     for directory in reversed(file.parents[:directories]):
         if all(entry == file or entry in file.parents for entry in directory.rglob("*")):
             temporary = _temporary(directory)

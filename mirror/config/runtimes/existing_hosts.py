@@ -84,9 +84,15 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
     `host` describes a host that containerd tries before the registry. `name` is `FOR_ALL` for the file in `_default`,
     which applies to registries without a file of their own.
 
-    The result usually has the mirrors, and the registry's own endpoint if the file configures it. If the file forbids
-    pulls from the registry, the mirrors replace it. If there are no mirrors either, the endpoint has `gives=False`, so
-    the agent pulls nothing from it.
+    The result is one of these:
+
+    - Usually: the mirrors, and the registry's own endpoint if the file configures it.
+    - The file forbids pulls from the registry, and has mirrors: the mirrors, which replace the registry.
+    - It forbids them and has no mirrors: only the registry's endpoint, with `gives=False`, so nothing is pulled.
+    - It is in `_default` and has a `server`: the mirrors and then that server, which replace the registry.
+
+    A file forbids pulls from the registry if its top-level `capabilities` lack `pull`, or by the rule for K3s and RKE2.
+    Listing the registry itself under `host` allows them again.
     """
     document = parse_toml(without_block(text)[0])
     server = document.get("server")
@@ -117,7 +123,7 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
         return ExistingHosts(tuple(mirrors), replaces_registry=True)
     if not may_use_registry:
         return ExistingHosts((), replace(registry_endpoint or Endpoint(_usual_url(name)), gives=False))
-    # A `server` in `_default` replaces every registry.
+    # In `_default`, the endpoint has a URL only if the file has a `server`.
     if name == FOR_ALL and registry_endpoint is not None and registry_endpoint.url:
         return ExistingHosts((*mirrors, registry_endpoint), replaces_registry=True)
     return ExistingHosts(tuple(mirrors), registry_endpoint)

@@ -161,12 +161,14 @@ def text_with_mirror(
     Raises `FileTextError` for a value that cannot be copied.
     """
     documents, later = list(documents), list(later)
+    # `known` has the operator's table for each prefix. `repeated` has those that the drop-in must repeat even if they
+    # do not get the mirror.
     known, repeated = _merged(documents, alone=len(documents) == 1 and not later)
     # A table in a later file would replace ours. This maps its prefix to the name of that file.
     overridden = {prefix: name for name, document in later for prefix, _ in _tables(document)}
     all_prefixes = [*known, *overridden]
     with_port = {each.registry for each in ports}
-    parts, skipped = [], {}
+    table_texts, skipped = [], {}
     for registry in sorted(set(registries)):
         # A table for a part of the registry, such as docker.io/library, takes precedence and needs the mirror too.
         prefixes = sorted({registry, *(prefix for prefix in all_prefixes if prefix.startswith(f"{registry}/"))})
@@ -185,18 +187,20 @@ def text_with_mirror(
                 skipped[prefix] = reason
             else:
                 entry = {"location": mirror_location} | ({"insecure": True} if mirror.startswith("http:") else {})
-                parts.append(_table(prefix, table, entry, mode))
+                table_texts.append(_table(prefix, table, entry, mode))
                 repeated.pop(prefix, None)
-    parts += [_table(prefix, table, None, mode) for prefix, table in sorted(repeated.items())]
-    return "\n".join(parts), skipped
+    table_texts += [_table(prefix, table, None, mode) for prefix, table in sorted(repeated.items())]
+    return "\n".join(table_texts), skipped
 
 
 def _merged(documents: Iterable[Table], *, alone: bool) -> tuple[dict[str, Table], dict[str, Table]]:
     """Return the table that applies to each prefix, and the tables that the drop-in must repeat even without a mirror.
 
-    Normally the last table with a prefix applies, and nothing has to be repeated. But if the main file is podman's only
-    file (`alone`), podman uses the first of two tables with the same prefix. Adding our drop-in would make it use the
-    last, so the drop-in must repeat the first.
+    Normally the last table with a prefix applies, and nothing has to be repeated.
+
+    The exception is a main file that has two tables with the same prefix. While it is podman's only file (`alone`),
+    podman uses the first of them. Once any drop-in exists, podman uses the last. So our drop-in repeats the first, to
+    keep it in force.
     """
     known: dict[str, Table] = {}
     repeated: dict[str, Table] = {}

@@ -103,7 +103,7 @@ class Pieces:
         self._begun: dict[int, int] = {}  # for each partly received piece, the offset at which it continues
         self._skipped = 0  # the set of pieces that `skip` left out, wholly or in part
         self._stalled = -1, 0.0  # the value of `first` that `stalled_s` last saw, and since when
-        self._sent = [self._all]  # entry `n` has the pieces that were sent `n` times
+        self._sent = [self._all]  # entry `n` is the set of pieces that were uploaded exactly `n` times
 
     @classmethod
     def complete(cls, size: int, before: Pieces | None = None) -> Pieces:
@@ -138,6 +138,7 @@ class Pieces:
     def wanted(self, window: int = WINDOW_PIECES, *, urgent: bool = False) -> Wanted:
         """Return which of the next `window` pieces to request."""
         coming = sum(1 << piece for piece in self.coming)
+        # Take the pieces that are neither here nor arriving, shift `first` to bit 0, and keep `window` bits.
         lacked = (self._all & ~self.here & ~coming) >> self.first & ((1 << window) - 1)
         begun = {piece: self._begun[piece] for piece in self._begun if piece >= self.first}
         return Wanted(self.first, lacked, begun, urgent and bool(lacked & 1))
@@ -177,6 +178,7 @@ class Pieces:
         Whole pieces among them count as `here`, so this node does not request them. They are never uploaded, and
         neither is a piece that was skipped in part.
         """
+        # `piece` is the first piece that is not wholly skipped, and `have` is how many of its bytes are skipped.
         piece, have = (self.count, 0) if position >= self.size else divmod(position, self.piece_bytes)
         self._skipped |= (1 << piece + bool(have)) - 1
         self.here |= (1 << piece) - 1
@@ -184,11 +186,10 @@ class Pieces:
         self._begun = {piece: have} if have else {}
 
     def choose(self, wanted: Wanted, can_pass_on: int) -> tuple[int, int] | None:
-        """Choose a wanted piece to upload: the urgent one, or else the first of those that this node has uploaded least
-        often.
+        """Choose a wanted piece to upload. Return (its upload count, its number), or None if this node has none.
 
-        Return (upload count, piece number), or None if this node has no wanted piece. `can_pass_on` is the set of
-        pieces that are still arriving but may be sent too.
+        The urgent piece goes first. Otherwise the choice is the piece that this node has uploaded least often, and of
+        several such pieces the lowest. `can_pass_on` is the set of pieces that are still arriving but may be sent too.
         """
         candidates = (self.here | can_pass_on) & ~self._skipped & (wanted.bits << wanted.first) & self._all
         if wanted.urgent and candidates >> wanted.first & 1:

@@ -80,13 +80,15 @@ async def open_verified(open_: Callable[[Request], Awaitable[Content]], request:
 async def _read_for_a_while(content: Content, request: Request, limit: int) -> Content:
     """Read a blob that is small or of unknown size into memory, and verify it.
 
-    If reading takes longer than `SIZED_S`, or the blob exceeds `limit` bytes, return a body that streams the blob
-    instead. If the blob's size is known, that body still hashes it, and fails before the last chunk if the hash is
-    wrong.
+    If reading takes longer than `SIZED_S`, or the blob exceeds `limit` bytes, return a body that streams it instead:
+
+    - If the blob's size is known, that body still hashes it, and fails before the last chunk if the hash is wrong.
+    - If the size is unknown, the blob may be large, so only the runtime verifies it.
     """
     clock = asyncio.get_running_loop().time
     until = clock() + SIZED_S
     size = content.descriptor.size
+    # `content` has the whole blob. `positions` are the bytes of it that the client wants, or None without a size.
     positions = request.range.resolve(size) if request.range and size is not None else content.positions
     begun = bytearray()
     chunks = read_chunks(content.body)
@@ -97,7 +99,6 @@ async def _read_for_a_while(content: Content, request: Request, limit: int) -> C
             # deliver its first byte at once.
             if len(begun) > limit or (clock() >= until and len(begun) > (positions or range(1)).start):
                 rest = _PartlyReadBody(begun, chunks, content.body)
-                # `positions` is None if the size is unknown. Such a blob may be large, so the runtime verifies it.
                 body = rest if positions is None else _HashedBody(rest, request.digest, positions)
                 return replace(content, positions=positions, body=body)
     except BaseException:
@@ -143,7 +144,7 @@ class _PartlyReadBody:
         self._body = body
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """The bytes in order."""
+        """Yield the chunks in order."""
         begun, self._begun = bytes(self._begun), bytearray()
         self._is_read = True
         async with aclosing(self._rest) as rest:

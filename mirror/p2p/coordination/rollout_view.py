@@ -16,6 +16,8 @@ The same request has two other uses:
   holders or the registry that first sent them. To do so it asks the *relays*, which here are the members that passed
   the bytes on while they were still downloading them.
 - `HerdWatch.part_of` gets the progress of a neighbour in a chain, for `mirror.p2p.coordination.layer_order`.
+
+Two fields of a part have similar names: `giver` is the member's uploader, and `givers` are the origins.
 """
 
 from __future__ import annotations
@@ -112,7 +114,8 @@ class Parts:
             givers=tuple(islice(given.givers, NAMES_MAX)),
             relays=tuple(islice(given.relays, NAMES_MAX)),
         )
-        # An unfinished transfer of the blob shows the progress. Its lineage starts with the uploader.
+        # An unfinished transfer of the blob shows the progress. Its `lineage` lists the members that the bytes pass
+        # through, starting with the uploader.
         for transfer in (each for _, each in self.transfers if each.content.descriptor.digest == digest):
             part.size = transfer.size
             if transfer.fetched < transfer.size:

@@ -4,6 +4,12 @@ A node does not ask for a particular piece. It sends the set of pieces that it w
 takes part in the same exchange. That member picks a piece and sends it, or *refuses* by responding without one. After a
 refusal the node pauses before its next request.
 
+Three words describe delays:
+
+- A response is *late* if it takes too long to begin. Another member is then asked as well.
+- A piece is *overdue* if it takes too long to arrive. Another member then sends the rest of it.
+- A piece is *urgent* if the runtime has waited too long for it. An uploader then picks it before all others.
+
 The *allowance* is the time that an agent adds to its deadlines while its own event loop lags
 (`mirror.p2p.peers.health`).
 """
@@ -189,8 +195,12 @@ class Downloader:
     def whom(self, now: float, wanted: Sequence[tuple[Hashable, Wanted]] = ()) -> str | float:
         """Return the name of the member to ask now, or else the time at which to call this method again.
 
-        The members from `ask_first` come first, then those that have just sent a piece. All others are asked only after
-        the pause: a member that offered one of the `wanted` pieces, or else a random one.
+        The first of these that exists is asked:
+
+        1. A member from `ask_first`.
+        2. A member that has just sent a piece.
+        3. Once the pause is over, a member that offered one of the `wanted` pieces.
+        4. Once the pause is over, a random participant.
         """
         if preferred := self._first or self._served:
             return preferred.pop()

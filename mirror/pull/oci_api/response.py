@@ -2,6 +2,9 @@
 
 After the status line, the only way to report a failure is to end the body early. The server then closes the connection
 with FIN, and the runtime resumes at its offset. A reset, or a complete body with wrong bytes, would fail its pull.
+
+In this module, a `piece` is a chunk of the body: bytes in memory, or a range of a file or a socket. It is not one of
+the pieces that peers exchange.
 """
 
 from __future__ import annotations
@@ -212,9 +215,11 @@ def describe(descriptor: Descriptor, length: int | None) -> list[tuple[bytes, by
 def _is_part(content: Content, asked: ByteRange | None) -> bool:
     """Whether the response gets status 206.
 
-    It does if the content is less than the whole object, and also if the client requested a range that covers the whole
-    object, such as `bytes=0-`. A 200 would be correct for such a range too, but containerd would then not download
-    ranges in parallel.
+    It does in two cases:
+
+    - The content is less than the whole object.
+    - The client requested a range that covers the whole object, such as `bytes=0-`. A 200 would be correct too, but
+      containerd would then not download ranges in parallel.
     """
     size = content.descriptor.size
     if content.partial or asked is None or not size:

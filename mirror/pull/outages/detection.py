@@ -179,8 +179,10 @@ class Outages:
             # The wait is over. But a busy runtime that has not begun its probe gets until `CHECK_S` to do so.
             if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
                 raise self._time_out(pull, request, repeat)
-            # End early if the pull is not trying and has no check, or if the probes cannot change the verdict.
-            # `is_settled` is expensive, so it runs again only after a request has failed or the check has progressed.
+            # End early in two cases:
+            # - The pull has stopped trying and has no check, so there is nothing to wait for.
+            # - The running probes cannot change the verdict (`is_settled`). That test is expensive, so it runs again
+            #   only when `progress` has changed.
             progress = len(pull.failures), pull.check is None, len(pull.probes)
             if not (is_trying or pull.check) or (progress != last_progress and is_settled(self._evidence(pull))):
                 raise self._conclude(pull)
@@ -280,8 +282,10 @@ class Outages:
     def _time_out(self, pull: Pull, request: asyncio.Task[T] | None, repeat: Send[T]) -> UnansweredError:
         """End a pull whose wait is over, and record what that says about the server.
 
-        After an outage, later pulls get the short wait. If the server is merely slow, the request continues in the
-        background.
+        - If the verdict is an outage, the server is recorded as silent or hanging, so later pulls get a shorter wait.
+        - If the registry answered the agent's probe, or one of its mirrors is slow, the request continues in the
+          background (`_await_answer`). The registry is recorded as slow unless a mirror explains the delay.
+        - Otherwise only `_conclude` runs, as it does in the other cases too.
         """
         registry, pull.is_overdue = pull.repository.registry, True
         if request:
@@ -292,9 +296,9 @@ class Outages:
         evidence = self._evidence(pull)
         is_reached = pull.server is Server.REGISTRY and evidence.agent is Outcome.ANSWERED
         if decide(evidence) is Verdict.OUTAGE:
-            # A *silent* server sends nothing, and any answer shows that it has recovered. A *hanging* server still
-            # answers trivial requests, so it recovers only with a real answer. The server counts as hanging if it
-            # answered the probe. It also does if the pull has credentials, because it may have asked for them.
+            # A *silent* server sends nothing, so any answer shows that it has recovered. A *hanging* server still
+            # answers trivial requests, so it recovers only with a real answer. Two things suggest a trivial answer: the
+            # server answered the probe, or the pull has credentials, which the server may have asked for.
             contact = Contact.HANGING if is_reached or pull.authenticated else Contact.SILENT
             self.condition.timed_out(registry, pull.server, contact, pull.waited_s)
         elif is_reached or evidence.slow_mirror:

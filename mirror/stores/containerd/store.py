@@ -135,6 +135,8 @@ class ContainerdStore:
         )
         async with aclosing(directory.changes()) as content, aclosing(self._names.changes()) as names:
             listing = await anext(content) + await anext(names)
+            # `root` notices when the content directory moves. `pinning` tracks the layers that arrive from now on, so
+            # it does not get the first listing.
             root.note(listing)
             yield listing
             async with aclosing(_merged(content, names, _eventless(pinning.keep), _eventless(root.run))) as batches:
@@ -240,9 +242,9 @@ class ContainerdStore:
 
         - Usually the correct size is known, for example from containerd's record. A file of another size is damaged,
           and is no longer served or advertised (`withdraw`).
-        - Otherwise there is only `listed`, the size according to a manifest, which may be None. A file of another size
-          is suspect, and so is an empty file under the digest of other content. The manifest may be wrong, so the file
-          is hashed in the background, and withdrawn only if that shows damage (`doubt`).
+        - If it is not known, the file is only suspect: when its size differs from `listed`, the size according to a
+          manifest (None if unknown), or when it is empty although the digest is not that of empty content. This request
+          fails, but the file is withdrawn only if hashing it in the background shows damage (`doubt`).
         """
         known = self._content.sizes.get(digest) or await self._committed_size(digest)
         if known is not None:

@@ -117,9 +117,12 @@ class Unpacker:
     async def unpack_layer(self, snapshotter: str, layer: Layer, parent: str, lease: str) -> None:
         """Make the snapshot of one layer, unless it exists. Raises `BadLayerError` or another `UnavailableError`.
 
-        `parent` is the chain ID of the layer below, or empty for the lowest layer. `lease` names the containerd lease
-        that keeps the snapshot from being garbage collected, even if the snapshot already existed. This is not the
-        lease of a herd.
+        containerd *prepares* an unfinished snapshot under a temporary *key*, extracts the layer into it, and *commits*
+        it under the layer's chain ID.
+
+        - `parent` is the chain ID of the layer below, or empty for the lowest layer.
+        - `lease` names a containerd lease, which is not the lease of a herd. It keeps the snapshot from being garbage
+          collected, even if the snapshot already existed.
         """
         # The key is random. With a fixed key, an agent that is being replaced could commit a snapshot that the new
         # agent has only begun to fill.
