@@ -122,8 +122,11 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
         }
     )
     app.routes.extend([sample_route(), Mount("/-", peer_api)])
-    # Each step wraps the app so far. A request passes them in reverse: the MAC check, the shortcut for pushed blobs
-    # (`past_slots`), the uploader of pieces, and the upload slots.
+    # The wrappers around `app` are built from the inside out. A request meets them in this order:
+    # 1. The MAC check, if there is a `mac`.
+    # 2. `past_slots`, which sends a request for one of this node's pushed blobs straight to `app`.
+    # 3. The uploader of pieces, if the setting `pieces` is on.
+    # 4. The upload slots.
     slots = UploadSlots(app, counters, settings.upload_slots, dependencies)
     sources.pace.count_downloaders = slots.count_downloaders
     peer_app: ASGIApp = create_piece_uploader(agent, sources, served, slots) if settings.pieces else slots

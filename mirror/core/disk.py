@@ -163,8 +163,8 @@ class Disk:
     def of(cls, directory: Path) -> Disk:
         """The file system of a directory, or of its nearest parent that exists. Raises `OSError`.
 
-        In a pod, the parent of a directory that is not mounted is on the container's root file system. That file system
-        is on the disk of containerd's snapshots.
+        In a pod, a host directory that is not mounted does not exist. The result then describes the container's root
+        file system, which is on the disk of containerd's snapshots.
         """
         path = next(each for each in (directory, *directory.parents) if os.path.exists(each))  # noqa: PTH110
         found = os.statvfs(path)

@@ -23,8 +23,8 @@ image fails.
 A very slow download takes turns with the other jobs, so that it does not block the queue.
 
 If a pulled image disappears, most likely a kubelet deleted it, for a full disk or for `imageMaximumGCAge`, and would do
-so again. So the image is not fetched again within `DELETED_S` merely because the settings list it, or because too few
-nodes have a *copy* of it (`mirror.prefetch.copies`).
+so again. So for `DELETED_S` after the pull, two reasons are not enough to fetch the image again: that the settings list
+it, and that too few nodes have a *copy* of it (`mirror.prefetch.copies`). Any other request still fetches it.
 """
 
 from __future__ import annotations
@@ -449,9 +449,9 @@ class Worker:
                 if not size and not pull.done() and not control.awaited.is_set():
                     self._check_space(await _measure(puller), int((arrived.total - arrived.done) * puller.disk_factor))
                 size = arrived.total
-            # A slow download makes way for the next job, but not while it is unpacking a layer. `turns` counts how
-            # often a job has made way, and jobs with fewer turns go first. So stopping is pointless if the next job has
-            # more turns than this one would have afterwards.
+            # A slow download makes way for the next job, but not while it is unpacking a layer.
+            # `turns` counts how often a job has made way, and jobs with fewer turns go first. If this job has 0 turns
+            # and the next one has 2, stopping is pointless: with 1 turn, this job would go first again.
             waiting = self._jobs.next()
             may_stop = control.idle.is_set() and not pull.done()
             if time_slice.is_too_slow(arrived) and waiting and waiting.turns <= status.turns + 1 and may_stop:
@@ -468,7 +468,8 @@ class Worker:
         - The layer is unpacked (`control.idle`). Then this raises `_PreemptedError`.
         - The pods finish their pulls. Then the job resumes.
 
-        If a pod wants the job's own image (`control.awaited`), the downloads continue, and the job does not resume.
+        If a pod wants the job's own image (`control.awaited`), the agent's downloads are not stopped, because the pod
+        takes them over. The job then stays paused until the layer is unpacked, even if the pods finish first.
         """
         pods, registry = self._dependencies.pods, parse_image_name(image)[0].registry
         while True:

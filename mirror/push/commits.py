@@ -38,8 +38,9 @@ if TYPE_CHECKING:
     from mirror.push.reports import Reports
 
 OFFERS_PER_STEP: Final = 32
-"""The number of names in progress for which the polling interval of `Commits._pause` grows by its base value. Requests
-that wait for a confirmation thus poll less often under load.
+"""Makes the requests that wait for a confirmation poll less often under load (`Commits._pause`).
+
+The interval doubles at this many names in progress, triples at twice as many, and so on.
 """
 _UNCHANGED: Final = "nothing was changed"
 _CHANGED: Final = "the name has changed, but only this node is known to have it"
@@ -107,10 +108,15 @@ class Commits:
         Return the nodes that have the record and keep copies. If a newer record of the name wins in the meantime, the
         call returns without waiting for the confirmation, and the list may be short.
 
-        - `is_abandoned` returns whether the client has disconnected. If it has, the push is not committed.
-        - `renews` is the record whose expiry this push restarts. If the name has another record by then, the name stays
+        `is_abandoned` returns whether the client has disconnected. If it has, the push is not committed.
+
+        There are three kinds of push. The conditions are checked once the offer is confirmed.
+
+        - Without `replaces` and `renews`, the name gets the image whatever it had before.
+        - With `replaces`, the name must have that digest, or must not exist if `replaces` is "". Otherwise `MovedError`
+          is raised. `renews` is ignored.
+        - With `renews`, the push restarts the expiry of that record. If the name has another record, the name stays
           unchanged and the result is empty.
-        - `replaces` is the digest that the name must currently have, or "" if the name must not exist.
 
         Raises `MovedError`, `UnconfirmedError`, and what `Directory.save` raises.
         """

@@ -161,9 +161,12 @@ class Directory:
     async def drop(self, record: Record, winner: Record, *, at_once: bool = False) -> None:
         """Delete this node's copy of `record`. Raises `NoSpaceError`.
 
-        `winner` is the name's current record. It either supersedes `record`, or is `record` itself if enough other
-        nodes have a copy. The blobs stay for `REPLACED_S`, because the next build usually needs most of them. That does
-        not apply with `at_once`, or if `winner` is a tombstone.
+        `winner` is the name's current record. Usually it supersedes `record`. It is `record` itself if the copy is
+        dropped because enough other nodes have one.
+
+        The blobs stay as spare ones for `REPLACED_S`, because the next build usually needs most of them. With
+        `at_once`, or if `winner` is a tombstone, this method gives them no such time. But an image that loses its tag
+        moves to `replaced` in any case, and its blobs stay spare while it is there.
         """
         async with self._writing(record.name):
             if record in {self.records.get(record.name), self.broken.get(record.name)}:
@@ -265,8 +268,8 @@ class Directory:
     def _sweep_blobs(self) -> None:
         """Delete unused blobs.
 
-        A replaced image may share a blob with an image that was just deleted. Deleting that image has made the blob due
-        for deletion too. So the blobs of replaced images are first marked as spare again.
+        Deleting an image makes its blobs due for deletion, even those that it shares with an image in `replaced`. So
+        the blobs of each replaced image first get the rest of that image's time back.
         """
         for record, until in self.replaced.items():
             self.blobs.keep_spare(self.objects(record), until - self._clock())

@@ -26,8 +26,9 @@ own copy for the spare one. Three rules keep the image from being lost that way:
 
 - A node that keeps copies drops a spare one only when it sees three chosen nodes that have the image.
 - The holder with the highest hash finds itself chosen, whichever other holders it sees. So it keeps its copy.
-- That does not apply to a holder that requests a move. So a holder requests one only while the image has no spare
-  copy. A node that then makes a further copy has seen the request, and does not count on that holder.
+- A holder that requests a move may drop its copy even if it has the highest hash. So a holder requests a move only
+  while the image has no spare copy. A node that then makes a further copy has seen the request, and does not count on
+  that holder.
 """
 
 from __future__ import annotations
@@ -113,14 +114,14 @@ class Placement:
         - `moving` names a member to treat as if it had requested a move.
         """
         holders = self.keepers(record)
-        leaving = {moving, *self.catalog.copies(record).moving} if self.usage else set()
-        staying = [name for name in holders if name not in leaving]
+        movers = {moving, *self.catalog.copies(record).moving} if self.usage else set()
+        staying = [name for name in holders if name not in movers]
         declined = self.catalog.copies(record).declined.keys() - {retrying}
         repository, chosen = str(record.name.repository), list[str]()
 
-        # `preference` orders the candidates by preferences 3 and 4 of the module docstring, with leaving holders last.
+        # `preference` orders the candidates by preferences 3 and 4 of the module docstring, with `movers` last.
         def preference(name: str) -> tuple[bool, int, bytes]:
-            return name not in leaving, 0 if name in holders else -self._level(name), _rank(name, repository)
+            return name not in movers, 0 if name in holders else -self._level(name), _rank(name, repository)
 
         def best(names: Iterable[str], zones: set[str]) -> str | None:
             free = (name for name in names if self._nodes[name] in zones and name not in chosen)
@@ -168,11 +169,14 @@ class Placement:
     def should_drop(self, me: str, record: Record, *, empties: bool) -> bool:
         """Whether the member `me` should delete its copy.
 
-        - A spare copy is deleted once `COPIES` chosen members have the image.
-        - A member that no longer keeps copies needs fewer: all chosen members must have the image, and `is_confirmed`
-          must be true. But it deletes a spare copy only if `empties` is true (`Handover.empties`).
-        - A copy of a replaced record is deleted once enough members have the winner.
-        - If the winner is a tombstone (a record of a removal) that is too old to be kept, the copy is deleted at once.
+        The first case that applies decides:
+
+        - The winner is a tombstone (a record of a removal) that is too old to be kept. The copy is deleted at once.
+        - The record was replaced. The copy is deleted once enough members have the winner.
+        - `me` is chosen, or a chosen member still lacks the image. The copy stays.
+        - The image can expire, and an agent of 0.2.0 is chosen. The copy stays.
+        - `me` keeps copies. Its spare copy is deleted if `COPIES` members are chosen.
+        - `me` no longer keeps copies. Its copy is deleted if `empties` (`Handover.empties`) and `is_confirmed` hold.
         """
         winner = self.catalog.winners.get(record.name, record)
         if self.catalog.is_forgotten(winner):

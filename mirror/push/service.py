@@ -178,9 +178,13 @@ class PushService:
     async def answer(self, _query: object) -> dict[str, Any]:
         """Return the local API's list of pushed images.
 
-        `bytes`, `bytes_max`, `problem` (why no more fits) and `draining` describe this node. The other keys describe
-        the cluster: `drained` lists the drained members, `keepers` counts the nodes that keep copies, and `platforms`
-        lists the members' platforms.
+        `bytes`, `bytes_max`, `problem` (why no more fits) and `draining` describe this node. These keys describe the
+        cluster:
+
+        - `images` has an entry for each pushed image (`_view`).
+        - `drained` lists the drained members.
+        - `keepers` counts the nodes that keep copies, and `used_percent` says how full each of them is.
+        - `platforms` lists the members' platforms.
         """
         await self.replica.reports.joined.wait()
         ending: set[Record] = set()

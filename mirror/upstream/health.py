@@ -19,8 +19,13 @@ The contact with a server is one of these:
 - *slow*: a pull's wait ended without an outage, and the server answers probes. Later pulls wait `WAIT_S` at first, and
   `SHORT_WAIT_S` once the server has been slow for `HANGS_S`.
 
-Any answer makes a failed or silent server answering again. A slow or hanging one needs a real answer. Without further
-failures, silent falls back to failed after `SILENT_S`, and slow and hanging do so after `LATELY_S`.
+A server recovers by answering, or its contact expires:
+
+| contact | becomes *answering* at | becomes *failed* if its last failure is older than |
+|---|---|---|
+| failed | any answer | |
+| silent | any answer | `SILENT_S` |
+| slow, hanging | a real answer | `LATELY_S` |
 
 There are two exceptions to `SHORT_WAIT_S`. A pull waits the full `WAIT_S` if the last failure is older than `SILENT_S`,
 or if the agent is cut off.
@@ -229,7 +234,10 @@ class RegistryHealth:
             self.report(name, State.UP)
 
     def silent(self, name: str, why: str, server: Server = Server.REGISTRY) -> None:
-        """Record that a request got no answer. An answering server becomes failed, not silent (see `timed_out`)."""
+        """Record that a request got no answer. An answering server becomes *failed*, and any other keeps its contact.
+
+        Despite its name, this method never makes a server *silent*. `timed_out` does that.
+        """
         each = self._server(name, server)
         if each.contact is Contact.ANSWERING:
             each.contact, each.since = Contact.FAILED, self._clock()

@@ -12,8 +12,8 @@ this agent's record of one request to prefetch, with the progress of each node.
          &timeout_s=900                          the time after which a node counts as late
 
 If the cluster has a secret, POST requires proof of it (`mirror.admin.api.command_auth`). Without that rule, any local
-process could fill the disks of all nodes, or make private images available to their pods. If the request names only
-pushed images, the push token is accepted instead.
+process could fill the disks of all nodes, or make private images available to their pods. A request that names only
+pushed images may present the push token instead of that proof.
 
 Jobs are not gossiped, so a GET for the jobs of all nodes polls other nodes: up to `RENEWED_MAX`, least recently asked
 first. For the remaining nodes, the response has their last report, if any.
@@ -96,8 +96,12 @@ class Prefetching:
     async def answer(self, query: QueryParams) -> object:
         """Return the prefetch jobs and rollouts.
 
-        In the result, `here` has this node's jobs, and `nodes` has those of the other nodes that have any. `joined` is
-        what `skvaller untaint --prefetched` waits for.
+        - `here` has this node's jobs.
+        - `joined` is what `skvaller untaint --prefetched` waits for.
+        - `nodes` has the jobs of the other nodes that have any.
+        - `rollouts` has the rollouts that were started at this agent.
+
+        With `?rollouts` the result has only `rollouts`. With `?here` it has only `here` and `joined`.
         """
         if "rollouts" in query:
             return {"rollouts": self._rollouts.view()}

@@ -1,6 +1,6 @@
 """A former fast path that served cached objects without calling the ASGI app.
 
-The server now sends every request through the app.
+The server now sends every request through the app. The docstrings below describe how the fast path was used.
 """
 
 from __future__ import annotations

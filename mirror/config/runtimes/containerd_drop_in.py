@@ -80,8 +80,8 @@ def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, conf
 def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
     """Write the drop-in, make the main `file` import it, and return the changes.
 
-    Afterwards the files are read again. If the drop-in has no effect, for example because a later import overrides it,
-    the result is a failure. If this call created the drop-in, it also removes it again.
+    Afterwards the files are read again, to check that the drop-in has an effect. It has none if a later import
+    overrides it, for example. The result is then a failure, and a drop-in that this call created is removed again.
     """
     drop_in = file.parent / NAME
     others = [(path, document) for path, document in documents if path != drop_in]
@@ -145,10 +145,10 @@ def file_version(documents: Sequence[tuple[Path, Table]], version: Version) -> i
 
 def registry_table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
     """Return the name of the plugin whose `registry` table this containerd reads in these files."""
-    number = file_version(documents, version)
+    format_version = file_version(documents, version)
     if version >= (2, 0):
-        return OLDER if number == 2 else IMAGES
-    return OLDER if number >= 2 else OLDEST
+        return OLDER if format_version == 2 else IMAGES
+    return OLDER if format_version >= 2 else OLDEST
 
 
 def conflict(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
@@ -188,12 +188,12 @@ def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version
     # The drop-in's first line records how many directories were created for it, so that `disable` can remove them. A
     # rewrite keeps that number.
     made_directories = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
-    number = file_version(others, version)
+    format_version = file_version(others, version)
     new = "".join(
         [
             f"{_MADE}{made_directories}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
             "# containerd 1 forgets what other files say of this plugin, so that is repeated.\n" * (version < (2, 0)),
-            f"version = {number}\n" * bool(number),
+            f"version = {format_version}\n" * bool(format_version),
             f"[plugins.{key_text(table)}]\n",
             *(f"  {key_text(key)} = {value_text(value)}\n" for key, value in plugin.items()),
         ]

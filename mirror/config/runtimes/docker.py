@@ -90,8 +90,9 @@ def configure(
     hub_mirrors = [Mirror(each, referrers=referrers) for each in config.mirrors if each not in agent_urls]
     known = sorted(filter(is_registry, {DOCKER_HUB, *config.insecure_names, *registries_in(root)}))
     registries = registries or {}
-    # Translate only for the registries that get a mirror and can fall back to a real registry. For the others, an empty
-    # text removes an earlier translation.
+    # Two kinds of registry are not translated: one whose entry in `registries` is the mirror itself, so that there is
+    # no real registry to fall back to, and one that gets no mirror because of `only_named`. For these, an empty text
+    # removes an earlier translation.
     to_translate = [name for name in known if registries.get(name) != mirror and (name in registries or not only_named)]
     texts = {
         root / name / FILE_NAME: _text(root, name, config, hub_mirrors) if name in to_translate else ""
@@ -118,10 +119,10 @@ def cleanup(root: Path = CERTS_DIR) -> list[Change]:
                 translated_files[file] = int(found[1])
     # `translated_files` has the number of directories that were created for each file. More than one means that `root`
     # was created too. That file is removed last, so that `root` is empty by then and is removed with it.
-    last = [file for file, directories in translated_files.items() if directories > 1]
-    changes = [guarded(file, partial(_translate, file, "")) for file in translated_files if file not in last]
+    removed_last = [file for file, directories in translated_files.items() if directories > 1]
+    changes = [guarded(file, partial(_translate, file, "")) for file in translated_files if file not in removed_last]
     changes += [change for change in containerd.cleanup(root) if change.path not in translated_files]
-    return changes + [guarded(file, partial(_translate, file, "")) for file in last]
+    return changes + [guarded(file, partial(_translate, file, "")) for file in removed_last]
 
 
 def knows_referrers(docker_version: str, others: Collection[str]) -> bool:
@@ -159,9 +160,11 @@ def _translate(file: Path, wanted: str) -> Change:
     """
     old = read(file)
     base, block = without_block(old or "")
-    # `base` is the file without the agent's mirror `block`. The agent may write the file in three cases: it is an
-    # earlier translation, it does not exist, or the agent created it and it has only the block. `directories` is the
-    # number of directories that were created for the file, and that are removed with it.
+    # `block` is the part of the file that adds the mirror, and `base` is the rest. The agent may write the file if:
+    # - it is an earlier translation,
+    # - it does not exist, or
+    # - the agent created it (`block.file`), and it has only the block.
+    # `directories` is the number of directories that were created for the file, and that are removed with it.
     if found := _MADE.match(base):
         directories = int(found[1])
     elif wanted and (old is None or (block is not None and block.file and not base)):

@@ -125,22 +125,22 @@ class ResumingBody:
                 current.stream.leave_if_slow()
             self._start_checking()
             try:
-                async with aclosing(current.body.pieces()) as pieces:
-                    async for piece in pieces:
+                async with aclosing(current.body.pieces()) as chunks:
+                    async for chunk in chunks:
                         if self._replacing is not None:  # the silent source delivers again
                             await self._stop_replacing()
                         # An empty chunk shows progress: the server ignored Range, and the unwanted bytes are being
                         # skipped.
-                        if piece == b"" and not current.resumes:
+                        if chunk == b"" and not current.resumes:
                             self._silence = (self._position, 0.0)
                             continue
                         if current.successor is not None and (rest := await self._successor()):
                             break
                         self._note_origins()
-                        self._piece = piece
-                        yield piece
+                        self._piece = chunk
+                        yield chunk
                         self._piece = None
-                        self._position += moved(piece)
+                        self._position += moved(chunk)
             except (CorruptError, NoSourceLeftError):
                 raise
             except UnavailableError as error:
@@ -269,14 +269,14 @@ class ResumingBody:
 
     def _check_progress(self) -> None:
         """Every `CHECK_S`, update the time without progress, and start the search if the registry is silent."""
-        piece, (last_position, seconds) = self._piece, self._silence
-        position = self._position + (0 if piece is None else moved(piece))
-        # The first call only records the position. While the consumer holds a chunk of `bytes`, the wait is the
-        # consumer's and not the source's.
-        is_stalled = self._checking is not None and position == last_position and not isinstance(piece, bytes)
+        chunk, (last_position, seconds) = self._piece, self._silence
+        position = self._position + (0 if chunk is None else moved(chunk))
+        # The first call (`_checking` is None) only records the position. A chunk of `bytes` has already arrived, so
+        # the time that the consumer spends on it does not count as silence of the source.
+        is_stalled = self._checking is not None and position == last_position and not isinstance(chunk, bytes)
         self._silence = (position, seconds + CHECK_S if is_stalled else 0.0)
         self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._check_progress)
-        if self._is_silent() and piece is None and self._current.origin == "upstream" and self._replacing is None:
+        if self._is_silent() and chunk is None and self._current.origin == "upstream" and self._replacing is None:
             self._replacing = asyncio.create_task(self._replace())
 
     def _is_silent(self) -> bool:
@@ -314,8 +314,9 @@ class ResumingBody:
             await unused.body.aclose()
 
     def _note_origins(self) -> None:
-        """Add the current source's origins and relays to `content`. If the hash turns out wrong, any of them may be the
-        cause.
+        """Add to `content` where the current source's bytes originate (`givers`) and who forwards them (`relays`).
+
+        If the hash turns out wrong, any of them may be the cause.
         """
         content, current = self._content, self._current
         if current.givers is not content.givers:

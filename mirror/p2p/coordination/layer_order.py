@@ -58,14 +58,16 @@ IMAGES_MAX: Final = 256
 class _Image:
     """The large layers of one image.
 
+    - `left`: the layers that are neither requested nor started as extra ones, with their positions in the manifest.
     - `reached`: the highest position in the manifest that the runtime has requested.
     - `extra_downloads_left`: how many more extra layers may be downloaded.
     - `asked`: the layers that the runtime has requested.
     - `extra`: the extra layers that were started, and that the runtime has not requested yet.
+    - `polling`: the latest task that asks the neighbours which of the skipped layers they are downloading.
     """
 
     registry: str
-    left: dict[Digest, int]  # layers that are neither requested nor downloaded, with their positions in the manifest
+    left: dict[Digest, int]
     reached: int = 0
     extra_downloads_left: int = LAYERS_MAX
     asked: set[Digest] = field(default_factory=set)

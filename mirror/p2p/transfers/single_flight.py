@@ -15,6 +15,9 @@ While one request opens the source, the table has an *opening* for the blob, and
 a window is enough for such a blob (`mirror.p2p.transfers.runtime_copy`).
 
 A blob that may arrive in pieces has a *piece map*, which records the pieces that are here. Attributes call it `gaps`.
+
+Two parameters have similar names. `verify` demands that an object is hashed, whatever its size. `verified` is true for
+a local client, which waits for the hash of a small blob, and false for a peer, which does not.
 """
 
 from __future__ import annotations
@@ -262,7 +265,7 @@ class Transfers:
         if transfer is not None and verify and transfer.has_passed(request):
             transfer = None  # It has dropped the requested bytes, so start a new one. The old one keeps its readers.
         content: Content | None = None
-        # Join the transfer, unless this request needs a hash and the transfer computes none (False >= True).
+        # Join the transfer, unless this request demands a hash (`verify`) and the transfer computes none.
         if transfer is not None and transfer.verifies >= verify:
             if transfer.paused:
                 await self._retry(transfer, request, source)
@@ -471,11 +474,13 @@ class Transfers:
             self._running.discard(transfer)
         if not (transfer.joinable or transfer.paused) and self._transfers.get(key) is transfer:
             del self._transfers[key]
-            sources, via = transfer.content.givers, transfer.content.relays
+            origins, forwarders = transfer.content.givers, transfer.content.relays
             # Do not report a small blob that another member forwarded. That member hashes it too, and knows better
             # where it came from.
-            if isinstance(transfer.failure, CorruptError) and not (via and transfer.size <= VERIFY_FIRST_BYTES_MAX):
-                self._corrupt(key[2], sources, via)
+            if isinstance(transfer.failure, CorruptError) and not (
+                forwarders and transfer.size <= VERIFY_FIRST_BYTES_MAX
+            ):
+                self._corrupt(key[2], origins, forwarders)
 
 
 class SharedSource:

@@ -125,7 +125,7 @@ class Spool:
         is None. Such a blob may take half of the spool's free space instead of a third.
         """
         room = self.room_for(size)
-        # With `whole`, refuse a blob that exceeds both its usual room and half of the free space.
+        # With `whole`, the blob is accepted if `room` covers all of it, or if it takes at most half of the free space.
         if room is None or (whole and room < size > self._free // 2):
             return None
         return self._add(SpoolFile(self, size if whole else room, digest if verify else None, size))
@@ -169,8 +169,8 @@ class Spool:
         """Grant a file `more` bytes of disk space, which the caller adds to the file's room. Return whether that
         worked.
 
-        `size` is the room that the file may need in the end. The result is False if that can never fit, or if the spool
-        has no space to spare now.
+        `size` is the room that the file may need in the end. The result is False if that can never fit, or if granting
+        `more` now would use the space that is reserved for new blobs.
         """
         if size > self._bytes_max - self._spare_bytes:
             return False
@@ -338,8 +338,9 @@ class SpoolFile:
     def shrink(self, needed: int) -> None:
         """Reduce the room of a window that has just freed bytes.
 
-        A file on disk may have grown before it became a window. Its room goes back to `Spool.window_bytes`, but not so
-        far that `needed` bytes no longer fit. The room of a file in memory goes down to what is left of the blob.
+        - A file in memory keeps at most the room for the bytes of the blob that it has not freed yet.
+        - A file on disk may have grown before it became a window. Its room goes back to `Spool.window_bytes`, but not
+          so far that `needed` bytes no longer fit.
         """
         if self.in_memory:
             self.room = min(self.room, self.size - self._punched)

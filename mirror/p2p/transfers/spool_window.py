@@ -169,8 +169,8 @@ class BackedWindow(Window):
     async def make_room(self, written: int, length: int, held_back: int = 0) -> None:
         """Wait until the file has space for the next write. The arguments are those of `Window.make_room`.
 
-        It waits for at most a quarter of the room, because more might never become free. After a larger write, the file
-        briefly holds more than its room.
+        If `length` exceeds a quarter of the room, the wait ends once that quarter is free, because more might never
+        become free. After such a write, the file briefly holds more than its room.
         """
         while written + min(length, self._file.room // 4) - self.start > self._file.room:
             if await self._follow_runtime(written, length):

@@ -26,6 +26,9 @@ continue from another source (`mirror.core.content.resuming`).
 A failure normally ends the transfer. But if the failure is that no source was left, the transfer is *paused*, and keeps
 its bytes until `LINGER_S` after its last reader has left. A client's request in that time resumes the download, with
 that request's credentials.
+
+Four names say *piece* but mean a chunk of a response: `Transfer.piece`, `piece_bytes_max`, `PIECE_BYTES_MAX` and the
+bodies' method `pieces`. Elsewhere, a piece is a part of the blob that may arrive out of order.
 """
 
 from __future__ import annotations
@@ -158,7 +161,7 @@ class Transfer:
         self.closed = False
         self._next_label = content.source  # the metrics label for the first request; later ones count as `in_flight`
         self._file = file
-        self._verified = not file.verifies
+        self._verified = not file.verifies  # false while a hash is pending; unrelated to `open`'s `verified`
         self._begins_at = self._furthest_read = file.written
         self._readers: set[Reader] = set()
         self._was_read = False  # whether a reader that has left got the last byte
@@ -194,9 +197,11 @@ class Transfer:
         Returns None if the caller should use another source. That is the case if the transfer has failed or is closing,
         or if the first requested byte has been dropped, is too far ahead, or does not arrive in time.
 
-        `verified` is true for a local client, and false for a peer. For a local client, a mid-sized blob
-        (`is_hashed_in_transit`) opens only when it is complete and its hash is right. If that takes longer than
-        `VERIFIED_S`, the blob is streamed, and only its last `HELD_BACK_BYTES` wait for the hash.
+        `verified` says who reads: it is true for a local client, and false for a peer.
+
+        For a local client, a mid-sized blob (`is_hashed_in_transit`) opens only when it is complete and its hash is
+        right. If that takes longer than `VERIFIED_S`, the blob is streamed, and only its last `HELD_BACK_BYTES` wait
+        for the hash.
         """
         positions = request.range.resolve(self.size) if request.range else range(self.size)
         content = self.content
@@ -292,9 +297,9 @@ class Transfer:
         if self._copy is None or reader.left_behind:
             raise LeftBehindError("this reader held up the others for too long")
         reader.moves += 1
-        if (piece := await self._copy.piece(start, stop)) is None:
+        if (chunk := await self._copy.piece(start, stop)) is None:
             raise LeftBehindError("the runtime's file lacks the next bytes")
-        return piece
+        return chunk
 
     def _is_kept(self, reader: Reader, position: int) -> bool:
         # The sender calls this method before each further part of a chunk, so the call shows that the reader is moving.
@@ -583,14 +588,14 @@ class TransferBody(_ReaderBody):
                     async with asyncio.timeout(CLIENT_S):
                         await transfer.reach(min(self.position + CLIENT_BYTES, self._stop) - 1)
             await transfer.reach(self.position)
-            piece = await transfer.piece(self, self._stop)
-            yield piece
-            self.position = piece.start + piece.sent
+            chunk = await transfer.piece(self, self._stop)
+            yield chunk
+            self.position = chunk.start + chunk.sent
             transfer.progressed(self)
             # If the window dropped the bytes during the send, the next `transfer.piece` looks for them in the runtime's
             # copy, or raises `LeftBehindError`. Any other short send means that the file cannot be read.
-            if piece.sent < piece.length and piece.is_kept():
-                raise UnavailableError(f"the spool cannot be read: {piece.failure}")
+            if chunk.sent < chunk.length and chunk.is_kept():
+                raise UnavailableError(f"the spool cannot be read: {chunk.failure}")
 
 
 class _PieceBody(_ReaderBody):
@@ -609,11 +614,11 @@ class _PieceBody(_ReaderBody):
         while self.position < self._stop:
             length = min(gaps.has(self.position), self._stop) - self.position
             if length:
-                part = FileChunk(self._transfer.descriptor, self.position, length)
-                yield part
-                self.position += part.sent
-                if part.sent < length:
-                    raise UnavailableError(f"the spool cannot be read: {part.failure}")
+                chunk = FileChunk(self._transfer.descriptor, self.position, length)
+                yield chunk
+                self.position += chunk.sent
+                if chunk.sent < length:
+                    raise UnavailableError(f"the spool cannot be read: {chunk.failure}")
             elif gaps.closed or self._transfer.failure or piece not in gaps.pieces.coming:
                 raise PieceEndedError("the piece has stopped arriving")
             else:

@@ -210,24 +210,25 @@ class _Reader:
     def _from_layout(self, entries: list[Any]) -> list[Image]:
         """Return the wanted images among the `entries` of `index.json`.
 
-        An image is *incomplete* if the archive lacks objects that it needs. It is never returned, and raises
-        `_MissingError` if it is wanted.
+        An entry is *incomplete* if the archive lacks objects that it needs. Such an entry is never returned:
 
-        The exception is an incomplete entry without a name or tag, in an archive that also has complete images. It is
-        skipped, because it is probably a platform or an attestation that the tool listed but did not export.
+        - If it is not wanted, it is skipped.
+        - If it has no name or tag, and the archive has complete images, it is skipped too. It is probably a platform or
+          an attestation that the tool listed but did not export.
+        - Otherwise `_MissingError` is raised.
         """
-        listed = _listed(entries)
+        by_digest = _listed(entries)
         incomplete: dict[Digest, _MissingError] = {}
-        for digest, image in listed.items():
+        for digest, image in by_digest.items():
             try:
                 subject = self._add(image, digest, NESTING_MAX, Budget(OBJECTS_MAX, "manifests in an image"))
                 image.subject = subject or image.subject
                 image.variants = variants(digest, partial(self._object, image), image.manifests.__contains__)
             except _MissingError as error:
                 incomplete[digest] = error
-        images = _with_referrers([image for digest, image in listed.items() if digest not in incomplete])
+        images = _with_referrers([image for digest, image in by_digest.items() if digest not in incomplete])
         for digest, missing_error in incomplete.items():
-            image = listed[digest]
+            image = by_digest[digest]
             if (image.names or image.tags or not images) and self._select(image, digest):
                 raise missing_error
         return [image for image in images if self._select(image, image.root)]
@@ -235,8 +236,8 @@ class _Reader:
     def _add(self, image: Image, digest: Digest, depth: int, listed: Budget) -> Digest | None:
         """Add a manifest and all objects that it lists to `image`. Return the manifest's subject.
 
-        An index may lack some platforms, which are recorded in `image.missing`. Raises `_MissingError` if the archive
-        lacks the manifest or one of its blobs, or if none of an incomplete index's platforms is complete.
+        Raises `_MissingError` if the archive lacks the manifest or one of its blobs. An index may lack some entries,
+        whose platforms are recorded in `image.missing`. But then at least one real platform must be complete.
 
         `depth` is the number of nesting levels that are still allowed. `listed` limits the total number of entries in
         the image's indexes.
@@ -285,9 +286,11 @@ class _Reader:
             config, layers = entry["Config"], entry["Layers"] or []
             if image := by_path.get(config):
                 self._json.spend(len(root := image.manifests[image.root]))
-                listed = [blob_path(Digest.parse(each["digest"])) for each in json.loads(root).get("layers") or ()]
+                manifest_layers = [
+                    blob_path(Digest.parse(each["digest"])) for each in json.loads(root).get("layers") or ()
+                ]
                 # The manifest has the right layers in the wrong order, so replace it.
-                if listed != layers and sorted(listed) == sorted(layers):
+                if manifest_layers != layers and sorted(manifest_layers) == sorted(layers):
                     self._make_manifest(image, config, layers)
             elif not entry.get("RepoTags") and config not in self._blobs and str(config).startswith("blobs/"):
                 # The image has no name and its config was not read from the layout, so the layout omitted it.
