@@ -393,14 +393,18 @@ class FailureDetector:
             self.sends.extend((helper, request) for helper in helpers)
         else:
             del self._probes[name]
-            # A missing nack counts against this node only if the relay is otherwise responsive.
+            # Missing nacks suggest a fault of this node. They count only in a probe with all `HELPERS` relays, and only
+            # for relays that are otherwise responsive.
             responsive = sum(self._is_responsive(helper, now) for helper in probe.helpers)
             missing_nacks = responsive - probe.nacks if len(probe.helpers) == HELPERS else 0
             if missing_nacks < 2:  # one may have failed together with the target
                 missing_nacks = 0
-            # A random probe may have started before the neighbour was unresponsive. Such a probe raises no suspicion
-            # (see "Stalls" in the module's docstring). `_check_heartbeats` may start its probes `TICK_S_MIN` early, so
-            # the same margin is added here, or they would be ignored too.
+            # The unanswered probe raises a suspicion, except in three cases:
+            #
+            # - It started before the neighbour was unresponsive ("Stalls" in the module's docstring). `TICK_S_MIN` is
+            #   added because `_check_heartbeats` may start a probe that much early, and its probes must count.
+            # - This node is isolated.
+            # - No relay sent a nack although all are responsive, and `health` can still rise.
             too_early = other.linked_at is not None and not self._membership.silent(other, probe.started + TICK_S_MIN)
             inconclusive = too_early or self._isolated or (missing_nacks == HELPERS and self.health < HEALTH_WORST)
             self.health = min(HEALTH_WORST, self.health + missing_nacks)
@@ -446,14 +450,14 @@ class FailureDetector:
         least, most = self._config.suspicion_min_s, self._config.suspicion_max_s
         # The number of members that could confirm: the live ones, including this node, less the suspects and the first
         # accuser.
-        possible = len(self._membership.others) + 1 - len(self._membership.gone) - len(self._suspicions) - 1
-        wanted = min(CONFIRMATIONS, possible)
+        confirmers = len(self._membership.others) + 1 - len(self._membership.gone) - len(self._suspicions) - 1
+        needed_for_minimum = min(CONFIRMATIONS, confirmers)
         confirmations = len(suspicion.accusers) - 1
         since = suspicion.confirmed if confirmations else suspicion.started
         wait_s = (
             least
-            if confirmations >= wanted
-            else most - (most - least) * math.log(confirmations + 1) / math.log(wanted + 1)
+            if confirmations >= needed_for_minimum
+            else most - (most - least) * math.log(confirmations + 1) / math.log(needed_for_minimum + 1)
         )
         return min(since + wait_s, suspicion.started + most, suspicion.expires)
 

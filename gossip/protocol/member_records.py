@@ -105,6 +105,7 @@ class MemberRecords:
         Return False if the message must be dropped, because the sender's record has a later epoch or is LEFT.
         """
         self._last_message_at = now
+        # Two records describe the sender: `record`, if the message carries one, and this replica's `other.member`.
         record = message.member if isinstance(message, Heartbeat | Join | Ping | PingRequest | Compare) else None
         if record is not None:
             self.learn(Claim(record), now)
@@ -259,7 +260,9 @@ class MemberRecords:
         self._hash.touch(name)
 
     def _correct(self, to: Member, record: Member, now: float) -> None:
-        """Send a member this replica's newer `record` of it, at the address in `to`.
+        """Send a member a correction: `record`, which is this replica's record of it.
+
+        `to` supplies the address and the key. It is the record that the member itself sent, or else `record` again.
 
         A DOWN member may have been on the other side of a partition, so anti-entropy with it is queued too.
         """
@@ -278,7 +281,12 @@ class MemberRecords:
             self._anti_entropy.compare_with(record.name, now)
 
     def _refute(self, record: Member, now: float, source: str = "") -> None:
-        """Handle a record of this node. If it outranks this node's own, refute it or check for a duplicate name."""
+        """Handle a received record of this node's name. It is ignored unless it outranks this node's own.
+
+        - A record of this epoch is refuted.
+        - A record of a higher epoch, with this node's address and ports, makes this node move to an epoch above it.
+        - A record of a higher epoch at another address or port may be a duplicate, so that address is pinged.
+        """
         me = self._membership.me
         if record.rank <= me.rank:
             return

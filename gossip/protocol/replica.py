@@ -4,8 +4,9 @@ Inputs are method calls that take the current time, and outputs are their return
 or reads a clock. The same inputs and the same `random.Random` produce the same outputs. `gossip.node` drives it with
 sockets, and `gossip.simulation` with a simulated network.
 
-This module dispatches messages and timers to the parts in `gossip.protocol`: `member_records` and `failure_detector`
-for the membership, `owner_sets` for the keys, `dissemination` for forwarding, and `anti_entropy` for repair.
+This module dispatches messages and timers to the *components* in `gossip.protocol`: `member_records` and
+`failure_detector` for the membership, `owner_sets` for the keys, `dissemination` for forwarding, and `anti_entropy` for
+repair. A *part* is something else: one `Part` message of a state transfer (`gossip.protocol.snapshot_parts`).
 """
 
 from __future__ import annotations
@@ -345,8 +346,9 @@ class Replica:
                 me = self.me.name  # looked up once, because the list can be long
                 for owner, epoch, version in have:
                     # Normally a member pulls because its copy is behind. A `Pull` for this node's own set that is not
-                    # behind is a complaint: either the copy has another audit hash (see `_settle`), or it has a version
-                    # that this node has lost.
+                    # behind is a complaint:
+                    # - At the same version, the copy has another audit hash (see `_settle`).
+                    # - At a higher version, the copy has changes that this node has lost.
                     if owner == me and (epoch, version) >= self.set.at(owner):
                         self._records.shown(sender.name, epoch, version, disputed=True)
                 self._reply(self._anti_entropy.pulled(sender.name, have, now))
@@ -518,7 +520,7 @@ class Replica:
         # the owner's current version serves instead (see `_handle`).
         for standing in disputes:
             self._send(self.membership.others[standing[0]].member, Pull((standing,)))
-        for part in (self._records, self._detector, self._anti_entropy):
-            sends, part.sends = part.sends, []
+        for component in (self._records, self._detector, self._anti_entropy):
+            sends, component.sends = component.sends, []
             for to, message in sends:
                 self._send(to, message)

@@ -100,20 +100,20 @@ class Outgoing:
 
 
 def _parts(held: ORSet, claims: Sequence[Claim], have: Sequence[Standing]) -> Iterator[Part]:
-    number, builder = 1, _PartBuilder()
-    numbers: dict[bytes, int] = {}
+    part_number, builder = 1, _PartBuilder()
+    key_numbers: dict[bytes, int] = {}
     for work, item in _contents(held, claims, have):
         if builder.work and builder.work + work > PART_WORK_MAX:
-            yield builder.part(number, last=False)
-            number, builder = number + 1, _PartBuilder()
+            yield builder.part(part_number, last=False)
+            part_number, builder = part_number + 1, _PartBuilder()
         builder.work += work
         if isinstance(item, _Run):
-            builder.pieces.append(_piece(item, numbers, builder.keys))
+            builder.pieces.append(_piece(item, key_numbers, builder.keys))
         elif isinstance(item, tuple):
             builder.claims.extend(item)
         else:
             builder.deltas.append(item)
-    yield builder.part(number, last=True)
+    yield builder.part(part_number, last=True)
 
 
 def _contents(
@@ -126,7 +126,8 @@ def _contents(
         cell = held.cells.get(owner)
         if cell is None or (epoch, after) >= (cell.epoch, cell.version):
             continue
-        # The receiver has an earlier version of this epoch, so a delta may do. Otherwise it gets a snapshot.
+        # A receiver with an earlier version of this epoch gets a delta, if there is one within `DELTA_WORK_MAX`. In all
+        # other cases it gets a snapshot.
         if epoch == cell.epoch and after:
             delta = held.diff(owner, epoch, after)
             assert delta is not None
@@ -145,7 +146,11 @@ def _contents(
 
 
 def _piece(run: _Run, numbers: dict[bytes, int], fresh: list[bytes]) -> Piece:
-    """Encode a run with key numbers. A key that is new to the transfer is added to `numbers` and to `fresh`."""
+    """Encode a run, replacing each key by its number in the transfer.
+
+    `numbers` maps the keys sent so far to their numbers. A new key is added to it, and to `fresh`, which lists the keys
+    that the current part carries.
+    """
     references = []
     for key in run.keys:
         number = numbers.get(key)
@@ -227,5 +232,5 @@ class Incoming:
 def _work(delta: Delta) -> int:
     if isinstance(delta, Snapshot):
         return DELTA_WORK + len(delta.adds)
-    numbers = delta.live if isinstance(delta, LiveSet) else delta.removals
-    return DELTA_WORK + len(delta.adds) + len(numbers) // LIVE_PER_WORK
+    sequences = delta.live if isinstance(delta, LiveSet) else delta.removals
+    return DELTA_WORK + len(delta.adds) + len(sequences) // LIVE_PER_WORK

@@ -22,8 +22,8 @@ suspicion of the member expires if that is earlier. In a *mass failure*, at leas
 cluster go DOWN within 10 s.
 
 A member that is DOWN or LEFT is *gone*. Its keys are dropped after at most ten minutes, and its record after
-`Config.forget_s`, or earlier if the member list is full. Replicas forget a member at different times, so one could
-bring it back to the others. Four rules guard against that:
+`Config.forget_s`, or earlier if the member list is full. Replicas forget a member at different times, so a replica that
+still has the record could gossip it to those that have forgotten it. Four rules guard against that:
 
 - R1: a DOWN or LEFT record of an unknown member is ignored.
 - R2: a member that has been gone for half of `forget_s` is no longer gossiped about.
@@ -187,7 +187,7 @@ class KnownMember:
     - `hidden_at`: when a DOWN member changes from ranked last to hidden.
     - `corrected_at`: when the member was last sent a newer record of itself.
     - `denials`: the number of the member's refutations in close succession.
-    - `denied_at`: the time of the last refutation.
+    - `denied_at`: the time of the last refutation. (A *denial* is a refutation that this replica has learned of.)
     """
 
     member: Member
@@ -340,8 +340,8 @@ class Membership:
     def relink(self, now: float) -> list[Member]:
         """Return the unresponsive neighbours whose subscription should be reopened now, and record the attempt.
 
-        After an attempt, the wait is as long as the neighbour had been silent at that attempt. The waits therefore
-        double, from `RELINK_S` up to `RELINK_S_MAX`.
+        The wait between attempts doubles, from `RELINK_S` up to `RELINK_S_MAX`, because each wait is as long as the
+        silence before it. For example, an attempt after 20 s of silence is followed by one after 40 s of silence.
         """
         silent = []
         for other in self.linked.values():

@@ -8,9 +8,9 @@ The topic is one byte, used for subscriptions. The header is JSON with `v` (prot
 - `Heads`: one such frame for each entry of the header field `h`.
 - `Compare`: one frame with the fingerprint.
 - `Buckets`: one frame with the hashes (u64, big endian).
-- `Deltas`: one frame (`gossip.wire.payload`) for each entry of `d`, which is [kind, owner, counter, nonce, after,
-  version]. The kind is D for an `Interval`, L for a `LiveSet` or S for a `Snapshot` (`gossip.state.or_set`). The
-  delta leads from version `after` to `version`.
+- `Deltas`: one frame (`gossip.wire.payload`) for each entry of the header field `d`. An entry is [type, owner, counter,
+  nonce, after, version], and its delta leads from version `after` to `version`. The type is D for an `Interval`, L for
+  a `LiveSet` or S for a `Snapshot` (`gossip.state.or_set`).
 - `Part`: the frames of its deltas, one frame with its keys, and one frame for each `Piece` of a snapshot. The pieces
   are listed in `p`, each as [owner, counter, nonce, version, last].
 - `Question`, `Answer`: one frame with the application's payload.
@@ -98,7 +98,7 @@ Payload = list[bytes]
 
 def encode(cluster: str, sender: Sender, message: Message) -> list[bytes]:
     """Return the frames of a message."""
-    own, payload = _ENCODERS[type(message)](message)
+    fields_of_kind, payload = _ENCODERS[type(message)](message)
     header = {
         "v": sender.protocol,
         "c": cluster,
@@ -106,7 +106,7 @@ def encode(cluster: str, sender: Sender, message: Message) -> list[bytes]:
         "e": fields.epoch_out(sender.epoch),
         "n": sender.sequence,
         "k": type(message).__name__,
-        **own,
+        **fields_of_kind,
     }
     return [TOPICS[type(message)], orjson.dumps(header), *payload]
 
@@ -334,11 +334,12 @@ def _head(owner: str, epoch: Epoch, version: object, base_count: object, frame: 
 
 
 def _delta(entry: object, frame: bytes) -> Delta:
-    kind, name, counter, nonce, first, last = fields.listed(entry, 6)
+    kind, name, counter, nonce, raw_after, raw_version = fields.listed(entry, 6)
     owner, epoch = fields.name(name), fields.epoch([counter, nonce])
-    after, version = fields.integer(first, 0, SEQUENCE_MAX), fields.integer(last, 0, SEQUENCE_MAX)
-    # `adds` are pairs of a sequence number and a key. `numbers` are the sequence numbers of the removed elements for an
-    # `Interval`, and of the remaining older elements for a `LiveSet`. Both lists ascend.
+    after, version = fields.integer(raw_after, 0, SEQUENCE_MAX), fields.integer(raw_version, 0, SEQUENCE_MAX)
+    # `adds` are pairs of a sequence number and a key. `numbers` are sequence numbers too. Both lists ascend.
+    # - In an `Interval`, `numbers` are those of the removed elements.
+    # - In a `LiveSet`, they are those of the older elements that remain.
     adds, numbers = read_content(frame, numbered=kind != "S")
     delta: Delta
     if kind == "S" and after == 0:

@@ -79,10 +79,11 @@ def standings_out(standings: Iterable[Standing]) -> list[Any]:
 
 
 def versions_out(versions: Iterable[Version]) -> list[Any]:
-    """Encode each `Version` as [owner, counter, nonce, version, counter, nonce, refutation, status].
+    """Encode each `Version` as a list of four or eight values.
 
-    The first four values describe the owner's set, and the last four describe its record. The last four are omitted if
-    the owner is ALIVE in the set's epoch and has never refuted.
+    - [owner, counter, nonce, version] describes the owner's set. The counter and the nonce are its epoch.
+    - [counter, nonce, refutation, status] follows, and describes the owner's record, which has an epoch of its own. It
+      is omitted if the owner is ALIVE in the set's epoch and has never refuted.
     """
     out = []
     for version in versions:

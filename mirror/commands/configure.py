@@ -254,11 +254,13 @@ def _configure_containerd(
 ) -> list[Change]:
     """Write hosts.toml files into the directory from which containerd reads them, or into `--certs-dir`.
 
-    If containerd does not read that directory, `--enable` writes a drop-in file that makes it do so. An existing
-    drop-in is updated even without that flag. Otherwise, instructions are printed if containerd reads no hosts.toml
-    files at all.
+    With `--certs-dir` and without `--enable`, that is all. Otherwise containerd's configuration is read too, and the
+    first case that applies decides what else happens:
 
-    With `--certs-dir` and without `--enable`, containerd's configuration is not checked.
+    - The configuration cannot be read, or the CRI plugin is disabled: a warning is printed.
+    - Our drop-in file, which tells containerd where the hosts.toml files are, already exists: it is updated.
+    - `--enable` is given, and containerd does not read that directory: the drop-in file is written.
+    - containerd reads no hosts.toml files at all: instructions are printed.
     """
     from mirror.config.runtimes.containerd import ConfigureOptions, configure
     from mirror.config.runtimes.containerd_advice import advise
@@ -275,21 +277,21 @@ def _configure_containerd(
     version = _containerd_version(options.containerd_socket)
     try:
         documents = load(file, version) if file.exists() else []
-        found = effective(documents, version)
+        in_effect = effective(documents, version)
     except (ConfigFileError, ValueError, TypeError, AttributeError) as error:
         print(f"containerd's configuration cannot be read: {error}. Using {CERTS_DIR}.", file=sys.stderr)
         return write(options.certs_dir or CERTS_DIR)
-    certs_dir = options.certs_dir or Path(":".join(map(str, found.config_path)) or CERTS_DIR)
-    changes = write(certs_dir, transfer_service=found.transfer_service)
-    if found.disabled:
+    certs_dir = options.certs_dir or Path(":".join(map(str, in_effect.config_path)) or CERTS_DIR)
+    changes = write(certs_dir, transfer_service=in_effect.transfer_service)
+    if in_effect.disabled:
         print("containerd's CRI plugin is disabled: no kubelet pulls through this containerd.", file=sys.stderr)
-    elif is_enabled(file) or (options.enable and certs_dir != Path(":".join(map(str, found.config_path)))):
+    elif is_enabled(file) or (options.enable and certs_dir != Path(":".join(map(str, in_effect.config_path)))):
         enabled = enable(file, documents, version, certs_dir)
         changes += enabled
         written = any(change.action is not Action.UNCHANGED and not change.failed for change in enabled)
         if written and not is_rehearsed():
             print("Restart containerd now: it reads its configuration when it starts.", file=sys.stderr)
-    elif not found.config_path:
+    elif not in_effect.config_path:
         advice = advise(file, documents, version, certs_dir)
         print(
             f"This containerd reads no hosts.toml files, so its pulls bypass the mirror.\n{advice}\n", file=sys.stderr

@@ -1,8 +1,8 @@
 """Makes a set of nodes prefetch images, and tracks them until all have finished or the timeout expires.
 
-The agent that received the command leads the prefetch. It sends the list of images to a limited number of nodes at a
-time, and polls their progress. If the leading agent stops, the nodes that already have the job continue. If another
-node's agent restarts, that node gets the job again.
+The agent that received the command leads the prefetch. It sends the list of images, the *job*, to a limited number of
+nodes at a time. It then polls them, and each answers with a *report* for each image. If the leading agent stops, the
+nodes that already have the job continue. If another node's agent restarts, that node gets the job again.
 
 In this file, a `Rollout` is one such prefetch and a `Follower` is one of its nodes. They have nothing to do with the
 rollouts of workloads or the followers of a herd.
@@ -133,11 +133,15 @@ class Rollout:
                 node.progress = Progress.LATE
 
     async def _poll(self, node: Follower) -> None:
-        """Send a node the images that it has not reported yet. If there are none, request its progress."""
-        missing = [image for image in self._images if image not in node.reports]
+        """Ask a node once, and update its progress from its reports.
+
+        If the node has reported on all images, this only asks for their progress. Otherwise it tells the node to
+        prefetch the images without a report.
+        """
+        unreported = [image for image in self._images if image not in node.reports]
         async with self._slots:
             try:
-                request = write_question(missing or self._images, wish=bool(missing), pushed=self._pushed)
+                request = write_question(unreported or self._images, wish=bool(unreported), pushed=self._pushed)
                 response = await self._ask(node.name, request, ANSWER_S_MAX)
                 reports = {each.image: self._checked(each) for each in read_reports(response)}
             except UnansweredError:
@@ -148,11 +152,11 @@ class Rollout:
                 return
         # The response to a progress request replaces all earlier reports. If the node has restarted and forgotten its
         # jobs, their reports therefore disappear, and the next round sends the jobs again.
-        node.reports = (node.reports if missing else {}) | reports
+        node.reports = (node.reports if unreported else {}) | reports
         if len(node.reports) < len(self._images):
             # A node that was just sent an image omits it from its response if it is not ready for the latest push of
             # that tag (`mirror.prefetch.messages`).
-            node.progress, node.reason = Progress.WORKING, LACKS_NEW_BUILD if missing else ""
+            node.progress, node.reason = Progress.WORKING, LACKS_NEW_BUILD if unreported else ""
             return
         failed = [each for each in node.reports.values() if each.state is State.FAILED]
         if all(each.state in {State.PRESENT, State.DONE, State.FAILED} for each in node.reports.values()):

@@ -6,8 +6,12 @@
 3. An object of a protected registry is served only to clients that the registry authorizes
    (`mirror.pull.authorization`).
 
-Then `mirror.pull.sources` answers. If a registry's refusal is relayed, it is unchanged, except that after a wrong
-password the challenge is left out, because containerd would try that password five times, which can lock an account.
+Then `mirror.pull.sources` answers.
+
+When a registry's refusal is passed on to the client, it is unchanged, except that a 401 for a password loses its
+challenge. With the challenge, containerd would try the wrong password five times, which can lock an account.
+
+Requests from other agents take another path, with fewer checks (`Switched`).
 """
 
 from __future__ import annotations

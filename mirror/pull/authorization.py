@@ -14,9 +14,9 @@ To save requests, the agent serves an object without asking again if both of the
 An object is *attested* if the registry said that the repository has it, or a tag of the repository resolved to it. That
 is proof enough.
 
-An object is *listed* if a manifest of the repository names it. That alone is no proof: the manifest's author can name
-any digest, and would then get a running download that belongs to another repository. So some node must also store the
-object under this repository (`mirror.pull.provenance`).
+An object is *listed* if a manifest of the repository names it. That alone is no proof, because the manifest's author
+can name any digest. For example, the author could name a layer of someone else's private image, and would get it while
+a node downloads it. So some node must also store the object under this repository (`mirror.pull.provenance`).
 
 With `unreachable = "open"`, the agent serves every client during an outage, without either condition. For this rule, an
 outage means that the registry does not answer at all (`mirror.upstream.error_responses`), and is down for the runtime
@@ -75,8 +75,8 @@ class Authorization:
 
     - `clock` returns Unix time in seconds.
     - `key` is the secret with which Authorization headers are hashed.
-    - `stored` describes the objects that some node stores under the requested repository. Without it, manifests are
-      trusted, which is unsafe wherever running downloads are shared.
+    - `stored` describes the objects that some node stores under the requested repository. Without it, being listed
+      counts as proof, which is unsafe wherever running downloads are shared.
     - `outages` confirms that a registry is down for the runtime too. Without it, the agent's own failure is enough.
     """
 

@@ -84,6 +84,8 @@ class Fetcher:
             data = await self._directory.reader.read(digest)
             sizes[digest] = len(data)
             listed = Manifest.parse(data).parts
+            # Keep the listed objects that must be fetched. The first filter drops foreign layers that no holder has,
+            # unless `foreign_too` is set. With `partial`, the second drops manifests that no node has.
             parts = [each for each in listed if foreign_too or not each.foreign or self._reports.exists(each.digest)]
             parts = [each for each in parts if not partial or each.kind is Kind.BLOB or exists(each.digest, each.kind)]
             if len(sizes) + len(parts) > OBJECTS_MAX:
@@ -130,6 +132,7 @@ class Fetcher:
         return self._reports.exists(digest) or self._is_in_a_runtime(digest)
 
     def _is_in_a_runtime(self, digest: Digest) -> bool:
+        """Whether some node's store has the object. Gossip's `holders` are not push directories here, but stores."""
         key = content_key(digest)
         return self._runtimes is not None and (self._node.holds(key) or bool(self._node.holders(key, 1)))
 

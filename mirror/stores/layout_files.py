@@ -3,9 +3,10 @@
 Most methods block, so the store calls them in threads. A blob is written in a private directory next to `blobs/` and
 then renamed into place, so a download in progress is not visible in `blobs/`.
 
-A commit does not sync to disk, because a layout is a cache and lost blobs are fetched again. A power failure can
-therefore leave an incomplete file in `blobs/`. Only the last half minute or so of writes is at risk, since the kernel
-writes back older pages by itself. So at startup, `LayoutFiles.scan` hashes only these files:
+That rename, the *commit* (`PartialBlob.keep`), does not sync to disk, because a layout is a cache and lost blobs are
+fetched again. A power failure can therefore leave an incomplete file in `blobs/`. Only the last half minute or so of
+writes is at risk, since the kernel writes back older pages by itself. So at startup, `LayoutFiles.scan` hashes only
+these files:
 
 - the last files that were written before the machine booted (`UNSAFE_AGE_S`);
 - any file whose size differs from the size that its commit recorded (`mirror.stores.whole_files`).
@@ -171,8 +172,10 @@ class LayoutFiles:
     def scan(self) -> list[FoundBlob]:
         """Return `listing` without the blobs that a power failure has damaged. Use this at startup.
 
-        A blob is hashed only if its size differs from its recorded size, or if it was written at most `UNSAFE_AGE_S`
-        before the last write that preceded the machine's boot. Other damage is not detected here.
+        A blob is hashed in two cases, and other damage is not detected here:
+
+        - Its size differs from its recorded size.
+        - It was among the last written before this boot: the very last, or at most `UNSAFE_AGE_S` older than that one.
         """
         found = self.listing()
         booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -217,19 +220,19 @@ class LayoutFiles:
         close the file descriptor. The time of use is recorded as the file's access time, so that it survives a restart.
         """
         try:
-            descriptor = os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+            file_descriptor = os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
         except FileNotFoundError:
             return None
-        with closed_on_failure(descriptor):
-            status = os.fstat(descriptor)
+        with closed_on_failure(file_descriptor):
+            status = os.fstat(file_descriptor)
             media_type: str | None = OCTET_STREAM
             if kind is Kind.MANIFEST:
                 small = status.st_size <= MANIFEST_BYTES_MAX
-                media_type = manifest_media_type(os.pread(descriptor, status.st_size, 0)) if small else None
+                media_type = manifest_media_type(os.pread(file_descriptor, status.st_size, 0)) if small else None
             if media_type is not None:
-                _record_use(descriptor, status)
-                return descriptor, Descriptor(media_type, digest, status.st_size)
-        os.close(descriptor)
+                _record_use(file_descriptor, status)
+                return file_descriptor, Descriptor(media_type, digest, status.st_size)
+        os.close(file_descriptor)
         return None
 
     open_cached = released.Method("cached_objects.open_in_layout")
@@ -385,10 +388,10 @@ class PartialBlob:
 
         Returns its size in bytes, or None if it could not be kept.
         """
-        digest = self._file.finish()
-        if not digest:
+        actual_hex = self._file.finish()
+        if not actual_hex:
             return None
-        if digest != self.digest.hex:
+        if actual_hex != self.digest.hex:
             self._discard("its bytes do not have this digest")
             raise CorruptError(f"the bytes are not {self.digest}")
         try:

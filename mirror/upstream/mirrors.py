@@ -101,9 +101,10 @@ class Mirrors:
             raise not_allowed(registry)
         if read_host(itself.url).endswith(".invalid"):  # `skvaller doctor` pulls such a name
             raise NotFoundError(f"{registry} does not exist, by RFC 6761 section 6.4")
-        # The client's token may have been issued for a cache, and the registry must not see such a token. The usual
-        # case comes first: there is no cache, or the token is not a cache's. Otherwise the registry is asked
-        # anonymously.
+        # The client's token may have been issued for a cache, and the registry must not see such a token.
+        #
+        # - Usually there is no cache, or the client has no token of a cache. The request then goes on as it is.
+        # - Otherwise the registry is asked anonymously.
         if not any(mirror.lets_log_in for mirror in mirrors) or self._logins.claim(itself.url, request.authorization):
             return await self._ask_itself(itself, request, ask)
         try:
@@ -118,8 +119,7 @@ class Mirrors:
         return url is not None and any(url == mirror.url for mirror in self._registries.endpoints(registry)[:-1])
 
     async def _ask_itself(self, itself: Endpoint, request: Request, ask: Ask[T]) -> T:
-        """Ask the last endpoint. It is the registry, or a cache if the runtime's files replace the registry
-        with one.
+        """Ask the last endpoint: the registry, or a cache that replaces it in the runtime's files.
 
         A 401 or 403 from a cache that has never served the agent becomes a `LoginMissingError`, so that it is not taken
         for an outage.

@@ -122,6 +122,7 @@ class Ramp:
         self._sample_start, self.rate, node_rate = progress, own_bytes / seconds, node_bytes / seconds
         if self._baseline is not None:
             self._judge(self._baseline, node_rate, progress.now)
+        # `_judge` may have ended the trial. After a success, the next trial can start with this same sample.
         if is_first or self._baseline is not None or progress.now < self._paused_until:
             return
         is_reader_slow = blocked_s > seconds * BLOCKED_SHARE_MAX
@@ -144,7 +145,12 @@ class Ramp:
         self.back_off(now)
 
     def _judge(self, before: _Baseline, node_rate: float, now: float) -> None:
-        """Evaluate one sample of a trial. Keep the new connections on a gain, or give them up after the last sample."""
+        """Evaluate one sample of a trial.
+
+        - If the rates have gained enough (`GAIN_MIN`), the trial ends and the new connections stay.
+        - If not, and this was the trial's last sample, the download returns to the number of connections `before`.
+        - Otherwise the trial continues.
+        """
         ideal_gain = before.rate * (self.connections / before.connections - 1)
         self._samples_left -= 1
         if min(node_rate - before.node_rate, self.rate - before.rate) >= GAIN_MIN * ideal_gain:

@@ -3,9 +3,10 @@
 The explainer resolves the tag and reads the manifests as an anonymous client would, with a token if the registry
 requires one. It downloads nothing else. For a private image, it can only use what the cluster already has.
 
-A multi-platform image lists one manifest for each platform. If this machine cannot run a platform, its manifest is read
-only if the cluster has it, which saves requests to the registry. So that platform's layers may be missing from the
-explanation. An image that bypasses the mirror is an exception: all its manifests are read.
+A multi-platform image lists one manifest for each platform. To save requests to the registry, a manifest is not read if
+this machine cannot run its platform and the agent would have to download it from the registry. That platform's layers
+are then missing from the explanation. This does not apply to an image that bypasses the mirror, whose manifests are all
+read.
 """
 
 from __future__ import annotations
@@ -215,6 +216,7 @@ class Explainer:
         if self.knowledge is None:
             return digest, description
         known = self.knowledge.known(repository, tag, time.time())
+        # Unlike `Explanation.meaning`, `known.meaning` is no text: it is the fact that determines the tag's digest.
         if known.meaning is None:  # no fact wins, because none applies to this machine's platform
             others = ", ".join(sorted({name for fact in known.facts for name in fact.platforms}))
             return digest, f"a pull fails: {error}, and nodes hold this tag only for {others}, not for {HERE}"

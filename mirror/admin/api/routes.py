@@ -206,6 +206,8 @@ def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> A
         name, kind = query.get("image", ""), Kind.MANIFEST
         if known is not None:
             name = await known.complete(name)
+            # If the name ends in a digest that was served recently, that response says whether it is a manifest or a
+            # blob. It also supplies the repository for a bare digest.
             if last := known.last(name.rpartition("@")[2]):
                 name, kind = name if "@" in name else f"{last.repository}@{name}", Kind(last.kind)
         repository, reference = _image(name)

@@ -138,10 +138,12 @@ def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effe
         disabled += document.get("disabled_plugins") or ()
         file_plugins = _migrated(document, version) if is_containerd_2 else dict(document.get("plugins") or {})
         plugins = _merged(plugins, file_plugins) if is_containerd_2 else plugins | file_plugins
+    # `table` is the name of the CRI plugin's table. containerd 1 chooses it by the file version of the main file.
     file_version = int(documents[0][1].get("version") or 1) if documents else 1
     table = IMAGES if is_containerd_2 else OLDER if file_version >= 2 else OLDEST
     cri = plugins.get(table) or {}
-    containerd_table = cri if is_containerd_2 else cri.get("containerd") or {}
+    # The settings for snapshots are in that table itself in containerd 2, and in its subtable `containerd` before.
+    snapshot_settings = cri if is_containerd_2 else cri.get("containerd") or {}
     registry = cri.get("registry") or {}
     configured_path = str(registry.get("config_path") or "")
     has_mirrors = bool(registry.get("mirrors"))
@@ -152,13 +154,13 @@ def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effe
         is_default=is_default,
         misplaced=tuple(_misplaced(documents, table, version)),
         transfer_service=version >= (2, 1) and not _pulls_itself(cri),
-        discards_layers=bool(containerd_table.get("discard_unpacked_layers")),
+        discards_layers=bool(snapshot_settings.get("discard_unpacked_layers")),
         has_mirrors=has_mirrors,
         disabled=any(name in {"cri", f"io.containerd.{table}", OLDER, IMAGES} for name in disabled),
         files=tuple(path for path, _ in documents),
         table=table,
         credentials_for=tuple(sorted(_with_credentials(registry))),
-        snapshotters=_snapshotters(containerd_table, *(plugins.get(name) or {} for name in (RUNTIME, OLDER, OLDEST))),
+        snapshotters=_snapshotters(snapshot_settings, *(plugins.get(name) or {} for name in (RUNTIME, OLDER, OLDEST))),
         parallel_ranges=version >= (2, 1)
         and any((plugins.get(name) or {}).get("concurrent_layer_fetch_buffer") for name in (IMAGES, TRANSFER)),
     )

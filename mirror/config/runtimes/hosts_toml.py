@@ -107,7 +107,11 @@ def with_block(text: str, mirror: Mirror, made: Created, *, first: bool = True) 
     hosts = original.get("host", {})
     if not isinstance(hosts, dict):
         raise HostsTextError("its `host` is not a table")
-    # `server` is the value of the block's `server` key, or None if the block gets no such key.
+    # `server` is the value of the block's `server` key, or None for no such key. The first case that applies decides:
+    # - The text has that key already: None.
+    # - We created the file, and `mirror.server` is set: that URL.
+    # - The text lists no host: "", for K3s and RKE2 (see the module's docstring).
+    # - Otherwise: None.
     server = mirror.server if made.file else None
     if "server" in original:
         server = None

@@ -1,6 +1,8 @@
 """Sends a request and reads its response, from a registry or from a peer.
 
-The *head* of a response is its status line and headers.
+The *head* of a response is its status line and headers. `Response.pieces` yields the chunks of the body, and has
+nothing to do with the pieces that nodes exchange. To *splice* is to let the kernel move bytes from the socket to their
+destination, without reading them into this process.
 """
 
 from __future__ import annotations
@@ -193,11 +195,11 @@ class Response:
         while left != 0:
             if left and self.splices and self._connection.is_plain and not (self._buffered or self._skip):
                 assert self.silence_s is not None
-                piece = SocketChunk(self._connection.socket, left, self.silence_s)
-                yield piece
-                self.parser.advance(piece.sent)
-                if piece.sent < left:
-                    raise UnavailableError(f"the body broke off: {piece.failure}")
+                in_socket = SocketChunk(self._connection.socket, left, self.silence_s)
+                yield in_socket
+                self.parser.advance(in_socket.sent)
+                if in_socket.sent < left:
+                    raise UnavailableError(f"the body broke off: {in_socket.failure}")
                 break
             if not (chunk := await self._read_gathered(left)):
                 if left:

@@ -4,10 +4,14 @@ If one member protects a registry, all members do. Otherwise a single node witho
 images that it holds. Each member therefore gossips its protecting rules and enforces those of all members. Gossip can
 lag, so each request to a peer also carries the sender's rules, and the peer applies them in addition to its own.
 
-Some members, such as those of an earlier release, do not announce that they enforce other members' rules. Such a member
-is served nothing from a protected registry. While any registry is protected, the member is also not asked for objects
-of unprotected registries. Otherwise a client could request a private digest under the name of an unprotected registry,
-and that member might return the object without checking where it came from.
+Some members, such as those of an earlier release, do not announce that they enforce other members' rules. Two limits
+apply to such a member:
+
+- It is served nothing from a protected registry.
+- While any registry is protected, it is not asked for objects of unprotected registries. A client could request a
+  private digest under such a registry's name, and the member might return the object without checking its origin.
+
+A *rule* is a registry's name or a pattern, and whether it protects. A *rule list* has the rules of one rules file.
 
 **The rule for a registry** is the first of these that exists:
 
@@ -194,9 +198,9 @@ def _write(rules: Rules) -> str:
 @lru_cache(PARSED_MAX)
 def _parse(text: str) -> Protection:
     lists = set()
-    for part in text.split(" "):
+    for list_text in text.split(" "):
         rules = tuple(
-            (unquote(entry.removeprefix("!")), not entry.startswith("!")) for entry in part.split(",") if entry
+            (unquote(entry.removeprefix("!")), not entry.startswith("!")) for entry in list_text.split(",") if entry
         )
         if any(protects for _, protects in rules):
             lists.add(rules)

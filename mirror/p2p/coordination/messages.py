@@ -86,11 +86,13 @@ class Claim:
     - `second`: the object's first coordinator did not answer, so this claim goes to a substitute.
     - `got`: the sender leads its zone, and a peer has begun to send it the object.
 
-    For leaving a slow source (`mirror.p2p.coordination.overtaking`):
+    A sender whose download is too slow sets `slow` (`mirror.p2p.coordination.overtaking`). Together with `trial`, that
+    makes one of three requests:
 
-    - `slow`: a slow leader, whose lease the sender takes over if that leader has fewer than `slow_below` bytes.
-    - `trial`: the sender wants no lease, only permission to use the registry. Normally that is for a short test
-      download. If `slow` is the sender's own name, it is for a direct download by the sender's runtime.
+    - `slow` is the uploader, and `trial` is true: may the sender make a short test download from the registry?
+    - `slow` is the uploader, and `trial` is false: may the sender take the lease? If a leader is still downloading, it
+      must be that uploader, and have fewer than `slow_below` bytes.
+    - `slow` is the sender itself, and `trial` is true: may the sender's runtime download from the registry directly?
     """
 
     scope: Scope
@@ -241,7 +243,8 @@ class Part:
     - `leaders`: the object's leaders that it knows as a coordinator.
     - `givers`: the original senders of the bytes that its runtime has received but not committed yet.
     - `relays`: the members that forwarded those bytes.
-    - `backed`: it can serve bytes that it has already passed on from its runtime's copy, so readers may fall behind.
+    - `backed`: its runtime's copy has the bytes that it has already passed on. It can serve them from there, so its
+      readers may fall behind.
     """
 
     taking: bool = False

@@ -237,9 +237,9 @@ class Herd:
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
         if blob_plan.state is State.FETCHING and content.positions and len(content.positions) > plan.SWITCH_BYTES_MIN:
-            # The bytes come from the registry, and a peer may take over later (`successor`). That peer can be a rival
-            # if this download starts at the first byte, comes in pieces or is large. Otherwise it resumes at an offset
-            # that a rival may not have reached.
+            # The bytes come from the registry, and a peer may take over later (`successor`). A download that resumes at
+            # an offset does not switch to a rival, which may not have reached that offset. The exceptions are a large
+            # blob and one that comes in pieces.
             follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
             content.successor = partial(_switch, driver, overtaking, content.positions.stop, follows_rival)
         else:
@@ -455,8 +455,9 @@ class _Driver:
     async def _ask_coordinator(self, ask: plan.AskCoordinator) -> plan.Event:
         size, in_large_zone = self._request.size, ask.claim.crowd and self._request.kind is Kind.BLOB
         # A `patient` claim waits longer for a late coordinator, because giving up costs an extra copy from the
-        # registry. That is worth it for a large blob. In a large zone every node would take such a copy, so there it is
-        # worth it for all but small blobs.
+        # registry. Whether that copy is costly depends on the zone:
+        # - In a large zone, every node would take one. So it is costly unless the blob is known to be small.
+        # - In other zones, it is costly only if the object is known to be large.
         is_costly = (
             in_large_zone if size is None else size > (SMALL_BYTES_MAX if in_large_zone else VERIFY_FIRST_BYTES_MAX)
         )
