@@ -43,7 +43,10 @@ TRACKED_MAX: Final = 200
 LAST_ADD_S: Final = 2.0
 """The final part of a run in which no keys are added, because they might not reach all nodes before the end."""
 ROUND_TRIPS_S: Final = 2.0
-"""The number of round trips in an anti-entropy round before the missing updates arrive."""
+"""The number of round trips in an anti-entropy round before the missing updates arrive.
+
+Despite its name, this is a count and not a time.
+"""
 
 
 class ReducedRun:
@@ -69,8 +72,8 @@ class ReducedRun:
         self._changes: list[Change] = []
         self._tracked: dict[int, Change] = {}
         """The additions whose latency is measured, by their bit."""
-        self._tracked_bits = self._claim_bits = 0
-        self._bits = 0
+        self._tracked_bits = self._claim_bits = 0  # masks: the updates in `_tracked`, and those that are claims
+        self._bits = 0  # not a mask: how many bits have been allocated
         # An event is (time, tie-breaker, receiver, updates, bytes, callback). Without a callback it is a message.
         self._heap: list[tuple[float, int, int, int, int, Callable[[], None] | None]] = []
         self._tie = 0
@@ -191,7 +194,7 @@ class ReducedRun:
         claims = news & self._claim_bits
         # Added keys are always forwarded. A claim is forwarded only if the model of failure detection says so.
         if claims:
-            news ^= claims
+            news ^= claims  # take all claims out; the loop puts back those to forward
             while claims:
                 bit = claims & -claims
                 claims ^= bit
@@ -223,8 +226,8 @@ class ReducedRun:
     def _send(self, node: int, to: int, bits: int, size: int, round_trips: float = 0.5) -> None:
         if self._scenario.loss and self._rng.random() < self._scenario.loss:
             return
-        near = self._zones[node] == self._zones[to]
-        latency_s = self._scenario.latency_s if near else self._scenario.latency_between_s
+        is_same_zone = self._zones[node] == self._zones[to]
+        latency_s = self._scenario.latency_s if is_same_zone else self._scenario.latency_between_s
         self._tie += 1
         at_s = self.now + self._rng.uniform(*latency_s) * 2 * round_trips
         heappush(self._heap, (at_s, self._tie, to, bits, size, None))
@@ -236,8 +239,8 @@ class ReducedRun:
         if not self.alive[node]:
             return
         self.at(self.now + self._config.sync_s * self._rng.uniform(0.8, 1.2), partial(self._compare, node))
-        near = self._rng.random() < 0.5
-        other = self._rng.choice(self._neighbours[node]) if near else self._rng.randrange(self._scenario.nodes)
+        is_neighbour = self._rng.random() < 0.5
+        other = self._rng.choice(self._neighbours[node]) if is_neighbour else self._rng.randrange(self._scenario.nodes)
         if other == node or not self.alive[other]:
             return
         self._bytes_in[other] += self._sizes.compare

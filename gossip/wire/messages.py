@@ -171,11 +171,12 @@ class Nack:
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """A request for deltas, with the sender's current version of each set that has a gap. Version 0 requests a
-    snapshot.
+    """A request for missing changes. Each entry of `have` names one set and a version, which says what is wanted:
 
-    A pull has a second use: it tells an owner that the sender's copy of its set had the wrong audit hash. Such a pull
-    names the owner's current version, and so asks for nothing new (`gossip.protocol.member_records`).
+    - Usually it is the version of the sender's copy, which has a gap. The sender wants the changes after it.
+    - Version 0 requests a snapshot.
+    - The owner's current version, sent to the owner, asks for nothing new. It reports that the sender's copy had the
+      wrong audit hash (`gossip.protocol.member_records`).
     """
 
     have: tuple[Standing, ...]
@@ -232,8 +233,8 @@ class Piece:
 class Part:
     """One part of a state transfer. `last` marks the final part.
 
-    Parts are numbered from 1. Keys are numbered from 0 across all parts of a transfer, in order of first appearance.
-    `keys` has those that first appear in this part.
+    Parts are numbered from 1. `pieces` carry the snapshots, and refer to keys by number. Keys are numbered from 0
+    across all parts of a transfer, in order of first appearance. `keys` has those that first appear in this part.
     """
 
     number: int

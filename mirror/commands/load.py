@@ -118,15 +118,15 @@ def _guard() -> DiskGuard:
 
 
 def _local_prefix(agent: str) -> tuple[str, bool]:
-    """Return the `localhost:PORT/` prefix for the names of pushed images, and whether this machine needs the prefix.
+    """Return the `localhost:PORT/` prefix for the names of pushed images, and whether it is known to be needed here.
 
     Only containerd can be configured to pull from a registry that is not in the DNS. Other runtimes need the agent's
     address in front of the name. The agent's store indicates which runtime this machine has:
 
-    - If the store is containerd, the prefix is "".
-    - If the agent has another store and was set up by `skvaller install`, the prefix counts as needed. That command
-      prefers containerd as the store if the runtime is containerd.
-    - Otherwise the runtime is unknown. The prefix is returned as not needed, and the caller prints it as a hint.
+    - `("", False)`: the store is containerd, so names need no prefix.
+    - `(prefix, True)`: the agent has another store and was set up by `skvaller install`. That command prefers
+      containerd's store if the runtime is containerd, so the runtime is probably another one.
+    - `(prefix, False)`: the runtime is unknown. The caller prints the prefix only as a hint.
     """
     if ask_agent(agent, "status")["store"] == "containerd":
         return "", False
@@ -206,6 +206,8 @@ def _own_names(image: Image, registries: Sequence[str], origins: dict[Name, tupl
     tagged = {name.repository for name in names if isinstance(name.reference, Tag)}
     for name, origin in names.items():
         first_origin, first_root = origins.setdefault(name, (origin, image.root))
+        # Two names, such as `a.example/app:v1` and `b.example/app:v1`, can map to one cluster name. That is an error
+        # unless they name the same image.
         if first_origin != origin and first_root != image.root:
             advice = "load one with --image and --name, or add their registries to push_registries"
             raise AgentError(f"two images, {first_origin} and {origin}, would both be {name}; {advice}")
@@ -325,8 +327,8 @@ def _warnings(loaded: Loaded, view: Mapping[str, Any]) -> Iterator[str]:
     def nodes_unable_to_run(platforms: Sequence[str]) -> list[str]:
         return [node for node in node_platforms if all(preference(each, node) is None for each in platforms)]
 
-    # `unserved` has the node platforms that cannot run any image under the tag. `new` has the platforms that were just
-    # loaded, as opposed to those that were kept from the tag's earlier image.
+    # - `unserved`: the node platforms that cannot run any image under the tag.
+    # - `new`: the platforms that were just loaded, as opposed to those that were kept from the tag's earlier image.
     unserved, new = (
         nodes_unable_to_run(loaded.platforms),
         [each for each in loaded.platforms if each not in loaded.kept],

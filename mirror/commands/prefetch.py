@@ -132,9 +132,11 @@ def _wait(options: argparse.Namespace, rollout: dict[str, Any]) -> dict[str, Any
 def _follow(options: argparse.Namespace, rollout: dict[str, Any], until: float) -> dict[str, Any]:
     """Fetch the current state of a rollout. `until` is the time at which --timeout expires.
 
-    If the agent has restarted and forgotten the rollout, send the prefetch command again. A restarted agent knows few
-    members at first, so wait until it knows all nodes of the rollout. That wait ends after `RESTART_S_MAX` or at
-    `until`, whichever comes first.
+    Usually the agent answers at once. The other two cases wait for up to `RESTART_S_MAX`, but not beyond `until`:
+
+    - No agent answers. Try again, and raise `NoAgentError` when the time is up.
+    - The agent has restarted and forgotten the rollout. It knows few members at first, so wait until it knows all nodes
+      of the rollout, or until the time is up. Then send the prefetch command again.
     """
     deadline = min(until, time.monotonic() + RESTART_S_MAX)
     nodes = {node["name"] for node in rollout["nodes"]}

@@ -70,8 +70,10 @@ class RolloutFollower:
 
     - `repositories` returns the patterns of `prefetch_rollouts`.
     - `check_rules` raises `NotFoundError` for an image that must not be fetched.
-    - `count` is called when a prediction ends. It gets `hit` or `miss` if the job had staged the image, and `late` for
-      a hit whose job had not. It is not called for other misses, or if the image was here already.
+    - `count` is called with the result of a prediction that has ended:
+      - `hit` or `miss`, if its job had staged the image.
+      - `late`, for a hit whose job had not staged the image.
+      - There is no call for a miss whose job had not staged the image, nor if the image was here already.
     - `vetting` checks each update before it is announced. Without it, updates are announced at once.
     """
 

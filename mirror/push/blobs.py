@@ -68,14 +68,14 @@ class Blobs:
         self._changed = changed
         self._guard = guard
         self._disk: Disk | None = None
-        self._capacity = bytes_max
+        self._capacity = bytes_max  # the bytes in use plus those that the disk still allows, as of the last `measure`
         self._pins: Counter[Digest] = Counter()
         self._unpinned: dict[Digest, None] = {}  # the blobs that `sweep` examines; some may have been pinned since
         self._uploaded: dict[Digest, float] = {}  # until when each is kept
         self._spare: dict[Digest, float] = {}  # until when each is kept
         self._renaming_or_deleting = asyncio.Lock()  # a blob may be pushed again while a thread deletes it
         self._background: set[asyncio.Task[None]] = set()
-        self._move: asyncio.Event | None = None
+        self._move: asyncio.Event | None = None  # exists during `moving`, and fires when that ends
 
     # Space.
 
@@ -147,7 +147,8 @@ class Blobs:
     async def _free_space(self) -> None:
         """Delete the blobs without a pin, except those that were uploaded or touched within `UPLOADED_S_MIN`."""
         self._spare.clear()
-        # `_uploaded` has expiry times. A blob that was touched `UPLOADED_S_MIN` ago expires at `cutoff`.
+        # `_uploaded` has the time of each blob's last `touch` plus `UPLOADED_S`. So an entry is later than `cutoff` if
+        # that touch was less than `UPLOADED_S_MIN` ago.
         cutoff = self._clock() + UPLOADED_S - UPLOADED_S_MIN
         self._uploaded = {digest: until for digest, until in self._uploaded.items() if until > cutoff}
         self.sweep()
@@ -169,7 +170,8 @@ class Blobs:
 
         The caller must not cancel this call. Raises `NoSpaceError`.
         """
-        async with self._renaming_or_deleting:  # a file that is here may be damaged, so it is replaced
+        # If the blob already has a file, replace it all the same, because the old file may be damaged.
+        async with self._renaming_or_deleting:
             changed_at = await self._files.change(lambda: file.replace(self._files.blob(digest)).stat().st_ctime_ns)
             self.bytes -= size
             self.add(digest, size)

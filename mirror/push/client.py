@@ -115,11 +115,12 @@ class RegistryClient:
     def push_blob(self, repository: Repository, blob: Blob, sent: Callable[[int], None]) -> None:
         """Upload a blob unless the cluster has it, and free the uploaded bytes in the archive's temporary copy.
 
-        `sent` is called with the size of each chunk that was sent. Raises `ArchiveError` as well as `RegistryError`.
+        `sent` is called repeatedly with the number of bytes just sent. Raises `ArchiveError` and `RegistryError`.
         """
-        # The parameter `size` lets the agent refuse a blob that does not fit, before it is sent. `blob.release` is set
-        # for a blob in a temporary copy. Such a blob may fit after all, because sending it frees disk space. So it is
-        # sent without `size`, and in several requests.
+        # There are two ways to send a blob:
+        # - Usually in one request. The parameter `size` lets the agent refuse beforehand a blob that does not fit.
+        # - From a temporary copy (`blob.release` is set), in requests of `CHUNK_BYTES`. Each request frees disk space,
+        #   so a blob that does not fit now may fit after all. `size` is therefore left out.
         step, query = (CHUNK_BYTES, "") if blob.release else (blob.size, f"&size={blob.size}")
         with self._send("POST", f"/v2/{repository}/blobs/uploads/?mount={blob.digest}{query}", b"") as response:
             if response.status == 201:  # the mount succeeded: the cluster already has the blob

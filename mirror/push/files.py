@@ -100,12 +100,15 @@ class Files:
     async def open(self) -> Contents | None:
         """Create and lock the directory.
 
-        The first call that can read it returns its contents, and other calls return None.
+        A failure is not raised, but recorded in `problem`, and the call may be repeated. The contents are returned only
+        once, by the first call that can read them, even if it cannot write. Other calls return None.
         """
         problem, contents = "", None
         try:
             await self.run(self._prepare)
-        except BlockingIOError:  # its files would count as two copies, and each agent would delete the other's blobs
+        except BlockingIOError:
+            # If two agents shared the directory, its files would count as two copies, and each agent would delete the
+            # other's blobs.
             self.problem = "another agent uses the same push_dir"
             return None
         except OSError as error:

@@ -310,6 +310,7 @@ class Upstream:
             if challenge and (token := await self._probe_token(registry, challenge)):
                 await self._probe(repository, tag, {"Authorization": f"Bearer {token}"})
         except TokenServerError as error:
+            # The registry itself has answered, so it counts as reached even if its token server failed.
             failure = None if is_caused_by(error, RefusedError, OverQuotaError) else error
         except UnavailableError as error:
             return error
@@ -441,7 +442,9 @@ class Upstream:
             try:
                 response = await self._ask("HEAD", endpoint, request)
             except RefusedError as refusal:
-                # An anonymous client must authenticate first, which a GET would not change.
+                # A refused HEAD is repeated as a GET, except after a 401 in two cases:
+                # - The client sent a password (see above).
+                # - The client sent no credentials and was challenged. It must authenticate first, also for a GET.
                 if refusal.status == 401 and (
                     has_password or (request.authorization is None and refusal.has_challenge)
                 ):
@@ -541,7 +544,11 @@ class Upstream:
         *,
         login: str | None = None,
     ) -> Response:
-        """Call `_request`. The registry itself is not asked while the agent is cut off, and gets no cache's token."""
+        """Call `_request`, with two precautions if the endpoint is the registry itself.
+
+        - While the agent is cut off, nothing is sent and `CutOffError` is raised.
+        - An Authorization header with a token for one of the registry's mirrors is removed.
+        """
         if endpoint == self._itself(registry):
             if why := self.condition.cut_off.get(registry):
                 raise CutOffError(f"{registry} does not answer the agent: {why}")

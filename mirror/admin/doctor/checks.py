@@ -224,6 +224,7 @@ def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
             "hosts.certsDir with the config_path that `containerd config dump` prints on the node.",
         )
         return
+    # `misplaced` lists where the setting is written but ignored. `config.config_path` is the value that is in effect.
     for place in config.misplaced:
         yield Finding(
             "config_path",
@@ -454,6 +455,8 @@ def check_podman(facts: NodeFacts) -> Iterator[Finding]:
     ports = facts.agent["registry_ports"]
     mirrored = []
     for mirror in facts.podman:
+        # `mirror` sends pulls of the names that start with `prefix` to `location`. `place` is where podman would pull
+        # them without a mirror: a registry, possibly with a path.
         registry, slash, path = mirror.place.partition("/")
         agent = urlsplit(facts.agent_url)
         served_at = {f"{agent.netloc}/{mirror.place}"}

@@ -59,7 +59,7 @@ def check_members(facts: NodeFacts) -> Iterator[Finding]:
             "Nothing is shared between nodes.",
             'List some other nodes in its settings: seeds = ["10.0.0.2"]. On the first node this is normal.',
         )
-    elif not facts.seeds:
+    elif not facts.seeds:  # unlike `agent["seeds"]`, these are the results of the doctor's connections to the seeds
         yield Finding(
             "cluster",
             Level.WARNING,
@@ -302,7 +302,10 @@ def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
 
 
 def check_upstream(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn about registries that did not answer this node, or were very slow."""
+    """Warn about registries that did not answer this node, or were very slow.
+
+    A silent registry is skipped if `check_outages` or `check_cut_off` reports it.
+    """
     agent = facts.agent or {}
     reported = {*agent.get("cut_off_registries", ()), *_outages(facts)}
     for name, why in agent.get("silent_registries", {}).items():

@@ -53,7 +53,7 @@ def build_image(
     """Write an image into the directory `layout`, and list it as `name` in the layout's index.
 
     - `layout` is created if necessary.
-    - `name` is taken away from any older image that has it.
+    - If an older image in the layout is listed as `name`, that entry is replaced. Its blobs stay.
     - `platforms` maps each architecture, as Go names it (`amd64`), to its layers, lowest first. A layer may be a
       generator, because it is read only once. Files that are copied from disk keep their executable bit.
     - `gzip_level` is 0 to 9, or None for uncompressed layers.
@@ -113,19 +113,19 @@ def _write_layer(blobs: Path, entries: Layer, gzip_level: int | None) -> tuple[D
     with ExitStack() as stack:
         file = stack.enter_context(tempfile.NamedTemporaryFile(dir=blobs, prefix=".layer-", delete=False))
         stack.callback(Path(file.name).unlink, missing_ok=True)
-        packed = _Measured(file)
+        as_stored = _Measured(file)
         if gzip_level is None:
-            unpacked = packed
-            _write_tar(unpacked, entries)
+            as_tar = as_stored
+            _write_tar(as_tar, entries)
         else:
-            with gzip.GzipFile("", "wb", gzip_level, cast("IO[bytes]", packed), mtime=0) as compressor:
-                unpacked = _Measured(compressor)
-                _write_tar(unpacked, entries)
+            with gzip.GzipFile("", "wb", gzip_level, cast("IO[bytes]", as_stored), mtime=0) as compressor:
+                as_tar = _Measured(compressor)
+                _write_tar(as_tar, entries)
         file.flush()
         Path(file.name).chmod(0o644)
-        Path(file.name).rename(blobs / packed.digest.hex)
+        Path(file.name).rename(blobs / as_stored.digest.hex)
     media_type = LAYER_TAR if gzip_level is None else LAYER_GZIP
-    return Descriptor(media_type, packed.digest, packed.size), unpacked.digest
+    return Descriptor(media_type, as_stored.digest, as_stored.size), as_tar.digest
 
 
 def _write_tar(out: _Measured, entries: Layer) -> None:

@@ -122,9 +122,11 @@ def with_detected(text: str, machine: Machine, record: Record, flags: Collection
     }
     operator_text = with_settings(text, dict.fromkeys(earlier))
     fresh = _detect(machine, _load(operator_text))
-    # 2. Merge the two detections. An earlier value stays if there is no fresh one, because containerd may just be
-    #    stopped. A setting that the operator set is not written. It is recorded as None, so that the next run does not
-    #    mistake it for a detected one.
+    # 2. Merge the two detections, setting by setting:
+    #    - A fresh value replaces the earlier one.
+    #    - Without a fresh value the earlier one stays, because containerd may just be stopped.
+    #    - If the operator set the setting, the fresh value is not written. None is recorded instead, so that the next
+    #      run does not mistake the operator's value for a detected one.
     detected = earlier | {name: None if name in settings_in(operator_text) else value for name, value in fresh.items()}
     text = with_settings(
         text, {name: value for name, value in detected.items() if name not in settings_in(operator_text)}
@@ -141,9 +143,11 @@ def _load(text: str) -> Settings:
 def _detect(machine: Machine, chosen: Settings) -> dict[str, Any]:
     """Return the detected settings as TOML values, where None removes a setting.
 
-    `chosen` has only the settings that the operator set. On a machine with Docker and no kubelet, the store follows
-    from Docker's image store, unless `chosen` has layout settings. On other machines it is containerd's if
-    `choose_store` picks that, and is otherwise not set.
+    `chosen` was loaded from the operator's settings alone. The detected `store` depends on the machine:
+
+    - With a responding Docker and no kubelet, it is containerd's if Docker keeps its images there and `chosen` has no
+      layout settings. Otherwise it is the layout store.
+    - On other machines, it is containerd's if `choose_store` picks that. Otherwise the result has no `store`.
     """
     found: dict[str, Any] = {"docker_socket": None}
     namespaces, docker = ["k8s.io", "default"], machine.docker

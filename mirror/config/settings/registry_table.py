@@ -89,8 +89,11 @@ def without_files() -> Iterator[None]:
 def read_tables(tables: object) -> Mapping[str, RegistrySettings]:
     """Parse the value of `registries` into settings by registry name or registry pattern. Raises `TableError`.
 
-    A table inherits the keys that it does not set from the table `*`. Only `authorize` and `unreachable` can also come
-    from another registry pattern (`_inherited_protection`).
+    Each key of a table has its value from the first of these that sets it:
+
+    1. The table itself.
+    2. For `authorize` and `unreachable` only, another table whose registry pattern matches (`_inherited_protection`).
+    3. The table `*`.
     """
     if not isinstance(tables, Mapping):
         raise TableError((), 'tables, such as [registries."docker.io"]')
@@ -187,8 +190,8 @@ def _by_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any
     found: dict[str, dict[str, Any]] = {}
     for name, table in tables.items():
         registry = _read_name(name)
-        before = found.get(registry, {})
-        found[registry] = {**table, **before} if name != registry else {**before, **table}
+        earlier_table = found.get(registry, {})
+        found[registry] = {**table, **earlier_table} if name != registry else {**earlier_table, **table}
     return found
 
 
@@ -273,7 +276,9 @@ def _is_part_of_name(place: tuple[str, ...], name: str, keys: Mapping[str, Key])
     """
     if len(place) != 1 or is_registry(place[0]) or is_pattern(place[0]):
         return False
-    # A known key that takes a table, such as `tag_rules`, is no part of a name. Neither is a misspelled key.
+    # `name` counts as part of the registry's name in two cases:
+    # - It is a known key, but one that takes no table (unlike `tag_rules`).
+    # - It is unknown, and does not look like a misspelled key.
     return keys[name].schema.get("type") != "object" if name in keys else not did_you_mean(name, keys)
 
 

@@ -5,6 +5,9 @@
 
 Policies are sources that combine other sources, such as `FirstOf` and `mirror.pull.sources.Pull`. A source does not
 send responses: `mirror.pull.oci_api` turns its results and errors into HTTP.
+
+Despite its name, `Body.pieces` yields *chunks*: the next bytes of a body, in order. The *pieces* of `Request.gaps` are
+something else: parts of a blob that peers send in any order.
 """
 
 from __future__ import annotations
@@ -214,13 +217,13 @@ class FileBody:
 
     async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the whole range as one chunk."""
-        piece = FileChunk(self.descriptor, self.positions.start, len(self.positions))
-        if piece.length:
-            yield piece
+        chunk = FileChunk(self.descriptor, self.positions.start, len(self.positions))
+        if chunk.length:
+            yield chunk
         # The consumer has now sent the chunk, and has recorded in it how far it got.
-        if piece.sent < piece.length:
+        if chunk.sent < chunk.length:
             self.broke_off()
-            raise UnavailableError(f"the file cannot be read to its end: {piece.failure}")
+            raise UnavailableError(f"the file cannot be read to its end: {chunk.failure}")
 
     def close(self) -> None:
         """Close the file."""
@@ -269,13 +272,13 @@ class ObservedBody:
     async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the bytes of the wrapped body unchanged."""
         try:
-            async with aclosing(self._body.pieces()) as pieces:
-                async for piece in pieces:
-                    self._piece = piece
-                    yield piece
+            async with aclosing(self._body.pieces()) as chunks:
+                async for chunk in chunks:
+                    self._piece = chunk
+                    yield chunk
                     self._piece = b""
-                    self._before += moved(piece)
-                    self.took(moved(piece))
+                    self._before += moved(chunk)
+                    self.took(moved(chunk))
         except UnavailableError as error:
             self.broke_off(error)
             raise
@@ -347,8 +350,8 @@ async def read_all(body: Body, bytes_max: int) -> bytes:
 
 async def read_chunks(body: Body) -> AsyncGenerator[bytes, None]:
     """Yield a body as chunks of bytes. The caller closes the body. Raises as `Body.pieces` does."""
-    async with aclosing(body.pieces()) as pieces:
-        async for piece in pieces:
-            async with aclosing(read_piece(piece)) as chunks:
-                async for chunk in chunks:
-                    yield chunk
+    async with aclosing(body.pieces()) as chunks:
+        async for chunk in chunks:
+            async with aclosing(read_piece(chunk)) as as_bytes:
+                async for data in as_bytes:
+                    yield data

@@ -5,6 +5,10 @@ The journal observes the HTTP listeners (`mirror.core.content.trace.Observer`) a
 observer. It makes an entry and a log line for each response to a request for an object. Entries contain neither
 credentials nor content.
 
+A *face* is the name under which a response is recorded: `client` or `peer` for those listeners, or `piece` for a piece
+of a blob that is sent to a peer. A response has *content* if it carries the object's bytes, unlike an error or the
+response to a HEAD.
+
 The journal keeps:
 
 - the responses in progress;

@@ -128,7 +128,7 @@ def tag_of(group: bytes) -> tuple[Repository, Tag] | None:
 
 
 class TagFact(Enum):
-    """The type byte of a tag key. The module's docstring explains each."""
+    """The type byte of a tag key (not a `Fact`, despite the name). The module's docstring explains each type."""
 
     STORED = b"T"
     VERIFIED = b"V"
@@ -197,8 +197,9 @@ class TagStatus:
     - `verified`: the digest of the newest verification (a `V` key). It is None if no running agent advertises a recent
       one, or if `meaning` has another digest. Only a verification can make a tag `fresh`.
     - `verified_at`: the Unix time of that verification, or 0.
-    - `stored`: the tag's digest apart from `verified`. If `verified` is None, that is simply the digest of `meaning`.
-      Otherwise it is decided from the image names in the nodes' stores alone (the `T` keys).
+    - `stored`: a digest that depends on `verified`:
+      - If `verified` is None, the digest of `meaning`.
+      - Otherwise the digest that the image names in the nodes' stores (the `T` keys) alone would give the tag.
     - `invalidated_at`: the Unix time of the newest invalidation, or 0.
     - `recalled`: whether the tag was invalidated, and no answer has followed.
     """
@@ -241,9 +242,11 @@ class TagStatus:
     def date_of_answer(self, digest: Digest, asked_at: float) -> float:
         """Return the timestamp for the registry's answer `digest` to a request that was sent at `asked_at`.
 
-        That is usually `asked_at`. But tag keys have whole seconds, and clocks differ. So the result is raised to the
-        second after the newest invalidation, and to the second after a current answer with another digest. An answer
-        that is dated far in the future is not outbid in this way.
+        That is usually `asked_at`. But tag keys have whole seconds, and clocks differ, so an older fact could outrank
+        the new answer. The result is therefore at least:
+
+        - the second after the newest invalidation;
+        - the second after the current `answer`, if that has another digest and is not dated far in the future.
         """
         at = max(asked_at, self.invalidated_at + 1)
         if self.answer and self.answer.digest != digest and not self.answer.is_future(int(asked_at * 1000)):

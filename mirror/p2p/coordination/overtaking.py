@@ -261,7 +261,7 @@ class Overtaking:
         holders, left = routes.index.holders(self._request.digest), self._size - download.position
         # The uploader has the rest of the blob, so it does not wait for a source of its own.
         has_all = content.source == "peer" or seen.ahead >= left or content.holder in _names(holders)
-        # The three reasons for a sample follow, in the order of the table's rows.
+        # The three reasons for a sample, in the order of the rows of the module's second table.
         holds_back = has_all or routes.pace.health.holds_back(seen.ahead, download.rate)
         lacks_cpu = seen.short_of_cpu and not routes.pace.cpu.is_limited
         long_s = LONG_S if self._size * SAMPLE_SHARE >= MEASURED_BYTES_MIN else SMALL_LONG_S
@@ -358,13 +358,16 @@ class Overtaking:
             return
         # The claim may take the lease from a slow leader that has not reached `slow_below`.
         claim = replace(claim, slow_below=download.position + int(self._size * FETCHED_TWICE_SHARE_MAX))
-        # Now claim the lease. Without it, stay with an uploader that leads. But leave an uploader that has the whole
-        # rest anyway, because a new plan then finds the leader.
+        # Now claim the lease. The outcomes are:
+        # - Granted: leave the uploader for the registry.
+        # - Not granted, and the uploader leads: stay with it.
+        # - Not granted, and the uploader has the rest of the blob: leave it anyway. A new plan then finds the leader.
         if await claims.claim(claim) != Lead() and not has_all:
             return
         if claims.roster().zoned:
             await claims.claim(replace(claim, scope=Scope.ZONE, slow_below=self._size))
         self._record_slow(download, "the registry")
+        # A relay is replaced with a transfer that other nodes can follow. Failing that, continue by a new plan.
         if routes.replace_relay is None or not await routes.replace_relay(self._request):
             self._leave(download, routes.open_planned)
 

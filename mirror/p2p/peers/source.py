@@ -3,6 +3,7 @@
 `mirror.p2p.peers.ranking` puts the holders in order, and `mirror.p2p.peers.health` says which of them can be asked.
 
 - A peer is *down* if a *probe*, a test connection or test download, has failed. It is skipped until a probe succeeds.
+  In `Paths.is_open` and `Peers.reopen`, *open* means that a peer may be asked. It does not refer to opening an object.
 - A peer serves a limited number of downloads at a time, each in an *upload slot*. It is *full* if it has no free slot,
   and then names other peers to ask (`mirror.p2p.peers.upload_slots`).
 - To *hedge* is to ask the next peer too, while the response of the previous one is late.
@@ -182,9 +183,12 @@ class Peers:
     async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
         """Open the digest at one of these holders, or at a peer that they name. `search` records what was found.
 
-        A full peer names the nodes that download from it, and those are asked next. A peer that is still waiting for
-        its first bytes is asked again after the others. Raises `FullError` or `NotYetError` if a peer only lacked a
-        slot or bytes, and otherwise another `SourceError`.
+        - A full peer names the nodes that download from it, and those are asked next.
+        - A full peer that offers the blob in pieces ends the search at once, with `FullError` and `search.in_pieces`.
+        - A peer that is still waiting for its first bytes is asked again after the others.
+
+        If no peer serves the digest, this raises `FullError` or `NotYetError` if some peer only lacked a slot or bytes,
+        and otherwise another `SourceError`.
         """
         clock = asyncio.get_running_loop().time
         began = clock()
@@ -385,7 +389,8 @@ class Peers:
         The *lineage* lists the peers that the bytes pass through, starting with `holder`. Raises `NotFoundError` if it
         is too long, or if it contains this node, which would then wait for its own bytes.
 
-        The *origins* are the sources that the bytes first came from. The other peers in the lineage only pass them on.
+        The *origins* (`Content.givers`) are the sources that the bytes first came from. The other peers in the lineage
+        only pass them on (`Content.relays`).
         """
         descriptor, positions, _ = read_head(request, answer)
         if len(positions or ()) != answer.length and answer.status != 416:

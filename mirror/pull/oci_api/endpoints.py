@@ -154,7 +154,10 @@ class Registry:
         unknown: Code,
         respond: Callable[[dict[str, str], ResponseRecord], Coroutine[Any, Any, Response]],
     ) -> Response:
-        """Call `respond` within the time limit, and turn its errors into responses. `unknown` is the code for a 404."""
+        """Call `respond` within the time limit, and turn its errors into responses.
+
+        `unknown` is the code for a 404. It also shows whether the request is for a blob, which gets `blob_wait_s` more.
+        """
         headers = read_headers(scope)
         answer = ResponseRecord(time.monotonic(), scope["method"], read_member(headers.get(_READER)))
         limit_s = ANSWER_S_MAX - self._lag_s() + (self._blob_wait_s if unknown is Code.BLOB_UNKNOWN else 0.0)
@@ -193,7 +196,8 @@ class Registry:
             request = request.by_digest(descriptor.digest)
         content = await self._source.open(request)
         positions, size = content.positions, content.descriptor.size
-        # An empty `positions` means that the range is outside the object, unless the object itself is empty.
+        # Send the content if its size is unknown (`positions` is None), if the range has bytes, or if the object is
+        # empty. Otherwise the range lies outside the object.
         if positions is None or positions or not size:
             return ContentResponse(answer, content, request.range, self._observer)
         await content.body.aclose()

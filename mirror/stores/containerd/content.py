@@ -252,6 +252,8 @@ class ContentDirectory:
         reported: set[Digest] = set()
         self._listed = None
         first = True
+        # Each round sets new watches and lists the directory. The inner loop then follows inotify's events until
+        # another listing is needed. If watching or listing failed, the inner loop is skipped, so the rounds poll.
         while True:
             async with AsyncExitStack() as stack:
                 inotify, problem = self._watch(stack)
@@ -315,6 +317,7 @@ class ContentDirectory:
             return []
         listed = self._listing()
         self._listed = changed_at  # only now, so that a listing that failed is repeated
+        # A file that is still damaged counts as absent: it is reported as gone, and not as new.
         damaged = {digest for digest in self._damaged.copy() if digest.hex in listed[digest.algorithm]}
         damaged = {digest for digest in damaged if not self._is_repaired(digest)}
         gone = sorted(digest for digest in reported if digest.hex not in listed[digest.algorithm] or digest in damaged)

@@ -11,11 +11,13 @@ thresholds:
 - The *image threshold* is just below the disk usage at which the kubelet deletes unused images.
 - `disk_free_min` is the free space that keeps the kubelet from evicting pods.
 
-The oldest pins are released first, and only until enough space is free. Three rules say which pins may go:
+The oldest pins are released first, and only until enough space is free. Three rules can release pins. Each applies
+whenever its condition holds, so a pin that one rule spares may be released by another:
 
-1. The disk is within `HEADROOM` of either threshold. Pins may go as long as the rest take `NEWEST` (5 %) of the disk.
-2. The disk is past the image threshold. Any pin may go unless it is *fresh*, which means younger than `FRESH_S`.
-3. The disk has less free space than `disk_free_min`. Any pin may go.
+1. The disk is within `HEADROOM` of either threshold, or past it. This rule spares the newest pins: it stops before
+   the remaining pins would take less than `NEWEST` (5 %) of the disk.
+2. The disk is past the image threshold. This rule spares the *fresh* pins, which are those younger than `FRESH_S`.
+3. The disk has less free space than `disk_free_min`. This rule spares none.
 
 So fresh pins may push the disk past the image threshold, on purpose. Unused images keep a busy node's disk close to
 that threshold, so such a node could otherwise share no layer of a rollout.
