@@ -4,12 +4,11 @@ A push needs space on the node that receives it, and clients tend to use the sam
 node would fill up and refuse pushes while other nodes still have space.
 
 `mirror.push.placement` computes which nodes are *chosen* to hold an image. The *target* of a move is the node that it
-would choose instead of this one. The image has to fit there. "Emptier" means at least `MARGIN_PERCENT` less full than
-this node is before the move.
+would choose instead of this one. The image has to fit there.
 
-- An image that a client has just pushed to this node moves if the target is emptier before the move. That frees space
-  for the next push.
-- Any other image moves only if the target is still emptier after taking it, so that no image moves back and forth.
+- An image that a client has just pushed to this node moves if the target is at least `MARGIN_PERCENT` less full than
+  this node. That frees space for the next push.
+- Any other image moves only if that also holds with the image added to the target, so that none moves back and forth.
 
 One image moves at a time, and this node drops its copy only when the target's copy is complete.
 """

@@ -1,4 +1,5 @@
-"""Released methods that open a cached object without blocking. Each returns None if the caller must use `open`.
+"""Methods of earlier releases, which the agent no longer calls. Each opens a cached object without blocking, or returns
+None if the caller must use `open`.
 
 Each public function is the body of the method that its docstring names. `mirror.compat.released.Method` attaches it to
 that class. In the names, "at hand" means that the object can be opened at once, without waiting for a disk or the

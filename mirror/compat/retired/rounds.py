@@ -40,7 +40,7 @@ class Rounds:
         self._is_running = False
 
     async def run(self, work: Callable[[], int], period_s: float) -> int:
-        """Run blocking `work` at the next multiple of `period_s`, and return its result. Raises `NoThreadError`.
+        """Run blocking `work` after about `period_s`, and return its result. Raises `NoThreadError`.
 
         Exceptions from `work` are propagated. When this call ends, even by cancellation, the work has finished or will
         never start.

@@ -76,13 +76,16 @@ class DockerConfig:
 
 
 def dockerd_arguments() -> list[str] | None:
-    """The command line of this machine's dockerd; None if none runs."""
+    """The arguments of this machine's dockerd, or None if `find_dockerd` finds none."""
     found = find_dockerd()
     return None if found is None else found[1]
 
 
 def find_dockerd() -> tuple[Path, list[str]] | None:
-    """The directory in /proc and the command line of dockerd; None if none runs in this network namespace."""
+    """The directory in /proc and the arguments of the dockerd that Docker's pid file names.
+
+    The result is None if that process is not a dockerd in this network namespace.
+    """
     pid_file = PID_FILE
     with suppress(FileTextError, OSError):
         pid_file = Path(str(parse_daemon_json(read(DAEMON_JSON)).get("pidfile") or PID_FILE))

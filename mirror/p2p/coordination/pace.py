@@ -18,7 +18,7 @@ AHEAD_BYTES_MAX: Final = 2**62
 LAG_SHARE: Final = 0.3
 """The estimated delay of one request in this agent's event loop, as a fraction of `Health.allowance_s`.
 
-It is based on a delay of 3 s, measured with 1 % of a core.
+With 1 % of a core, the allowance is at its maximum of 10 s, and the measured delay was 3 s.
 """
 
 
@@ -67,5 +67,5 @@ class Pace:
         return Seen(self.too_slow(look), ahead, self.count_downloaders(), registry_rate, self.cpu.is_short)
 
     def too_slow(self, look: Look) -> bool:
-        """Whether this node is so slow that the downloader should switch to another source."""
+        """Whether the downloader should switch to another source. If so, this node may also mark itself as slow."""
         return self.health.too_slow(self._ahead(look.object, look.position), look.rate, look.pace, self._clock())

@@ -6,9 +6,13 @@ to ask. The status is never 429, which runtimes retry at once.
 A blob's *readers* are the members that are downloading it from this node. They can forward the blob while it arrives,
 so a refusal names them before other holders.
 
-For the same reason, the number of readers per blob is limited, even while slots are free. In a small zone the limit is
-one, and the nodes form a chain. In a large zone it is two, and the nodes form a tree in which a node's readers are its
-*children*, unless they exchange pieces (`mirror.p2p.pieces`).
+For the same reason, the number of readers per blob is limited, even while slots are free:
+
+- In a small zone, a node accepts one reader from its own zone and one from another. The nodes form a chain.
+- In a large zone, a node accepts two readers, at most one of them from another zone. The nodes form a tree in which a
+  node's readers are its *children*, unless they exchange pieces (`mirror.p2p.pieces`).
+
+The first reader of a stored blob is told that it is the *only reader*. It then keeps no copy for others.
 
 A node that is slow refuses a request whenever it can name another node, unless the reader has earned an extra slot.
 
@@ -195,8 +199,7 @@ class UploadSlots:
         near, readers = self._dependencies.near, set(blob.readers)
         if reader in readers:
             return False
-        # Readers in this zone and readers in other zones are counted separately. `same_side` has the current readers of
-        # the same sort as `reader`.
+        # The readers in this zone if `reader` is in it, and otherwise those in other zones.
         same_side = {each for each in readers if near(each) == near(reader)}
         # The limit for other zones is one higher if the reader reports `OVERTAKING_WAIT_S`. `extra * WAIT_S` is the
         # reported wait, rounded down.

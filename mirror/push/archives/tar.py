@@ -59,7 +59,7 @@ class Tar:
         return None if member is None else member.size
 
     def open(self, name: str) -> IO[bytes]:
-        """Open a file. It must exist: check with `size` first."""
+        """Open a file. It must exist: check with `size` first. Raises `ArchiveError` if it was released."""
         member = self._find(name)
         file = self._tar.extractfile(member) if member else None
         assert member is not None
