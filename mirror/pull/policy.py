@@ -39,7 +39,7 @@ A push may go unnoticed for this long. With a lower value, more nodes of a rollo
 
 
 class Tags(Enum):
-    """Who resolves a tag."""
+    """Where a tag is resolved."""
 
     UPSTREAM = "upstream"
     """The registry, on every pull. During an outage, the agent serves the last known image."""
@@ -120,7 +120,7 @@ class RegistryPolicy:
         return self.mirror and included and not any(_covers(each, name, tag, whole=True) for each in self.exclude)
 
     def tag_rule(self, name: str, tag: Tag) -> Tags:
-        """Who resolves a tag: the first rule whose pattern matches applies, and otherwise `tags`."""
+        """Where a tag is resolved: the first rule whose pattern matches applies, and otherwise `tags`."""
         for pattern, rule in self.tag_rules:
             if _covers(pattern, name, tag, whole=True):
                 return rule

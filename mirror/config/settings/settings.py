@@ -513,7 +513,7 @@ class Settings:
     verify: str = option(
         Choice(VERIFY),
         "Who checks the digests of objects above 8 MB. `runtime`: the runtime does, and the agent hashes only suspect "
-        "ones. `always`: the agent hashes every object (0.6 CPU-seconds per GB) and withholds the end of a wrong one. "
+        "ones. `always`: the agent hashes every object, which takes CPU, and withholds the end of a wrong one. "
         "Use `always` for clients that do not check digests themselves. The agent then refuses a large or slow object "
         "if the spool is full or the range is far ahead of the download; containerd falls back to the registry, but "
         "podman's pull fails.",
