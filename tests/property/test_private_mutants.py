@@ -38,8 +38,8 @@ MUTANTS = (
     Mutant(
         "members do not publish their rules",
         "mirror/p2p/cluster/protection_exchange.py",
-        "                    self._node.add(key)",
-        "                    pass",
+        "self._node.add(key)",
+        "pass",
     ),
     Mutant(
         "a rule does not cover other ports",
