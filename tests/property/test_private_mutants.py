@@ -86,8 +86,8 @@ MUTANTS = (
     Mutant(
         "containerd's labels are trusted as proof of origin",
         "mirror/pull/provenance.py",
-        "return known > protected and (self._store.keeps or not protected)",
-        "return known > protected",
+        "return registries > protected and (self._store.keeps or not protected)",
+        "return registries > protected",
     ),
 )
 
