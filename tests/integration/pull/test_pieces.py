@@ -18,7 +18,7 @@ from tests.waiting import until
 
 MEGABYTE = 1_000_000
 LIMIT = ("rate", "300mbit", "burst", "200kb", "latency", "20ms")
-FILE, RIGHT = "core/content/source.py", "piece = FileChunk(self.descriptor, self.positions.start,"
+FILE, RIGHT = "core/content/source.py", "chunk = FileChunk(self.descriptor, self.positions.start,"
 WRONG = f"""if len(self.positions) > 1_000_000:
             yield b"wrong"
             self.positions = self.positions[5:]
