@@ -55,6 +55,8 @@ TOMBSTONES_MAX: Final = 4000
 """The number of newest tombstones that are remembered. Older ones are forgotten before `TOMBSTONE_S` has passed."""
 TOMBSTONE_S: Final = 90 * 86400
 """How long a removal or an expiry is remembered. A node that is away for longer can bring the image back."""
+SKEW_S_MAX: Final = 86400.0
+"""The largest difference between two nodes' clocks that removals and expiry tolerate."""
 REPLACED_S: Final = 600.0
 """How long a replaced image stays, for rollbacks and for pulls that have begun."""
 VERSION_STEP: Final = 10
@@ -262,6 +264,7 @@ class Catalog:
         self._copies: dict[Name, dict[Record, Copies]] = {}
         self._replaced: dict[Record, float | None] = {}  # since when; None until the next `age`
         self._horizon = 0.0  # tombstones from before this time are forgotten
+        self._aged_at = 0.0  # the Unix time of the last call to `age`
 
     def copies(self, record: Record) -> Copies:
         """Return what the members report about a record or an offer."""
@@ -342,6 +345,11 @@ class Catalog:
         """Whether the record is a tombstone that is too old to be kept."""
         return record.digest is None and record.pushed_at < self._horizon
 
+    def may_be_forgotten(self, record: Record) -> bool:
+        """Whether the record is a tombstone that this node has forgotten, or a node whose clock is ahead may have."""
+        is_old = record.digest is None and record.pushed_at < self._aged_at + SKEW_S_MAX - TOMBSTONE_S
+        return is_old or self.is_forgotten(record)
+
     def stamp(self, record: Record, now: float, after: int = 0) -> Record:
         """Return the record with a new version, which is higher than `after` and than the name's current winner."""
         known = self.winners.get(record.name)
@@ -417,6 +425,7 @@ class Catalog:
 
         An old tombstone stays the winner while any member still has a report about its name.
         """
+        self._aged_at = now
         ages = ((record, since or now) for record, since in self._replaced.items())
         self._replaced = {record: since for record, since in ages if abs(now - since) < REPLACED_S}
         present = chain(self.winners.values(), self._replaced, *self._copies.values())

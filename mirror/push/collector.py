@@ -101,6 +101,7 @@ class Collector:
         - The digest itself was removed. The image is dropped, even if containers use it.
         """
         async with self._keeping:
+            self._directory.sweep()  # an image that has lost blobs since the last sweep cannot be kept
             for record in list(self._directory.replaced):
                 catalog, manifests = self._reports.catalog, self._directory.manifests(record)
                 tag_removed, digest_removed = record in self._directory.removed, catalog.is_removed_by_digest(record)

@@ -26,7 +26,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from mirror.p2p.cluster.keys import USE_GROUP, Use
-from mirror.push.catalog import Name
+from mirror.push.catalog import SKEW_S_MAX, Name
 from mirror.push.placement import CONFIRMED_COPIES
 
 if TYPE_CHECKING:
@@ -46,8 +46,6 @@ STEADY_S: Final = 3600.0
 """How long a node that is alone waits after a jump of its clock before its own vote is enough."""
 SKEW_S_MIN: Final = 60.0
 """The clock difference between two nodes that is always tolerated. A larger change of this node's clock is a jump."""
-SKEW_S_MAX: Final = 86400.0
-"""The upper limit of the clock difference that `clock_problem` tolerates."""
 
 
 class Expiry:

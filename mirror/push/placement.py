@@ -195,7 +195,8 @@ class Placement:
     def is_handed_over(self, record: Record) -> bool:
         """Whether enough members that keep copies have the record, or the record is obsolete."""
         winner = self.catalog.winners.get(record.name, record)
-        if winner != record or self.catalog.is_forgotten(record):
+        # A member that has forgotten a tombstone never takes a copy of it, so waiting for that copy is useless.
+        if winner != record or self.catalog.may_be_forgotten(record):
             return True
         return len(self.keepers(record)) >= self.copies_wanted and self.is_settled(record)
 

@@ -17,7 +17,8 @@ from mirror.core.content.listings import ListingRequest
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest, Kind, Repository, Tag
-from mirror.push.catalog import Name
+from mirror.push.catalog import TOMBSTONE_S, Name
+from mirror.push.files import NoSpaceError
 from mirror.push.manifests import Manifest
 from tests import simulated_time
 from tests.simulation.push_world import CALM_S, DAY_S, TIMING, UNUSED_S, World, scene
@@ -241,6 +242,34 @@ async def test_provenance_that_an_earlier_release_left_behind_is_deleted(world):
     await machine.replica.commits.remove(Name(APP, Digest.of(b"a platform of an old build")), None)
     await asyncio.sleep(COLLECTED_S)
     assert count_names(world) == 0
+
+
+@scene(3)
+async def test_a_drain_does_not_wait_for_a_tombstone_that_the_successor_has_forgotten(world):
+    await (old := world.running[0]).push(DEV, world.layer())
+    await old.names.remove(DEV)
+    await asyncio.sleep(CALM_S)
+    world.later_s += TOMBSTONE_S - 2 * 3600
+    new = world.add_machine()
+    new.wrong_s = 4 * 3600
+    await new.start()
+    await asyncio.sleep(CALM_S)
+    tombstone = old.directory.records[DEV]
+    assert [each.replica.catalog.is_forgotten(tombstone) for each in (old, new)] == [False, True]
+    await old.drain()
+
+
+@scene(1)
+async def test_a_replaced_image_that_gave_up_its_space_is_not_reported_as_damaged(world):
+    (machine,) = world.running
+    digest, _ = await machine.push(DEV, world.layer())
+    await machine.push(DEV, world.layer())
+    with pytest.raises(NoSpaceError):
+        await machine.directory.blobs.require(machine.bytes_max)
+    machine.start_container(DEV, digest)
+    await asyncio.sleep(CALM_S)
+    assert not machine.directory.replaced
+    assert "damaged" not in world.log.text
 
 
 @scene(1)
