@@ -174,12 +174,13 @@ def _bypass_mirror(
     registries: Mapping[str, str | None],
     ports: Sequence[RegistryPort],
 ) -> list[Change]:
-    """Remove the mirror from the hosts.toml files, so that the runtime pulls from the registries directly.
+    """Remove the mirror from the configuration of `runtimes`, so that they pull from the registries directly.
 
     The registries of pushed images keep the mirror, because requests for those images must never reach a real registry.
-    If there are any, the runtimes are configured for them alone, as with `--only-named`. podman's configuration is not
-    changed.
+    If there are any, containerd and Docker are configured for them alone, as with `--only-named`. podman's drop-in
+    always allows a fallback, so it is removed as a whole.
     """
+    from mirror.config.runtimes import podman
     from mirror.config.runtimes.containerd import Mode
 
     pushed = {name: url for name, url in registries.items() if url == options.mirror}
@@ -191,6 +192,8 @@ def _bypass_mirror(
         changes += configure_docker(options.mirror, ports, Mode(options.mode), pushed, only_named=True)
     if not pushed and {"containerd", "docker"} & {*runtimes}:
         changes += _undo(argparse.Namespace(**vars(options), only_hosts=True))
+    if "podman" in runtimes:
+        changes += podman.cleanup(options.registries_conf)
     return changes
 
 

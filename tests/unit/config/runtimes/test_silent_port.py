@@ -1,4 +1,4 @@
-"""`skvaller configure` never points containerd at a port that accepts connections and does not answer."""
+"""`skvaller configure` never points a runtime at a port that accepts connections and does not answer."""
 
 from __future__ import annotations
 
@@ -40,6 +40,26 @@ def test_configure_removes_the_mirror_while_its_port_is_silent_except_for_pushed
         assert configure(tmp_path, *flags) == 1
     assert [each.parent.name for each in tmp_path.glob("*/hosts.toml")] == pushed
     assert f"{url} and does not answer" in capsys.readouterr().err
+
+
+def test_configure_removes_podmans_drop_in_while_the_port_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        flags = [
+            f"--mirror=http://127.0.0.1:{port.getsockname()[1]}",
+            f"--registries-conf={tmp_path / 'registries.conf'}",
+            "--registry=registry.test",
+        ]
+        assert configure(tmp_path, "--runtime=podman", *flags) == 0
+
+        port.listen()
+        monkeypatch.setattr(silent_port, "ANSWER_S_MAX", 0.05)
+        assert configure(tmp_path, "--runtime=containerd", *flags) == 1
+        assert list(tmp_path.glob("registries.conf.d/*")), "only the named runtimes are changed"
+        assert configure(tmp_path, "--runtime=podman", *flags) == 1
+    assert not list(tmp_path.glob("registries.conf.d/*"))
 
 
 async def test_a_port_that_answers_with_an_error_is_not_silent() -> None:
