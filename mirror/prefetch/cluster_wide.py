@@ -23,7 +23,7 @@ from mirror.prefetch.jobs import State
 from mirror.prefetch.messages import Report, nothing_pushed, read_reports, write_question
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Sequence
 
     from gossip import Member
     from mirror.prefetch.messages import PushedDigest
@@ -43,6 +43,7 @@ RUNNING_MAX: Final = 8
 KEPT_MAX: Final = RUNNING_MAX
 """The number of cluster-wide prefetches that are remembered. Only finished ones are forgotten, oldest first."""
 TOO_OLD: Final = "its agent is too old to prefetch: update it"
+UNANSWERED: Final = "it does not answer"
 KEEPS_OLD_BUILD: Final = "its agent did not pull the pushed tag again: update it, and set push = true"
 LACKS_NEW_BUILD: Final = "it has not learned of the last push, or still pulls an earlier one"
 
@@ -53,7 +54,9 @@ class Progress(Enum):
     WAITING = "waiting"
     """The job has not been sent to the node yet."""
     WORKING = "working"
-    """The job was sent. A node that does not answer stays in this state, and counts towards `at_once`."""
+    """The job was sent. A node that does not answer stays in this state, and counts towards `at_once` while it is a
+    member.
+    """
     DONE = "done"
     FAILED = "failed"
     LATE = "late"
@@ -83,6 +86,8 @@ class Rollout:
     - `at_once` is the maximum number of nodes that work at the same time.
     - `timeout_s` limits the whole prefetch.
     - `pushed` returns the digest of a pushed tag on this node.
+    - `alive` returns the names of the current members. Other nodes are skipped until they return, so that a dead node
+      does not count towards `at_once`. By default, no node is skipped.
     """
 
     def __init__(
@@ -94,12 +99,14 @@ class Rollout:
         at_once: int,
         timeout_s: float,
         pushed: PushedDigest = nothing_pushed,
+        alive: Callable[[], Collection[str]] | None = None,
     ) -> None:
         assert images
         assert at_once > 0
         self.number = 0
         self._ask = ask
         self._pushed = pushed
+        self._alive = alive or (lambda: {each.name for each in members})
         self._images = tuple(images)
         self._at_once = at_once
         self._timeout_s = timeout_s
@@ -120,8 +127,12 @@ class Rollout:
         """Send the job to the nodes and poll them. Nodes that are not finished at the timeout are marked as late."""
         until = time.monotonic() + self._timeout_s
         while not self.ended and time.monotonic() < until:
-            working = [node for node in self._nodes if node.progress is Progress.WORKING]
-            waiting = [node for node in self._nodes if node.progress is Progress.WAITING]
+            alive = self._alive()
+            for node in self._nodes:
+                if not node.ended and node.name not in alive:
+                    node.reason = UNANSWERED
+            working = [node for node in self._nodes if node.progress is Progress.WORKING and node.name in alive]
+            waiting = [node for node in self._nodes if node.progress is Progress.WAITING and node.name in alive]
             polled = working + waiting[: max(0, self._at_once - len(working))]
             await asyncio.gather(*(self._poll(node) for node in polled))
             if not self.ended:
@@ -145,7 +156,7 @@ class Rollout:
                 response = await self._ask(node.name, request, ANSWER_S_MAX)
                 reports = {each.image: self._checked(each) for each in read_reports(response)}
             except UnansweredError:
-                node.progress, node.reason = Progress.WORKING, "it does not answer"
+                node.progress, node.reason = Progress.WORKING, UNANSWERED
                 return
             except ValueError:
                 node.progress, node.reason = Progress.FAILED, "its answer makes no sense"

@@ -151,6 +151,7 @@ class Prefetching:
             at_once=read_parallelism(query.get("parallelism", "100%"), len(members)),
             timeout_s=_read_timeout(query.get("timeout_s")),
             pushed=self._pushed,
+            alive=lambda: {member.name for member in (self._node.me, *self._node.members())},
         )
         self._rollouts.start(rollout)
         return rollout.view()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import orjson
 import pytest
 
 from gossip import Member, UnansweredError
 from gossip.wire.messages import QUESTION_BYTES_MAX
+from mirror.admin.api.prefetch import Prefetching
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.prefetch import cluster_wide as rollout_module
 from mirror.prefetch.cluster_wide import KEEPS_OLD_BUILD, LACKS_NEW_BUILD, TOO_OLD, Rollout, Rollouts
@@ -92,6 +94,33 @@ async def test_at_once_limits_how_many_nodes_work_at_a_time():
     found = await led(nodes, nodes.rollout(at_once=2), lambda _, wishes, image: wishes.ends(image, seconds=1))
     assert {state for state, _ in found.values()} == {"done"}
     assert nodes.most <= 2
+
+
+@pytest.mark.parametrize("has_job", [False, True])
+async def test_a_dead_node_frees_its_slot_and_gets_the_job_when_it_returns(has_job):
+    nodes = Nodes(*"abc")
+    members = [member(name) for name in nodes.wishes]
+    gossip = SimpleNamespace(
+        ask=nodes.ask, me=members[-1], members=lambda: [each for each in members[:-1] if each.name not in nodes.silent]
+    )
+    started = []
+    Prefetching(gossip, nodes.wishes["c"], SimpleNamespace(start=started.append), lambda: True).start(
+        {"images": IMAGE, "parallelism": "1"}
+    )
+    [rollout] = started
+    running = asyncio.create_task(rollout.run())
+    if has_job:
+        await until(nodes.wishes["a"].open)
+    nodes.silent.add("a")
+    nodes.wishes["a"] = JobQueue(lambda: 0.0)
+    working = asyncio.create_task(work(nodes, lambda _, wishes, image: wishes.ends(image, seconds=1)))
+    await until(lambda: states(rollout)["c"] == ("done", ""))
+    assert states(rollout)["a"] == ("working" if has_job else "waiting", "it does not answer")
+    nodes.silent.clear()
+    await running
+    working.cancel()
+    assert states(rollout) == dict.fromkeys("abc", ("done", ""))
+    assert nodes.most == 1
 
 
 async def test_an_older_agent_is_reported_as_too_old_and_gets_no_request():
