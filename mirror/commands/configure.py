@@ -311,11 +311,12 @@ def _containerd_version(socket: Path) -> Version:
         return found
     try:
         command = ["containerd", "--version"]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)  # noqa: S603
+        result = subprocess.run(command, capture_output=True, timeout=10, check=True)  # noqa: S603
     except (OSError, subprocess.SubprocessError):
         return NEWEST
     # The output is "containerd <module> <version> <revision>".
-    return version_number(result.stdout.split()[2]) or NEWEST
+    words = result.stdout.decode(errors="replace").split()
+    return version_number(words[2] if len(words) > 2 else "") or NEWEST
 
 
 def _cleanup(options: argparse.Namespace) -> int:
