@@ -141,6 +141,7 @@ class ContentDirectory:
 
     async def status(self, digest: Digest) -> os.stat_result:
         """An object's size and the time of its commit (`st_mtime`). Raises `NotFoundError`, `UnavailableError`."""
+        self._refuse_damaged(digest)
         self._refuse_lacking(digest)
         with _translating_errors(digest):
             return await in_thread(os.stat, self.file(digest))
@@ -181,8 +182,7 @@ class ContentDirectory:
             with closed_on_failure(descriptor):
                 return descriptor, os.fstat(descriptor).st_size
 
-        if digest in self._damaged:
-            raise NotFoundError(f"containerd's file of {digest} is not whole")
+        self._refuse_damaged(digest)
         self._refuse_lacking(digest)
         with _translating_errors(digest):
             try:
@@ -194,6 +194,10 @@ class ContentDirectory:
 
     open_at_hand = released.Method("cached_objects.open_at_hand")
     read_at_hand = released.Method("cached_objects.read_at_hand")
+
+    def _refuse_damaged(self, digest: Digest) -> None:
+        if digest in self._damaged:
+            raise NotFoundError(f"containerd's file of {digest} is not whole")
 
     def _refuse_lacking(self, digest: Digest) -> None:
         if self.lacks(digest):

@@ -189,6 +189,14 @@ async def test_a_damaged_file_is_withdrawn_and_reported_again_once_it_is_repaire
         assert await read_all(content.body, 100) == b"a layer"
 
 
+async def test_the_size_of_a_withdrawn_file_is_not_reported(store: ContainerdStore, tmp_path: Path) -> None:
+    digest = add(tmp_path, b"a layer")
+    os.truncate(store.blob_file(digest), 3)
+    store._content.withdraw(digest, "it has other bytes")
+    with pytest.raises(NotFoundError):
+        await store.resolve(wanted(Kind.BLOB, digest))
+
+
 async def test_a_file_that_a_power_cut_emptied_before_the_start_is_not_served(
     store: ContainerdStore, tmp_path: Path
 ) -> None:
