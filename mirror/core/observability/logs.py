@@ -2,7 +2,7 @@
 
 Messages contain text from other parties, such as names, reasons and paths. Control characters in a message are escaped,
 so that such text cannot forge a log line. Credentials are removed from URLs. In the text format, a traceback follows
-its line unescaped.
+its line, escaped and indented, because an exception can contain such text too.
 
 A record may have `fields` (`extra={"fields": ...}`, a dataclass). The JSON format writes each of them as a key.
 """
@@ -15,7 +15,7 @@ import sys
 import time
 from contextlib import nullcontext, suppress
 from dataclasses import fields
-from typing import TYPE_CHECKING, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import orjson
 
@@ -137,12 +137,19 @@ class HumanFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 (logging's name)
         """The record without its traceback, with unprintable characters escaped."""
-        if not record.message.isprintable():
-            record.message = "".join(
-                character if character.isprintable() else character.encode("unicode_escape").decode()
-                for character in record.message
-            )
+        record.message = _printable(record.message)
         return super().formatMessage(record)
+
+    def formatException(self, ei: Any) -> str:  # noqa: N802 (logging's name)
+        """The traceback, with each line escaped and indented, so that none can pass for a record."""
+        return "\n".join(f"  {_printable(line)}" for line in super().formatException(ei).split("\n"))
+
+
+def _printable(text: str) -> str:
+    """Escape the unprintable characters of a text."""
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
 class JsonFormatter(logging.Formatter):

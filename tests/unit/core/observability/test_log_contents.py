@@ -45,6 +45,18 @@ def test_untrusted_text_cannot_forge_log_lines_or_control_the_terminal(text: str
     assert json.loads(line)["message"] == f"member {text} left"
 
 
+@pytest.mark.parametrize("text", HOSTILE)
+def test_the_text_of_an_exception_cannot_forge_log_lines_or_control_the_terminal(text: str) -> None:
+    try:
+        raise ValueError(text)
+    except ValueError:
+        record = logging.LogRecord("mirror.x", logging.ERROR, "x.py", 1, "it fails", (), sys.exc_info())
+    first, *traceback = HumanFormatter("%(levelname)s %(message)s").format(record).split("\n")
+    assert first == "ERROR it fails"
+    assert "Traceback" in traceback[0]
+    assert all(line.isprintable() and line.startswith(" ") for line in traceback)
+
+
 def test_printable_text_is_logged_unchanged() -> None:
     assert logged(HumanFormatter("%(message)s"), "Zürich-ノード") == "member Zürich-ノード left\n"
 
