@@ -1,0 +1,45 @@
+"""The log names the user who owns the client's socket, or nobody."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import contextmanager
+
+import pytest
+from starlette.requests import Request
+
+from mirror.admin.api.caller import read_caller
+
+
+@contextmanager
+def connection(listens_on="127.0.0.1", connects_to="127.0.0.1"):
+    """Yield a client's socket, and the scope of its request."""
+    try:
+        listener = socket.create_server(
+            (listens_on, 0), family=socket.AF_INET6 if ":" in listens_on else socket.AF_INET
+        )
+    except OSError:
+        pytest.skip(f"this machine has no {listens_on}")
+    with listener, socket.create_connection((connects_to, listener.getsockname()[1])) as client:
+        accepted, address = listener.accept()
+        with accepted:
+            yield client, {"type": "http", "client": address[:2], "server": accepted.getsockname()[:2]}
+
+
+@pytest.mark.parametrize("addresses", [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("127.0.0.1", "::ffff:127.0.0.1")])
+def test_the_owner_of_the_clients_socket_is_named(addresses):
+    with connection(*addresses) as (_, scope):
+        assert read_caller(Request(scope)) == f"user {os.getuid()}"
+
+
+@pytest.mark.parametrize("end", ["client", "server"])
+def test_a_connection_with_the_same_ports_and_another_address_is_not_the_callers(end):
+    with connection() as (_, scope):
+        assert read_caller(Request(scope | {end: ("127.0.0.2", scope[end][1])})) == "an unknown user"
+
+
+def test_a_client_that_has_closed_its_socket_is_not_taken_for_root():
+    with connection() as (client, scope):
+        client.close()
+        assert read_caller(Request(scope)) == "an unknown user"
