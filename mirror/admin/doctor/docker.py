@@ -182,6 +182,7 @@ def check_docker(node: NodeFacts) -> Iterator[Finding]:
         )
     yield from _check_registries(facts, machine, engine)
     if agent is not None:
+        yield from _check_protected(engine, agent)
         yield from _check_sharing(machine, engine, agent)
 
 
@@ -215,6 +216,19 @@ def _check_registries(facts: DockerFacts, machine: Machine, engine: Engine) -> I
             f"{change.path} " + (f"cannot be configured: {change.detail}." if is_stuck else "is out of date."),
             "That registry bypasses the mirror, or Docker ignores its own settings for it.",
             "Repair the file, then run `skvaller install`." if is_stuck else "Run `skvaller install`.",
+        )
+
+
+def _check_protected(engine: Engine, agent: Agent) -> Iterator[Finding]:
+    """Report the protected registries, whose private images Docker cannot get from the mirror."""
+    rules = agent.get("registries", ())
+    protected = [rule["registry"] for rule in rules if rule["authorize"] == "upstream" or rule["protected_by_others"]]
+    if protected and engine.reads_hosts_toml:
+        yield Finding(
+            "docker",
+            Level.HINT,
+            f"Docker pulls the private images of {', '.join(protected)} directly from the registry.",
+            "The mirror requires credentials for a protected registry, and Docker sends them only to the registry.",
         )
 
 
