@@ -118,6 +118,9 @@ def _pull_summary(answer: dict[str, Any]) -> Iterator[str]:
     yield f"The latest pull took {total_s:.2f} s for {size_text(size)}, not counting unpacking after the last byte."
     if direct := sum(last["source"] == "aside" for _, last in requests):
         yield f"Requests left to the registry, whose time is not included: {direct}."
+    if refused := sum(last["status"] in {401, 403} for _, last in requests):
+        yield f"Requests refused for missing or wrong credentials: {refused}."
+        yield "The runtime then asks the registry itself, as Docker does for private images. That time is not included."
     name, slowest = max(requests, key=lambda each: _end(each[1]) - each[1]["at"])
     yield f"Slowest: {name}, {_end(slowest) - slowest['at']:.2f} s, {_why_slow(slowest)}."
 

@@ -47,6 +47,12 @@ def test_a_slow_lookup_and_fallbacks_to_the_registry_are_reported() -> None:
     assert slowest.startswith("Slowest: resolving the name, 5.50 s")
 
 
+def test_a_pull_that_was_refused_says_that_the_runtime_went_to_the_registry() -> None:
+    _, refused, then, _ = verdict(LOOKUP, Entry(1001.0, "GET", 401, 0.1))
+    assert refused.endswith("credentials: 1.")
+    assert "asks the registry itself" in then
+
+
 def test_without_a_pull_there_are_no_timings() -> None:
     assert "has not pulled" in verdict(LOOKUP, None)[0]
 
