@@ -15,9 +15,10 @@ from mirror.config.settings.registry_ports import RegistryPort
 from mirror.config.settings.settings import load
 from tests.k8s.render_manifests import MANIFESTS, manifests
 from tests.k8s.tools import CHART, HELM_VERSIONS, KUBE_VERSION, ROOT, HelmError, helm, render
+from tests.lab.requirements import require_module
 
-yaml: Any = pytest.importorskip("yaml")
-kubernetes_validate: Any = pytest.importorskip("kubernetes_validate")
+yaml: Any = require_module("yaml")
+kubernetes_validate: Any = require_module("kubernetes_validate")
 
 VALUES_FILES: Final = sorted((ROOT / "k8s" / "values").glob("*.yaml"))
 EVERYTHING: Final = (

@@ -16,10 +16,11 @@ from aiohttp.test_utils import RawTestServer
 
 from mirror.config.runtimes.containerd import ConfigureOptions, configure
 from tests.k8s.tools import CHART, KUBE_VERSION, ROOT, render
+from tests.lab.requirements import require_module
 from tests.waiting import until
 
-yaml = pytest.importorskip("yaml")
-kubernetes_validate = pytest.importorskip("kubernetes_validate")
+yaml = require_module("yaml")
+kubernetes_validate = require_module("kubernetes_validate")
 
 pytestmark = pytest.mark.timeout(1800)  # the first test that needs helm may have to build it
 

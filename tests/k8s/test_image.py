@@ -21,6 +21,7 @@ from tests.k8s.image import IMAGE, Image, built_image
 from tests.k8s.pod import Pod
 from tests.k8s.tools import ROOT, render, require
 from tests.lab.process import CommandError, Process, run
+from tests.lab.requirements import require_module
 from tests.ports import free_port
 from tests.serving import HOST
 from tests.waiting import until
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
     from tests.lab import Lab, Node, Registry
 
-yaml: Any = pytest.importorskip("yaml")
+yaml: Any = require_module("yaml")
 
 MEGABYTE: Final = 1_000_000
 START_S_MAX: Final = 30

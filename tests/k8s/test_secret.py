@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 
 from tests.k8s.tools import render
+from tests.lab.requirements import require_module
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-yaml: Any = pytest.importorskip("yaml")
+yaml: Any = require_module("yaml")
 
 RESOURCES: Final = {
     "v1": ("Secret", "Service", "ServiceAccount", "ConfigMap", "ResourceQuota"),

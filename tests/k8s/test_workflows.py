@@ -12,11 +12,12 @@ import pytest
 
 from tests.k8s.tools import KUBE_VERSION, ROOT, helm, helm_program, require
 from tests.lab.cache import cached, conda_install, go_install
+from tests.lab.requirements import require_module
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-yaml: Any = pytest.importorskip("yaml")
+yaml: Any = require_module("yaml")
 
 ACTIONLINT: Final = "1.7.12"
 WORKFLOWS: Final = sorted((ROOT / ".github" / "workflows").glob("*.yml"))

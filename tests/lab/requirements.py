@@ -6,9 +6,10 @@ it fails instead, because a skipped test would go unnoticed there.
 
 from __future__ import annotations
 
+import importlib
 import os
 import shutil
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import pytest
 
@@ -47,6 +48,11 @@ def require(*programs: str, root: bool = False) -> None:
     if not reasons:
         return
     skip_or_fail(f"this test needs more than the machine has: {'; '.join(reasons)}")
+
+
+def require_module(name: str) -> Any:
+    """Import a module. If it is missing, skip the tests that need it, or fail them on CI."""
+    return importlib.import_module(name) if os.environ.get("CI") else pytest.importorskip(name)
 
 
 def skip_or_fail(reason: str) -> NoReturn:

@@ -21,6 +21,7 @@ from tests.k8s.cluster.build import kubernetes_version, operators_kinds
 from tests.k8s.render_manifests import MANIFESTS
 from tests.k8s.test_chart import EVERYTHING, umbrella
 from tests.k8s.tools import CHART, ROOT, helm, render
+from tests.lab.requirements import require_module
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
     from tests.k8s.cluster.control_plane import ControlPlane
 
-yaml: Any = pytest.importorskip("yaml")
+yaml: Any = require_module("yaml")
 
 VALUES_FILES: Final = sorted((ROOT / "k8s" / "values").glob("*.yaml"))
 TAINT: Final = "startup-taint.cluster-autoscaler.kubernetes.io/skvaller"
