@@ -44,6 +44,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.release  # it waits for a race in libzmq, which no change to this project affects
 @pytest.mark.skipif(zmq.zmq_version_info() < (4, 3, 5), reason="the defect is known in 4.3.5")
 async def test_libzmq_still_aborts_on_heartbeats_to_a_slow_reader() -> None:
     """ZMTP heartbeats must stay off while this test passes (`gossip.network.transport`)."""
