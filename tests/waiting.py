@@ -6,6 +6,8 @@ import time
 
 PATIENCE_S = 60.0
 """A condition that holds ends the wait at once, so a long limit costs nothing and survives a loaded machine."""
+HANG_S = 20.0
+"""The limit for a wait that has to end before a timer of 30 s or more would end it for another reason."""
 POLL_S_MIN, POLL_S_MAX = 0.001, 0.02
 IDLE_FACTOR, IDLE_S_MAX = 4, 0.1
 """A poll that starts a program or scrapes an agent is followed by a longer pause, which leaves CPU for other tests."""

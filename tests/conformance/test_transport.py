@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 from collections import Counter
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -19,7 +21,7 @@ from gossip.network.transport import Address, Handler, Transport
 from gossip.network.zmq_connection import create_zmq_connection
 from gossip.wire.codec import MESSAGE_BYTES_MAX
 from tests.ports import free_ports
-from tests.waiting import until
+from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -31,7 +33,6 @@ if TYPE_CHECKING:
 HOST = "127.0.0.1"
 QUIET_S = 0.1
 """How long a test waits to show that a message does not arrive."""
-CLOSE_S = 3.0
 CURRENT, PREVIOUS, FOREIGN = (
     ClusterSecret(word * 32).curve_keys()[0] for word in (b"current", b"previous", b"foreign")
 )
@@ -119,7 +120,9 @@ class End:
 @pytest.fixture(params=["aiozmq", "pyzmq"])
 async def end(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., End]]:
     """Create ends with one implementation, close them afterwards, and fail if a transport reported a failure."""
-    create = create_zmq_connection if request.param == "pyzmq" else pytest.importorskip("aiozmq").create_zmq_connection
+    if request.param == "aiozmq" and sys.version_info >= (3, 14):
+        pytest.skip("aiozmq cannot be imported since Python 3.14")
+    create = create_zmq_connection if request.param == "pyzmq" else import_module("aiozmq").create_zmq_connection
     monkeypatch.setattr("gossip.network.channel.create_zmq_connection", create)
     made: list[End] = []
 
@@ -129,7 +132,7 @@ async def end(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
     yield make
     for one in made:
-        await asyncio.wait_for(one.transport.close(), CLOSE_S)
+        await asyncio.wait_for(one.transport.close(), HANG_S)
         assert all(event[0] in "+-" for event in one.events), one.events
 
 
@@ -355,7 +358,7 @@ async def test_closing_sends_the_last_publication_and_finishes_soon(end: Callabl
     speaker, listener = await started(end, 2)
     await listener.listen_to(speaker)
     speaker.transport.publish([b"M", b"farewell"])
-    await asyncio.wait_for(speaker.transport.close(), CLOSE_S)
+    await asyncio.wait_for(speaker.transport.close(), HANG_S)
     await until(lambda: listener.published == [[b"M", b"farewell"]])
 
 
@@ -369,7 +372,7 @@ async def test_nothing_is_left_open_after_closing(end: Callable[..., End]) -> No
             one.transport.link("nobody", Address(HOST, 1))
             one.transport.send(Address(HOST, 1), [b"R", b"question"])
         for one in ends:
-            await asyncio.wait_for(one.transport.close(), CLOSE_S)
+            await asyncio.wait_for(one.transport.close(), HANG_S)
         assert descriptors() <= before + 1
 
 

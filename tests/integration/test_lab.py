@@ -17,6 +17,7 @@ from tests.lab.images import HERE
 from tests.lab.network import RUNS_MAX
 from tests.lab.node import Client
 from tests.lab.process import run
+from tests.waiting import HANG_S
 
 ALICE = Login("alice", "correct horse")
 
@@ -132,7 +133,7 @@ async def test_a_run_that_is_killed_leaves_no_process_and_the_next_one_cleans_up
     output, _ = await asyncio.wait_for(crashed.communicate(), 60)
     assert crashed.returncode == -signal.SIGKILL
     namespace, *pids = output.decode().split()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_S):
         while any(is_running(int(pid)) for pid in pids):
             await asyncio.sleep(0.01)
     assert namespace in await run("ip", "netns", "list")

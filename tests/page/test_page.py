@@ -183,14 +183,13 @@ async def test_a_herd_of_ten_is_watched_as_a_tree(
         pulls = [tasks.create_task(read_layer(agent, digest)) for agent in agents]
         leader = await leader_of(agents)
         async with visiting(leader.url, "transfers") as visit:
-            await asyncio.sleep(3)  # until rates are known
             await visit.until("/node-\\d\\s+shared download/.test(document.getElementById('transfer-tree').innerText)")
             await visit.look(screenshots, "herd-transfers")
             tree = await visit.text("#transfer-tree")
             assert "the registry" in tree
             assert f"{leader.name} fetches" in tree
-            tiles = await visit.text("#tiles")
-            assert re.search(r"now\s+[1-9][0-9.]* [kM]B/s\s+[1-9][0-9.]* [kM]B/s to other nodes", tiles), tiles
+            rates = r"/now\s+[1-9][0-9.]* [kM]B\/s\s+[1-9][0-9.]* [kM]B\/s to other nodes/"
+            await visit.until(f"{rates}.test(document.getElementById('tiles').innerText)")
             await _see_whole_herd(visit, names, digest)
             await visit.look(screenshots, "herd-whole")
             await _see_pieces(visit, names)
@@ -201,14 +200,15 @@ async def test_a_herd_of_ten_is_watched_as_a_tree(
 async def _see_whole_herd(visit: Visit, names: list[str], digest: str) -> None:
     """Check that all nodes form one tree: one below the registry, and each other one below its source."""
     await visit.page.click(f"#transfer-tree [data-key='{digest}']")
-    await visit.until(f"document.querySelectorAll('#herd li').length === {len(names)}")
-    await asyncio.sleep(3)  # until rates are known
-    assert sorted(await visit.page.locator("#herd li > .flow b").all_inner_texts()) == names
-    assert await visit.page.locator("#herd .tree > ul > li").count() == 1
-    assert await visit.page.locator("#herd .badge.upstream").count() == 1
+    await visit.until(
+        f"[...document.querySelectorAll('#herd li > .flow b')].map(b => b.innerText).sort() == '{','.join(names)}'"
+        " && document.querySelectorAll('#herd .tree > ul > li').length === 1"
+        " && document.querySelectorAll('#herd .badge.upstream').length === 1"
+    )
     await visit.until("/[1-9][0-9.]* [kM]?B\\/s/.test(document.getElementById('herd').innerText)")
     await visit.page.focus("#herd [data-key='close']")
-    await asyncio.sleep(2)  # the tree is redrawn meanwhile
+    await visit.page.evaluate("document.querySelector('#herd .tree').dataset.stale = 'yes'")
+    await visit.until("!document.querySelector('#herd [data-stale]')")  # the tree is redrawn
     assert await visit.page.evaluate("document.activeElement.dataset.key") == "close"
 
 

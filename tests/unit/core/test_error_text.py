@@ -17,6 +17,7 @@ from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.runtime import open_runtime
 from tests.ports import free_port
 from tests.serving import HOST
+from tests.waiting import PATIENCE_S
 
 RAW = re.compile(r"Errno|Error|ssl:|\(|\[|None")
 
@@ -28,9 +29,9 @@ class NoNames(aiohttp.ThreadedResolver):
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
 
-async def failure(url: str) -> str:
+async def failure(url: str, timeout_s: float = PATIENCE_S) -> str:
     connector = aiohttp.TCPConnector(resolver=NoNames())
-    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=1)) as session:
+    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=timeout_s)) as session:
         with pytest.raises((aiohttp.ClientError, TimeoutError)) as raised:
             async with session.get(url):
                 pass
@@ -63,7 +64,8 @@ async def test_a_disconnect_a_timeout_and_a_tls_failure_have_plain_messages() ->
         ("https", speak_plainly, "TLS failed to "),
     ):
         async with await asyncio.start_server(behave, HOST, 0) as server:
-            message = await failure(f"{scheme}://{HOST}:{server.sockets[0].getsockname()[1]}/")
+            url = f"{scheme}://{HOST}:{server.sockets[0].getsockname()[1]}/"
+            message = await failure(url, 1 if behave is wait else PATIENCE_S)
         assert message.startswith(expected)
         assert not RAW.search(message)
 

@@ -9,9 +9,7 @@ from mirror.prefetch import configured
 from mirror.prefetch.configured import follow_configuration
 from mirror.prefetch.jobs import JobQueue, State
 from tests.simulated_time import run
-from tests.waiting import until
-
-WITHIN_S = 5.0
+from tests.waiting import HANG_S, until
 
 
 async def test_jobs_follow_the_configured_list_and_are_added_again_periodically(monkeypatch):
@@ -24,7 +22,7 @@ async def test_jobs_follow_the_configured_list_and_are_added_again_periodically(
         async def right():
             return [each.image for each in wishes.all() if each.state is State.WAITING] == list(wanted)
 
-        await until(right, WITHIN_S)
+        await until(right, HANG_S)
 
     await waiting("a", "b")
     wishes.ends("a")

@@ -34,6 +34,7 @@ from mirror.stores import ContentAdded, Store
 from mirror.stores.oci_layout import OciLayout
 from tests.fakes import FakeRegistry, FakeStore
 from tests.herds import Listed, lone_herd
+from tests.waiting import HANG_S, until
 
 REPOSITORY = Repository("registry.test", "lib/app")
 DATA = random.Random(7).randbytes(1000)
@@ -255,7 +256,7 @@ async def test_a_layout_stores_the_whole_object_although_its_reader_left_early(n
     node.peers.objects[DIGEST] = DATA
     content = await node.pull.open(BLOB)
     await content.body.aclose()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_S):
         while (await node.pull.open(BLOB)).origin != "store":
             await asyncio.sleep(0.01)
 
@@ -431,7 +432,7 @@ async def test_the_small_objects_of_a_manifest_are_fetched_ahead_for_a_runtime_t
     pull = relaying._pull(verify_all=False, holds=holds)
     request = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), user_agent=client)
     assert await read(await pull.open(request)) == manifest
-    await asyncio.sleep(0.05)
+    await (until(lambda: len(relaying.upstream.asked) > 1) if is_early else asyncio.sleep(0.05))
     assert len(relaying.upstream.asked) == 1 + is_early
     content = await pull.open(replace(BLOB, user_agent=client))
     assert (content.source, await read(content), len(relaying.upstream.asked)) == ("upstream", DATA, 2)

@@ -22,13 +22,18 @@ from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import content
 from mirror.stores.containerd.content import ContentDirectory
+from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from mirror.stores import StoreEvent
 
-TOLD_WITHIN_S = 1.0
+
+@pytest.fixture(autouse=True)
+def _no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only inotify can report a change within `HANG_S`, unless a test shortens an interval."""
+    monkeypatch.setattr(content, "POLL_INTERVAL_S", 60)
 
 
 def add(root: Path, data: bytes, algorithm: str = "sha256") -> Digest:
@@ -47,7 +52,7 @@ def remove(root: Path, digest: Digest) -> None:
 
 
 async def told_until(
-    changes: AsyncGenerator[list[StoreEvent], None], last: StoreEvent, within_s: float = TOLD_WITHIN_S
+    changes: AsyncGenerator[list[StoreEvent], None], last: StoreEvent, within_s: float = HANG_S
 ) -> list[StoreEvent]:
     """All events up to and including `last`. Fails if it does not arrive in time."""
     told: list[StoreEvent] = []
@@ -89,7 +94,7 @@ async def test_a_directory_in_which_nothing_changed_is_not_listed_again(
         await asyncio.sleep(0.5)
         assert listings == 1
         second = add(tmp_path, b"second")
-        assert await asyncio.wait_for(following, 5) == [ContentAdded(second)]
+        assert await asyncio.wait_for(following, HANG_S) == [ContentAdded(second)]
 
 
 async def test_a_listing_that_failed_is_repeated_although_nothing_changed(
@@ -105,7 +110,7 @@ async def test_a_listing_that_failed_is_repeated_although_nothing_changed(
         with monkeypatch.context() as shortage:
             shortage.setattr(content, "names_in", failing)
             assert await anext(changes) == []
-        assert await told_until(changes, ContentAdded(digest), 10) == [ContentAdded(digest)]
+        assert await told_until(changes, ContentAdded(digest)) == [ContentAdded(digest)]
 
 
 async def test_renewing_the_watch_does_not_block_the_event_loop(
@@ -157,8 +162,7 @@ async def test_an_unreported_object_is_known_to_be_missing_unless_events_are_pen
         await anext(changes)
         assert not directory.lacks(late)
         following = asyncio.ensure_future(anext(changes))
-        await asyncio.sleep(0.05)
-        assert directory.lacks(late)
+        await until(lambda: directory.lacks(late))
         assert not directory.lacks(Digest.of(b"before"))
         add(tmp_path, b"late")
         assert not directory.lacks(late)  # before it was reported
@@ -192,7 +196,7 @@ async def test_directories_that_do_not_exist_yet_are_followed_once_they_do(tmp_p
         following = asyncio.ensure_future(anext(changes))
         await asyncio.sleep(0.05)
         first = add(root, b"first")
-        assert ContentAdded(first) in await asyncio.wait_for(following, TOLD_WITHIN_S)
+        assert ContentAdded(first) in await asyncio.wait_for(following, HANG_S)
         second = add(root, b"second", "sha512")
         assert await told_until(changes, ContentAdded(second)) == [ContentAdded(second)]
 
@@ -224,7 +228,7 @@ async def test_a_failed_listing_removes_no_reported_object(
             await asyncio.sleep(0.3)
             second = add(tmp_path, b"second")
             await asyncio.sleep(0.1)
-        assert await asyncio.wait_for(following, TOLD_WITHIN_S) == [ContentAdded(second)]
+        assert await asyncio.wait_for(following, HANG_S) == [ContentAdded(second)]
     assert len(caplog.records) == 1
     assert "run the agent as a user who may read it" in caplog.text
 
@@ -235,7 +239,7 @@ async def test_a_directory_that_is_removed_and_created_again_is_watched_again(tm
         await anext(changes)
         shutil.rmtree(tmp_path / "blobs")
         told: list[StoreEvent] = []
-        async with asyncio.timeout(TOLD_WITHIN_S):
+        async with asyncio.timeout(HANG_S):
             while len(told) < len(old):
                 told += await anext(changes)
         assert sorted(event.digest for event in told if isinstance(event, ContentRemoved)) == sorted(old)
@@ -314,7 +318,7 @@ async def test_the_events_add_up_to_the_files_in_the_directory(tmp_path: Path, s
                 await asyncio.sleep(0.001)
         last = add(tmp_path, b"the last")
         present[last] = None
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             while told != set(present):
                 for event in await anext(changes):
                     if isinstance(event, ContentAdded):
@@ -364,8 +368,7 @@ async def test_a_descriptor_is_not_lost_when_its_reader_is_cancelled_while_it_is
         opening.cancel()
         with pytest.raises(asyncio.CancelledError):
             await opening
-    await asyncio.sleep(0.1)
-    assert len(list(Path("/proc/self/fd").iterdir())) == before
+    await until(lambda: len(list(Path("/proc/self/fd").iterdir())) <= before)
 
 
 async def test_an_object_that_arrives_during_its_inspection_is_not_taken_for_damaged(

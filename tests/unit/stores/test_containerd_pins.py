@@ -43,7 +43,7 @@ from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.pin_lease import LEASE
 from mirror.stores.containerd.pins import Newest, Pin, Pins
 from mirror.stores.containerd.unpinned import Unpinned
-from tests.waiting import until
+from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -406,7 +406,7 @@ async def test_without_containerd_new_content_is_still_reported_and_one_warning_
         assert await anext(batches) == []
         (tmp_path / "new").write_bytes(b"a")
         (tmp_path / "new").rename(tmp_path / "blobs" / "sha256" / Digest.of(b"a").hex)
-        assert await asyncio.wait_for(anext(batches), 1) == [ContentAdded(Digest.of(b"a"))]
+        assert await asyncio.wait_for(anext(batches), HANG_S) == [ContentAdded(Digest.of(b"a"))]
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(batches), 0.5)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
@@ -423,7 +423,7 @@ async def test_the_setting_decides_how_much_is_held(tmp_path: Path, size: str, h
             assert await anext(batches) == []
             (tmp_path / "new").write_bytes(b"four")
             (tmp_path / "new").rename(tmp_path / "blobs" / "sha256" / digest.hex)
-            assert await asyncio.wait_for(anext(batches), 1) == [ContentAdded(digest)]
+            assert await asyncio.wait_for(anext(batches), HANG_S) == [ContentAdded(digest)]
             following = asyncio.ensure_future(anext(batches))
             if held:
                 await until(lambda: leases.held == in_both(digest))
@@ -447,7 +447,7 @@ async def test_a_bug_in_the_pinning_task_ends_the_watch(
     async with aclosing(ContainerdStore(settings).watch()) as batches:
         await anext(batches)
         with pytest.raises(RuntimeError, match="a mistake"):
-            await asyncio.wait_for(anext(batches), 1)
+            await asyncio.wait_for(anext(batches), HANG_S)
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from mirror.core.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Repository, T
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
 from tests.serving import Heard, Script, answering, scripted
+from tests.waiting import HANG_S
 
 REGISTRY = "registry.test"
 REPOSITORY = Repository(REGISTRY, "team/app")
@@ -420,7 +421,7 @@ async def test_a_slow_small_layer_is_streamed_before_it_is_complete(
     async with scripted(slowly) as server, at(server.url) as upstream:
         for data in (LAYER, bytes(len(LAYER))):
             goes_on.clear()
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(HANG_S):
                 content = await upstream.open(replace(blob(data), range=part))
             goes_on.set()
             positions = (part or ByteRange()).resolve(len(LAYER))

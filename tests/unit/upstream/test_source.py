@@ -28,6 +28,7 @@ from mirror.upstream.error_responses import REDIRECTED_HEADER, REFUSAL_BYTES_MAX
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
 from tests.ports import free_port
 from tests.serving import HOST, Heard, Script, answering, scripted
+from tests.waiting import HANG_S
 
 REGISTRY = "registry.test"
 REPOSITORY = Repository(REGISTRY, "lib/app")
@@ -268,7 +269,7 @@ async def test_a_slow_blob_of_unknown_size_is_streamed_after_some_seconds(
             await asyncio.sleep(0.02)
 
     async with scripted(slowly) as server, upstream_at(server.url) as upstream:
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             content = await upstream.open(wanted())
         opened.set()
         assert content.positions is None
@@ -283,7 +284,7 @@ async def test_a_manifest_above_the_limit_is_refused_without_being_read() -> Non
         await asyncio.sleep(30)
 
     async with scripted(huge) as server, upstream_at(server.url) as upstream:
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             with pytest.raises(UnavailableError, match="limit"):
                 await upstream.open(wanted(kind=Kind.MANIFEST))
 

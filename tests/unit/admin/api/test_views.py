@@ -35,6 +35,7 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.ports import free_port
 from tests.serving import HOST, serving
+from tests.waiting import HANG_S
 
 DATA = b"x" * 3000
 DIGEST = Digest.of(DATA)
@@ -187,7 +188,7 @@ async def test_the_number_of_feed_subscribers_is_limited(tmp_path: Path, monkeyp
         async with session.get(f"{agent.url}{PREFIX}/events") as first:
             await first.content.readline()
             assert (await session.get(f"{agent.url}{PREFIX}/events")).status == 503
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             while (again := await session.get(f"{agent.url}{PREFIX}/events")).status != 200:
                 await asyncio.sleep(0.05)
         again.close()

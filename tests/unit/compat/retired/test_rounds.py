@@ -7,13 +7,14 @@ import pytest
 
 from mirror.compat.retired.rounds import Rounds
 from mirror.core.threads import NoThreadError
+from tests.waiting import HANG_S
 
 TICK_S = 0.02
 
 
 async def thread_exited():
     """Wait until the thread of `Rounds` has exited."""
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_S):
         while any(thread.name == "rounds" for thread in threading.enumerate()):
             await asyncio.sleep(TICK_S)
 

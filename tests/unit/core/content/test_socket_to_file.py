@@ -29,6 +29,7 @@ from mirror.core.content.socket_to_file import (
     splice,
     write_all,
 )
+from tests.waiting import HANG_S
 
 DATA = random.Random(2).randbytes(9_000_000)
 Take = Callable[[socket.socket, int], int]
@@ -159,21 +160,21 @@ async def test_the_wait_ends_when_many_bytes_arrive_or_soon_after_a_few(monkeypa
         await asyncio.sleep(0.1)
         assert not waiting.done()
         theirs.sendall(b"x")
-        await asyncio.wait_for(waiting, 5)
+        await asyncio.wait_for(waiting, HANG_S)
         ours.recv(1000)
 
         monkeypatch.setattr(socket_to_file, "GATHER_S", 0.1)
         waiting = asyncio.create_task(readable(ours, 1000, 60))
         theirs.sendall(b"x")
-        await asyncio.wait_for(waiting, 5)
+        await asyncio.wait_for(waiting, HANG_S)
         ours.recv(1000)
 
         theirs.sendall(b"x")
-        assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ours, 10), 5) == b"x", "it is as before"
+        assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ours, 10), HANG_S) == b"x", "it is as before"
         monkeypatch.setattr(socket_to_file, "GATHER_S", 60.0)
         waiting = asyncio.create_task(readable(ours, 1000, 60))
         theirs.shutdown(socket.SHUT_WR)
-        await asyncio.wait_for(waiting, 5)
+        await asyncio.wait_for(waiting, HANG_S)
 
 
 async def test_a_cancellation_waits_until_the_work_on_a_connection_has_ended() -> None:

@@ -16,6 +16,7 @@ from mirror.upstream.connecting import Route
 from mirror.upstream.urls import Url
 from tests.serving import HOST
 from tests.unit.upstream.test_client import OK, client_of, contexts, get, keeping, listening
+from tests.waiting import HANG_S
 
 DATA = random.Random(4).randbytes(2_000_000)
 PART = 10_000
@@ -102,7 +103,7 @@ async def test_closing_wakes_the_reader_and_is_not_mistaken_for_the_end_of_the_b
         await asyncio.sleep(0.05)
         await (response if closed == "response" else client).aclose()
         with pytest.raises(UnavailableError, match="the agent closed"):
-            await asyncio.wait_for(reading, 1)
+            await asyncio.wait_for(reading, HANG_S)
 
 
 async def test_a_finished_response_cannot_disturb_the_next_one_on_its_connection():

@@ -15,6 +15,7 @@ from mirror.core.http_server.draining import RangedPulls
 from mirror.core.http_server.listener import HttpServer, _Server
 from tests.ports import free_port
 from tests.serving import HOST
+from tests.waiting import HANG_S, until
 
 
 @asynccontextmanager
@@ -28,20 +29,32 @@ async def client_port(grace_s):
             return response.status
 
     yield server, get
-    await asyncio.wait_for(serving, 20)
+    await asyncio.wait_for(serving, HANG_S)
 
 
-async def test_only_further_ranges_are_served_and_only_for_the_grace_period(monkeypatch):
+async def test_only_further_ranges_are_served(monkeypatch):
     monkeypatch.setattr(draining, "LAST_RANGES_S", 60)
-    async with client_port(grace_s=2) as (server, get):
+    async with client_port(grace_s=60) as (server, get):
         assert await get("/v2/app/blobs/a", "bytes=0-") == 200
         server.stop()
-        await asyncio.sleep(0.15)
+
+        async def refuses_manifests():
+            return await get("/v2/app/manifests/v1") == 503
+
+        await until(refuses_manifests)
         assert await get("/v2/app/blobs/a", "bytes=2-") == 200
         assert await get("/v2/app/blobs/a", "bytes=0-") == 503
         assert await get("/v2/app/blobs/b", "bytes=2-") == 503
-        assert await get("/v2/app/manifests/v1") == 503
         assert await get("/livez") == 200
+        monkeypatch.setattr(draining, "LAST_RANGES_S", 0.1)
+        assert await get("/v2/app/blobs/a", "bytes=4-") == 200
+
+
+async def test_the_port_closes_after_the_grace_period_although_a_range_is_expected(monkeypatch):
+    monkeypatch.setattr(draining, "LAST_RANGES_S", 60)
+    async with client_port(grace_s=1) as (server, get):
+        assert await get("/v2/app/blobs/a", "bytes=0-") == 200
+        server.stop()
 
 
 async def test_the_port_closes_when_the_last_range_was_served(monkeypatch):

@@ -18,7 +18,7 @@ from mirror.core.http_server import listener as http_server
 from mirror.core.http_server.listener import HttpServer
 from tests.ports import free_port
 from tests.serving import HOST
-from tests.waiting import until
+from tests.waiting import HANG_S, until
 
 
 async def page(_: object) -> PlainTextResponse:
@@ -34,7 +34,7 @@ async def served() -> AsyncGenerator[str]:
         yield f"http://{HOST}:{server.port}/"
     finally:
         server.stop()
-        await asyncio.wait_for(serving, 5)
+        await asyncio.wait_for(serving, HANG_S)
 
 
 async def test_each_response_has_the_current_date(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from starlette.types import Receive, Scope, Send
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from mirror.core.http_server import listener as http_server
 from mirror.core.http_server import request_limits
@@ -21,6 +22,7 @@ from mirror.core.http_server.request_limits import (
     URL_BYTES_MAX,
 )
 from tests.serving import pouring, serving
+from tests.waiting import HANG_S, until
 
 
 class Refusals(Counter[str]):
@@ -207,16 +209,17 @@ async def test_a_full_listener_closes_the_longest_idle_connection(monkeypatch: p
 
 async def test_a_listener_full_of_busy_connections_closes_the_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "CONNECTIONS_MAX", 1)
-    going_on = asyncio.Event()
+    started, going_on = asyncio.Event(), asyncio.Event()
 
     async def slow(scope: Scope, receive: Receive, send: Send) -> None:
+        started.set()
         await going_on.wait()
         await app(scope, receive, send)
 
     refusals = Refusals()
     async with serving(slow, observer=refusals) as url, Client.to(url) as first:
         first.writer.write(get())
-        await asyncio.sleep(0.1)
+        await started.wait()
         async with Client.to(url) as second:
             assert await second.closed()
         going_on.set()
@@ -228,10 +231,11 @@ async def test_a_nearly_full_listener_serves_health_probes_and_refuses_other_req
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(request_limits, "CONNECTIONS_MAX", 32)
-    going_on = asyncio.Event()
+    waiting, going_on = [], asyncio.Event()
 
     async def slow(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] not in {"/livez", "/readyz"}:
+            waiting.append(scope)
             await going_on.wait()
         await app(scope, receive, send)
 
@@ -240,7 +244,7 @@ async def test_a_nearly_full_listener_serves_health_probes_and_refuses_other_req
         clients = [await stack.enter_async_context(Client.to(url)) for _ in range(31)]
         for client in clients:
             client.writer.write(get())
-        await asyncio.sleep(0.1)
+        await until(lambda: len(waiting) == len(clients))
         for path, status in (("/livez", 200), ("/v2/", 503), ("/readyz?x=1", 200)):
             async with Client.to(url) as another:
                 another.writer.write(get(path))
@@ -292,9 +296,16 @@ async def whole(_scope: Scope, _receive: Receive, send: Send) -> None:
 
 async def test_a_client_that_stops_reading_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_limits, "STALL_S", 0.2)
+    lost, connection_lost = asyncio.Event(), HttpToolsProtocol.connection_lost
+
+    def note_loss(protocol: HttpToolsProtocol, error: Exception | None) -> None:
+        connection_lost(protocol, error)
+        lost.set()
+
+    monkeypatch.setattr(HttpToolsProtocol, "connection_lost", note_loss)
     async with serving(whole) as url, Client.to(url) as client:
         client.writer.write(get())
-        await asyncio.sleep(0.6)
+        await asyncio.wait_for(lost.wait(), HANG_S)
         received = 0
         with suppress(ConnectionError):
             while chunk := await client.reader.read(1_000_000):
@@ -320,5 +331,5 @@ async def test_an_app_does_not_wait_forever_for_a_client_that_stops_reading(
 
     async with serving(pouring(ended)) as url, Client.to(url) as client:
         client.writer.write(get())
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             await ended.wait()

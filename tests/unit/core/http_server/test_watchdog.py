@@ -19,6 +19,7 @@ import pytest
 from mirror.core.http_server.watchdog import CLOSE_AFTER_S, EXIT_AFTER_S, EXIT_CODE
 from tests.ports import free_port
 from tests.serving import HOST
+from tests.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[4]
 PROGRAM = """
@@ -34,7 +35,7 @@ PROGRAM = """
         print("ready", flush=True)
         await asyncio.sleep(0.5)
         time.sleep(hang_s)
-        await asyncio.wait_for(stalled.wait(), 20)
+        await asyncio.wait_for(stalled.wait(), 60)
         watchdog.stop()
         server.close()
         sys.exit(33)
@@ -60,7 +61,7 @@ def process(hang_s: float, patience: float = 1.0) -> Iterator[tuple[subprocess.P
 
 def accepts(port: int) -> bool:
     try:
-        socket.create_connection((HOST, port), timeout=1).close()
+        socket.create_connection((HOST, port), timeout=PATIENCE_S).close()
     except ConnectionError:  # refused, or reset by a listener that closes at that moment
         return False
     return True
@@ -69,13 +70,14 @@ def accepts(port: int) -> bool:
 def a_hung_loop_refuses_connections_then_dies() -> None:
     with process(hang_s=60) as (child, port):
         assert accepts(port)
-        time.sleep(CLOSE_AFTER_S + 1.5)
-        assert not accepts(port)
+        while accepts(port):
+            time.sleep(0.1)
         assert child.poll() is None
-        assert child.wait(EXIT_AFTER_S) == EXIT_CODE
+        assert child.wait(PATIENCE_S) == EXIT_CODE
         assert child.stderr is not None
         said = child.stderr.read()
-        assert "no more connections" in said
+        assert f"silent for {CLOSE_AFTER_S:.0f} s: no more connections" in said
+        assert f"silent for {EXIT_AFTER_S:.0f} s: the process ends" in said
         assert "time.sleep" in said or "main" in said, "the traceback shows where it hangs"
 
 
@@ -84,7 +86,7 @@ def a_loop_that_recovers_after_its_listeners_closed_shuts_down_cleanly() -> None
         while accepts(port):
             time.sleep(0.1)
         assert child.poll() is None
-        assert child.wait(20) == 33
+        assert child.wait(PATIENCE_S) == 33
 
 
 def a_short_pause_closes_nothing(hang_s: float = 1, patience: float = 1) -> None:

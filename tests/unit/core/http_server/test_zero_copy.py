@@ -28,7 +28,7 @@ from mirror.core.http_server import sendfile, zero_copy
 from mirror.core.http_server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
 from tests.ports import free_port
 from tests.serving import HOST, serving
-from tests.waiting import until
+from tests.waiting import HANG_S, until
 
 MEGABYTE = 1024 * 1024
 DATA = random.Random(3).randbytes(9 * MEGABYTE + 7)
@@ -248,7 +248,7 @@ async def test_stalled_readers_do_not_delay_other_clients(app: App) -> None:
         readers = [await each.__aenter__() for each in stalled]
         for number, reader in enumerate(readers):
             await reader.ask(request("/file" if number % 2 else "/socket"))
-        async with asyncio.timeout(5), client(url) as http:
+        async with asyncio.timeout(HANG_S), client(url) as http:
             await http.ask(request("/file"))
             assert await http.answer() == DATA
         for each in stalled:
@@ -408,7 +408,7 @@ async def test_a_disk_that_does_not_answer_is_given_up(app: App, monkeypatch: py
     loop = asyncio.get_running_loop()
 
     def hang(descriptor: int, position: int, size: int, advice: int) -> None:
-        asyncio.run_coroutine_threadsafe(released.wait(), loop).result(5)
+        asyncio.run_coroutine_threadsafe(released.wait(), loop).result(HANG_S)
 
     monkeypatch.setattr(sendfile, "DISK_S", 0.2)
     monkeypatch.setattr(os, "preadv", cold)

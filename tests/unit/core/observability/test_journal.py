@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import re
+import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -24,6 +25,7 @@ from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.p2p.peers.headers import ID_HEADER, READER_HEADER
 from mirror.pull.oci_api.endpoints import create_registry
 from tests.serving import serving
+from tests.waiting import HANG_S
 
 DATA = b"x" * 3000
 DIGEST = Digest.of(DATA)
@@ -76,16 +78,17 @@ async def test_a_pull_is_one_entry_and_one_line_with_source_bytes_time_steps_and
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "mirror.journal")
+    began = time.monotonic()
     async with journalled("client") as (journal, session):
         await fetch(session, **{ID_HEADER: "pull-7"})
     (entry,) = journal.recent()
     assert (entry.source, entry.holder, entry.bytes, entry.size, entry.status) == ("peer", "node-c", 3000, 3000, 200)
     assert entry.steps == ("not in the store", "node-b lacks it or may not share it")
     assert entry.complete
-    assert 0 <= entry.seconds <= entry.duration_s < 5
+    assert 0 <= entry.seconds <= entry.duration_s <= time.monotonic() - began
     (line,) = caplog.messages
     expected = (
-        rf"registry.test/lib/app blob {str(DIGEST)[:19]}: 3.0 kB from node-c in \d.\d\d s.* "
+        rf"registry.test/lib/app blob {str(DIGEST)[:19]}: 3.0 kB from node-c in \d+\.\d\d s.* "
         r"\(node-b lacks it or may not share it\)"
     )
     assert re.fullmatch(rf"{expected} \[pull-7\]", line)
@@ -122,7 +125,7 @@ async def test_only_a_pull_by_tag_is_recorded_with_a_tag(caplog: pytest.LogCaptu
 
 async def test_a_response_is_listed_while_it_is_in_progress() -> None:
     body = PausedBody()
-    async with journalled("client", body) as (journal, session), asyncio.timeout(5):
+    async with journalled("client", body) as (journal, session), asyncio.timeout(HANG_S):
         fetching = asyncio.create_task(fetch(session))
         while [entry.bytes for entry in journal.running()] != [1000]:
             await asyncio.sleep(0.01)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from hashlib import blake2b
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -85,12 +86,17 @@ def test_a_roster_is_zoned_if_a_member_is_in_another_zone() -> None:
     assert not roster(members[0], members[::2]).zoned
 
 
-def test_ranking_a_thousand_members_takes_about_a_millisecond() -> None:
+def test_ranking_a_thousand_members_costs_about_as_much_as_hashing_their_names() -> None:
+    """The two take turns, and only this thread's CPU time counts."""
     members = nodes(1000)
     here = roster(members[0], members)
-    began = time.perf_counter()
+    ranking_s = hashing_s = 0.0
     for key in KEYS[:50]:
+        began = time.thread_time()
         here.in_cluster(key)
-    each_ms = (time.perf_counter() - began) / 50 * 1000
-    print(f"ranking 1,000 members took {each_ms:.2f} ms")  # noqa: T201 - a figure to look at
-    assert each_ms < 20, "whatever the machine does besides"
+        ranked = time.thread_time()
+        for member in members:
+            blake2b(member.name.encode() + key).digest()
+        ranking_s += ranked - began
+        hashing_s += time.thread_time() - ranked
+    assert ranking_s < 20 * hashing_s  # coverage traces only the ranking, which makes it several times slower

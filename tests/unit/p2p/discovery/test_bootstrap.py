@@ -25,6 +25,7 @@ from mirror.p2p.discovery.lease_seed import LeaseSeed
 from mirror.p2p.discovery.polling import SeedError
 from tests.ports import free_port
 from tests.serving import answering, scripted
+from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -222,7 +223,7 @@ async def test_only_an_agent_that_is_alone_or_among_the_first_by_name_polls(
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
         seeds = Bootstrap([server.url], "10.0.0.1:29993", {})
         task = asyncio.create_task(seeds.run("m", lambda: before))
-        await asyncio.sleep(0.2)
+        await (until(seeds.seeds) if asked else asyncio.sleep(0.2))
         task.cancel()
         await asyncio.wait({task})
         assert bool(server.heard) == asked
@@ -233,7 +234,7 @@ async def test_an_agent_that_stops_gives_its_lease_up(tmp_path: Path) -> None:
     async with api_server(tmp_path) as api:
         seeds = Bootstrap(["lease:seed"], "10.0.0.1:29993", api.environment, tmp_path)
         task = asyncio.create_task(seeds.run("m", list))
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             while seeds.seeds() != ["10.0.0.1:29993"]:
                 await asyncio.sleep(0.01)
             task.cancel()

@@ -17,6 +17,7 @@ from mirror.p2p.peers.client import HEAD_BYTES_MAX, PeerClient, PeerResponse
 from mirror.p2p.peers.health import Timing
 from tests.ports import free_port
 from tests.serving import HOST
+from tests.waiting import HANG_S, until
 
 BODY = b"0123456789" * 10
 GOOD = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n" + BODY
@@ -172,8 +173,7 @@ async def test_an_idle_connection_is_closed_before_the_peer_would_close_it(monke
     monkeypatch.setattr(peer_client, "IDLE_S", 0.05)
     async with peer(GOOD) as server, client() as http:
         await read(await get(http, server))
-        await asyncio.sleep(0.2)
-        assert not http._pool
+        await until(lambda: not http._pool, HANG_S)
         await read(await get(http, server))
         assert server.connections == 2
 

@@ -34,6 +34,7 @@ from mirror.stores.oci_layout import OciLayout
 from tests.fakes import FakeRegistry, FakeStore
 from tests.herds import Listed, lone_herd, nobody_says
 from tests.serving import Heard, Script, Scripted, scripted, serving
+from tests.waiting import HANG_S, until
 
 DATA = random.Random(5).randbytes(12_000_000)
 DIGEST = Digest.of(DATA)
@@ -182,7 +183,7 @@ async def test_a_client_that_leaves_ends_the_peers_transfer() -> None:
         await response.content.readexactly(1000)
         response.close()
         await session.close()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             await ended.wait()
         assert not mirror.peers._client._pool
 
@@ -200,10 +201,14 @@ async def test_a_client_that_reads_slowly_slows_the_peer_down() -> None:
     async with scripted(counting) as peer, mirror_of(peer.url) as mirror:
         async with aiohttp.ClientSession(read_bufsize=1024) as session, session.get(mirror.url) as response:
             await response.content.readexactly(1000)
-            await asyncio.sleep(0.3)
-            before = len(given)
-            await asyncio.sleep(0.3)
-            assert len(given) == before < 10
+
+            async def has_stopped() -> bool:
+                before = len(given)
+                await asyncio.sleep(0.3)
+                return len(given) == before
+
+            await until(has_stopped)
+            assert len(given) < 10
             response.close()
 
 

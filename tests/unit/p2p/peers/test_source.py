@@ -27,6 +27,7 @@ from mirror.pull.oci_api.endpoints import create_registry
 from tests.herds import Listed, lone_herd
 from tests.ports import free_port
 from tests.serving import HOST, Heard, Script, answering, scripted, serving
+from tests.waiting import HANG_S
 
 DATA = b"0123456789" * 10
 DIGEST = Digest.of(DATA)
@@ -130,7 +131,7 @@ async def test_a_peer_that_broke_off_is_not_asked_again_for_the_same_response() 
 async def test_a_second_peer_is_asked_when_the_first_is_slow_to_answer(herd: bool) -> None:
     request = replace(BLOB, trace=RequestTrace(), hashes=True)
     async with scripted(hang) as slow, scripted(GOOD) as good:
-        async with peers_at(slow.url, good.url, timing=HEDGES_SOON) as peers, asyncio.timeout(1):
+        async with peers_at(slow.url, good.url, timing=HEDGES_SOON) as peers, asyncio.timeout(HANG_S):
             holders = peers._index.holders(DIGEST)
             content = await (peers.open_from(holders, request, Search()) if herd else peers.open(request))
             assert await read_all(content.body, 1000) == DATA

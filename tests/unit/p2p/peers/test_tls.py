@@ -37,6 +37,7 @@ from tests.herds import Listed
 from tests.ports import free_port
 from tests.serving import HOST, pouring, serving
 from tests.unit.core.http_server.test_file_descriptors import limited_to
+from tests.waiting import HANG_S
 
 DATA = random.Random(3).randbytes(3_000_000)
 DIGEST = Digest.of(DATA)
@@ -218,7 +219,7 @@ async def test_a_slow_peer_is_left_in_the_middle_of_a_body(tmp_path: Path, autho
         timing = Timing(check_s=0.05, rate_s=0.3, lag_factor=0.0)
         ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time, Health(timing))
         request = Request(Repository("registry.test", "lib/app"), Kind.BLOB, DIGEST, trace=RequestTrace(), hashes=True)
-        async with Peers(Listed([holder]), None, ranking, tls=PeerTls(files)) as peers, asyncio.timeout(5):
+        async with Peers(Listed([holder]), None, ranking, tls=PeerTls(files)) as peers, asyncio.timeout(HANG_S):
             content = await peers.open(request)
             assert await read_all(resuming(One(tmp_path / "blob"), request, content).body, len(DATA)) == DATA
         assert 0 < given < len(DATA) / 10
@@ -235,7 +236,7 @@ async def test_an_upload_ends_when_the_member_stops_reading(
     async with serving(pouring(ended), tls=PeerTls(files).server_context()) as url:
         client = PeerClient(PeerTls(files))
         answer = await client.ask(url.replace("http", "https"), "GET", PATH, {})
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             await ended.wait()
         await answer.aclose()
         await client.aclose()

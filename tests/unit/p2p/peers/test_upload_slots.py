@@ -38,6 +38,7 @@ from mirror.p2p.peers.upload_slots import ANSWERS_MAX, CHILDREN_MAX, WAIT_S, Slo
 from mirror.pull.oci_api.endpoints import create_registry
 from tests.herds import Listed
 from tests.serving import serving
+from tests.waiting import HANG_S
 
 DATA = b"x" * 100
 DIGEST = Digest.of(DATA)
@@ -178,7 +179,7 @@ async def test_a_downloader_that_disconnects_releases_its_slot() -> None:
             (await session.get(blob(url))).close()
             await asyncio.sleep(0.05)
         store.may_end.set()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             while (await session.get(blob(url))).status != 200:
                 await asyncio.sleep(0.01)
 

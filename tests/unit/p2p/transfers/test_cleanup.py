@@ -14,6 +14,7 @@ from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, R
 from mirror.p2p.transfers.spool import Spool
 from mirror.p2p.transfers.transfer import Transfer
 from tests.simulated_time import run
+from tests.waiting import HANG_S
 
 SIZE = 1_000_000
 BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(bytes(SIZE)), size=SIZE)
@@ -50,7 +51,7 @@ async def test_a_reader_of_a_range_within_one_piece_learns_that_the_stream_has_f
         body.closed.set()
         await failed.wait()
         with pytest.raises(UnavailableError):
-            await asyncio.wait_for(reading, 5)
+            await asyncio.wait_for(reading, HANG_S)
     finally:
         await transfer.aclose()
 

@@ -43,11 +43,10 @@ from mirror.pull.oci_api.endpoints import create_registry
 from tests.fakes import BLOB, CHUNK_BYTES, DATA, DIGEST, FakeRegistry, FakeStore
 from tests.serving import serving
 from tests.simulated_time import run
-from tests.waiting import until
+from tests.waiting import HANG_S, until
 
 SMALL = DATA[:1_000_000]
 SMALL_BLOB = BLOB.by_digest(Digest.of(SMALL))
-SOON_S = 5.0
 
 
 @dataclass
@@ -63,7 +62,7 @@ class Place:
 
     async def over(self) -> None:
         """Wait until no transfer is left."""
-        async with asyncio.timeout(SOON_S):
+        async with asyncio.timeout(HANG_S):
             while self.transfers._running:
                 for each in self.transfers._running:
                     each.check()
@@ -97,6 +96,12 @@ def files_limited_to(size: int) -> Iterator[None]:
 
 def descriptors() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
+
+
+@pytest.fixture(autouse=True)
+def _long_linger(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transfer that lingers does not end within `HANG_S`, unless a test shortens that time."""
+    monkeypatch.setattr(transfer, "LINGER_S", 3 * HANG_S)
 
 
 async def has_given(source: FakeRegistry, given: int) -> None:
@@ -171,8 +176,7 @@ async def test_a_reader_can_start_at_any_offset_while_the_object_grows(tmp_path:
         late = asyncio.create_task(here.read(source, BLOB.in_part(ByteRange.starting_at(4_000_000))))
         early = asyncio.create_task(here.read(source, BLOB.in_part(ByteRange.starting_at(6_000_000))))
         part = asyncio.create_task(here.read(source, BLOB.in_part(ByteRange(100, 199))))
-        await asyncio.sleep(0.05)
-        assert part.done()
+        await until(part.done)
         assert not early.done()
         source.open_until = len(DATA)
         assert await first == DATA
@@ -312,14 +316,12 @@ async def test_end_unread_stops_a_transfer_only_if_it_has_no_reader(tmp_path: Pa
         content = await here.open(source)
         here.transfers.end_unread("registry.test", {DIGEST})
         source.open_until = 2_000_000
-        await asyncio.sleep(0.1)
-        assert source.given == 2_000_000, "somebody reads it"
+        await has_given(source, 2_000_000)  # somebody reads it
         await content.body.aclose()
         here.transfers.end_unread("registry.test", {Digest.of(b"another")})
         assert here.transfers._running
         here.transfers.end_unread("registry.test", {DIGEST})
-        async with asyncio.timeout(transfer.LINGER_S / 2):
-            await here.over()
+        await here.over()
 
 
 async def test_the_writer_runs_only_a_limited_distance_ahead_of_the_foremost_reader(

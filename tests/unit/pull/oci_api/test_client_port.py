@@ -21,6 +21,7 @@ from mirror.pull.oci_api.middleware import LoopbackMiddleware
 from mirror.stores.oci_layout import OciLayout
 from tests.ports import free_port
 from tests.serving import HOST
+from tests.waiting import HANG_S, until
 
 BLOB = random.Random(5).randbytes(3_000_000)
 MANIFEST = b'{"mediaType":"application/vnd.oci.image.manifest.v1+json","layers":[]}'
@@ -135,7 +136,7 @@ async def test_an_idle_connection_stays_open_after_an_answer(tmp_path: Path, mon
             assert (await answered(reader))[1] == MANIFEST
             await asyncio.sleep(0.5)
         writer.write(asked(MANIFEST_PATH)[:20])  # a connection without further requests is still closed
-        assert await asyncio.wait_for(reader.read(), 5) == b""
+        assert await asyncio.wait_for(reader.read(), HANG_S) == b""
 
 
 async def test_a_response_ends_when_its_client_leaves(tmp_path: Path) -> None:
@@ -150,8 +151,7 @@ async def test_a_response_ends_when_its_client_leaves(tmp_path: Path) -> None:
         while list(face.journal.running()):
             await asyncio.sleep(0.01)
         assert [each.complete for each in face.journal.recent()] == [False]
-        await asyncio.sleep(0.05)
-        assert len(list(Path("/proc/self/fd").iterdir())) == before
+        await until(lambda: len(list(Path("/proc/self/fd").iterdir())) <= before, HANG_S)
         assert not writer.is_closing()
 
 
@@ -163,4 +163,4 @@ async def test_a_connection_stays_open_while_it_is_used_and_is_closed_when_idle(
             writer.write(asked(MANIFEST_PATH))
             assert (await answered(reader))[1] == MANIFEST
             await asyncio.sleep(0.2)
-        assert await asyncio.wait_for(reader.read(), 5) == b""
+        assert await asyncio.wait_for(reader.read(), HANG_S) == b""

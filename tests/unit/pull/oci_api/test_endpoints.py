@@ -20,6 +20,7 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
 from tests.serving import Scripted, answering, scripted, serving
+from tests.waiting import HANG_S
 
 DIGEST = Digest.of(b"x")
 SIZE = 1_000_000
@@ -158,7 +159,7 @@ async def test_a_client_that_leaves_ends_the_transfer() -> None:
         await reader.readuntil(b"\r\n\r\n")
         await reader.read(1000)
         writer.transport.abort()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             await body.closed.wait()
 
 
