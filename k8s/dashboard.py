@@ -275,7 +275,11 @@ def speed() -> Iterator[TimeSeries]:
         "reqps",
         (rate("skvaller_requests_total", "registry", f'{CLIENT}, source="aside"'), "{{registry}}"),
     )
-    peers = {"stale": "peer no longer has it", "full": "peer is busy", "unavailable": "peer is unreachable"}
+    peers = {
+        "stale": "peer lacks it or may not share it",
+        "full": "peer is busy",
+        "unavailable": "peer is unreachable",
+    }
     registries = {"unavailable": "registry is unreachable", "over_quota": "registry's rate limit"}
     yield lines(
         "Failed sources",

@@ -120,8 +120,7 @@ caConfigMap: ""
 cachePullSecret: ""
 
 # Enables TLS between nodes: a Secret in the release's namespace with tls.crt, tls.key and ca.crt, as cert-manager
-# creates it. All agents share the certificate, and its CA must sign nothing else. TLS needs several times the CPU per
-# byte.
+# creates it. All agents share the certificate, and its CA must sign nothing else. TLS costs many times the CPU.
 peerTlsSecret: ""
 
 # Disk space on each node for downloads in progress. Layers above this size are shared too.

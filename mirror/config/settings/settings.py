@@ -253,7 +253,7 @@ class Settings:
     peer_certificate: Path | None = option(
         read_path,
         "This node's certificate in PEM. Set it, with peer_key and peer_authority, if image data between nodes must "
-        "be encrypted. New connections use renewed files. TLS costs several times the CPU, because the bytes go "
+        "be encrypted. New connections use renewed files. TLS costs many times the CPU, because the bytes go "
         "through Python.",
         default=None,
     )
