@@ -8,9 +8,8 @@ nameOverride: ""
 commonLabels: {}
 
 image:
-  # The image repository. No image is published yet: build one from k8s/Dockerfile and push it.
-  # A new node pulls this image without the mirror. So that nodes can join during an outage of your workloads' registry,
-  # use another registry, or preload the image on the nodes (docs/guides/new-nodes.md).
+  # The image repository. No image is published yet: build one from k8s/Dockerfile and push it. Use another registry
+  # than your workloads do (docs/guides/new-nodes.md).
   repository: registry.example.com/skvaller
   # The image tag. Defaults to the chart's appVersion.
   tag: ""
@@ -40,8 +39,7 @@ address: ""
 # 1.30. `address` takes precedence.
 dualStack: false
 
-# The nodes' zone. Agents prefer peers in their own zone. Defaults to each node's topology.kubernetes.io/zone label,
-# which requires Kubernetes 1.35; on older versions the zone is unknown.
+# The nodes' zone. Defaults to each node's label, if Kubernetes passes it to pods (docs/guides/platforms.md#zones).
 zone: ""
 
 # How agents discover each other. One method is enough, and they can be combined.
@@ -64,8 +62,8 @@ ports:
   router: 29993
   metrics: 29994
 
-# Additional ports on 127.0.0.1 that each mirror one registry, for podman and CRI-O: NAME=PORT, at most 16. Configure
-# each node with `skvaller configure --runtime podman` (docs/guides/podman.md).
+# Additional ports on 127.0.0.1 that each mirror one registry, for podman and CRI-O: NAME=PORT, at most 16. See
+# docs/guides/podman.md.
 registryPorts: []
 
 containerd:
@@ -77,11 +75,10 @@ containerd:
   contentDir: /var/lib/containerd/io.containerd.content.v1.content
   # The containerd namespaces whose tags are shared.
   namespaces: [k8s.io]
-  # With discard_unpacked_layers, the space for layers that each node keeps anyway: a size such as 10Gi, or a share of
-  # the disk such as 25%. With "0", those nodes share layers only while they download them. When no agent
-  # runs on a node for 24 to 30 hours, as after an uninstall, containerd releases these layers.
+  # The space for pinned layers on each node: a size such as 10Gi, or a share of the disk. Set it if containerd has
+  # discard_unpacked_layers (docs/concepts/disk-space.md#pinned-layers).
   pinBytesMax: "0"
-  # The kubelet's imageGCHighThresholdPercent, if you changed it. Agents release pinned layers before the disk is this full.
+  # The kubelet's imageGCHighThresholdPercent, if you changed it.
   imageGcPercent: 85
 
 hosts:
@@ -108,15 +105,15 @@ registries: []
 
 # The agents' configuration file, in TOML: per-registry rules for mirroring, tags and private images
 # (docs/reference/registry-rules.md). It cannot be combined with `registries`, and the chart's other values take
-# precedence. Agents reload it shortly after Kubernetes updates it on their node. Helm does not check it: use
-# `skvaller serve --check`.
+# precedence. Helm does not check it: use `skvaller serve --check`.
 config: ""
 
-# A ConfigMap in the release's namespace with CA certificates for `registries`. It is mounted at /etc/skvaller/ca.
+# A ConfigMap in the release's namespace with CA certificates for `config` or `registries`. It is mounted at
+# /etc/skvaller/ca.
 caConfigMap: ""
 
-# A pull secret (kubernetes.io/dockerconfigjson) in the release's namespace, with logins for the caches in front of your
-# registries. With it a rollout costs such a cache one copy. Every pod can then run what these logins may pull.
+# A pull secret in the release's namespace, with logins for the caches in front of your registries. Read the warning in
+# docs/guides/company-cache.md first.
 cachePullSecret: ""
 
 # Enables TLS between nodes: a Secret in the release's namespace with tls.crt, tls.key and ca.crt, as cert-manager
@@ -126,8 +123,8 @@ peerTlsSecret: ""
 # Disk space on each node for downloads in progress. Layers above this size are shared too.
 spoolBytesMax: 4G
 
-# The free space that agents leave on a node's disk, such as 12% or 5G. Set it two percentage points above the kubelet's
-# eviction threshold. Empty or `auto` fits the kubelet's default of 15%.
+# The free space that agents leave on a node's disk, as a percentage or a size such as 5G. Empty or `auto` fits the
+# kubelet's default eviction threshold (docs/concepts/disk-space.md#match-your-kubelet).
 diskFreeMin: ""
 
 # Disk space in stateDir for images, on nodes without containerd.
@@ -154,9 +151,8 @@ extraVolumeMounts: []
 # How many agents a rolling update replaces at a time: a number, or a percentage such as 10%.
 maxUnavailable: 1
 
-# The agent's resources, which are enough for 2,000 nodes (docs/internals/benchmarks.md). Memory usage also shows
-# page cache for the layers it serves, which the kernel reclaims under pressure. On a node whose pods use all of its
-# CPU, the agent gets only its request, and pulls can be slower than without the mirror. A higher request helps.
+# The agent's resources, which are enough for 2,000 nodes (docs/internals/benchmarks.md). Raise the CPU request if pods
+# use all of a node's CPU (docs/troubleshooting.md#the-agent-is-short-of-cpu).
 resources:
   requests:
     cpu: 100m
@@ -192,25 +188,23 @@ affinity:
               operator: NotIn
               values: [virtual-kubelet]
 
-# The key of a taint that keeps pods off a new node until its agent is ready. You add the taint to new nodes
-# (--register-with-taints, or the node pool's taints), and the agent's pod removes it. The pods get permission to get
-# and patch nodes, and a ValidatingAdmissionPolicy (Kubernetes 1.30) limits each to removing this taint from its own
-# node. With the cluster autoscaler, use startup-taint.cluster-autoscaler.kubernetes.io/skvaller, so that it treats the
-# node as starting and does not add another.
+# The key of a taint that keeps pods off a new node until its agent is ready (docs/guides/new-nodes.md). The pods get
+# permission to get and patch nodes, and a ValidatingAdmissionPolicy (Kubernetes 1.30) limits each to removing this
+# taint from its own node.
 startupTaint: ""
 
 # Pull images before pods need them. See docs/guides/prefetching.md.
 prefetch:
-  # Images that every node prefetches, such as docker.io/library/nginx:1.27; at most 100. The registry sends one copy.
-  # Agents reload the list when it changes.
+  # Images that every node prefetches, such as docker.io/library/nginx:1.27; at most 100. Agents reload the list when it
+  # changes.
   images: []
-  # Prefetching stops at this disk usage, in percent. The kubelet starts deleting images at 85.
+  # Prefetching stops at this disk usage, in percent (docs/concepts/disk-space.md).
   diskPercentMax: 75
-  # A pull secret in the release's namespace for private images. Every pod on a node can use a prefetched image, even
-  # without a pull secret (docs/guides/prefetching.md).
+  # A pull secret in the release's namespace for private images. Read the warning in
+  # docs/guides/prefetching.md#private-images first.
   pullSecret: ""
-  # Follow rollouts: when one node starts to pull a new version of an image, the nodes that run the old one fetch and
-  # unpack it, so that later pods do not wait. Either true, or a list of repositories such as [quay.io/team/*].
+  # Prefetch new versions of the images that a node runs. Either true, or a list of repositories such as
+  # [quay.io/team/*].
   rollouts: false
   # Before startupTaint is removed, a new node prefetches the images used by this percentage of the nodes with its zone
   # and architecture. 0 disables this; 80 is a good value.
@@ -225,13 +219,13 @@ push:
   enabled: false
   # Disk space for pushed images on each node, below stateDir. The kubelet cannot free it.
   bytesMax: 10G
-  # The nodes that keep copies, by name or pattern, such as ["aks-system-*"]. With an autoscaler, name at least three
-  # that it does not delete. By default, all nodes keep copies.
+  # The nodes that keep copies, by name or pattern, such as ["aks-system-*"]. By default, all nodes do. Set it if you
+  # have an autoscaler (docs/guides/push.md#before-you-delete-a-node).
   nodes: []
   # Remove an image this many days after its push. 0 keeps it.
   expiryDays: 0
-  # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"]. A pattern
-  # applies to a registry from the first push to it.
+  # More registries that the cluster answers for and never contacts, such as [docker.io, "*.example.com"]. See
+  # docs/guides/air-gaps.md#names.
   registries: []
   # On OpenShift, create the mirror sets that send CRI-O to the agent for these names, without a fallback.
   mirrorSets: false
