@@ -117,12 +117,16 @@ async def test_a_failing_registry_gets_few_requests_during_the_backoff_and_is_us
     herd: Herd, status: int, headers: dict[str, str]
 ) -> None:
     image = await herd.registry.publish("lib/app:v1", [5 * MEGABYTE])
+
+    def requests() -> int:
+        return sum(each.client.startswith("skvaller") for each in herd.registry.exchanges)
+
     async with asyncio.TaskGroup() as tasks:
         with herd.registry.refusing(status, headers):
             tasks.create_task(herd.pull(image))
-            await asyncio.sleep(3.5)
-            asked = [each for each in herd.registry.exchanges if each.client.startswith("skvaller")]
-            assert 1 <= len(asked) <= 3, "few requests during the backoff"
+            await until(requests)
+            await asyncio.sleep(3)
+            assert requests() <= 3, "few requests during the backoff"
     assert herd.copies(image) <= 1.05
     assert herd.copies(image, "containerd") == 0, "the runtimes were held until it answered"
 
