@@ -223,12 +223,13 @@ def configure_docker(
 
 
 def enable_containerd_mirror(
-    mirror: str, socket: Path, registries: Mapping[str, str] | None = None
+    mirror: str, socket: Path, registries: Mapping[str, str] | None = None, *, will_restart: bool = False
 ) -> tuple[list[Change], bool]:
     """Configure containerd to use the mirror, like `skvaller configure --enable`.
 
     Returns the file changes, and whether containerd must be restarted. During a dry run
-    (`mirror.config.runtimes.atomic_files.rehearsal`), the changes are only reported.
+    (`mirror.config.runtimes.atomic_files.rehearsal`), the changes are only reported. `will_restart` says that the
+    caller restarts containerd, so the user is not told to.
     """
     from mirror.config.runtimes.containerd import Mode
     from mirror.config.runtimes.containerd_drop_in import NAME
@@ -236,7 +237,7 @@ def enable_containerd_mirror(
     options = argparse.Namespace(
         certs_dir=None, containerd_config=CONFIG, containerd_socket=socket, mirror=mirror, only_named=False, enable=True
     )
-    changes = _configure_containerd(options, registries or {}, Mode.PREPEND)
+    changes = _configure_containerd(options, registries or {}, Mode.PREPEND, will_restart=will_restart)
     # containerd creates its socket when it starts, so it has not read a drop-in file that is newer than the socket.
     # This also detects an earlier run that wrote the drop-in file but did not restart containerd.
     drop_in = CONFIG.parent / NAME
@@ -253,7 +254,7 @@ def unconfigure_runtimes() -> list[Change]:
 
 
 def _configure_containerd(
-    options: argparse.Namespace, registries: Mapping[str, str | None], mode: Mode
+    options: argparse.Namespace, registries: Mapping[str, str | None], mode: Mode, *, will_restart: bool = False
 ) -> list[Change]:
     """Write hosts.toml files into the directory from which containerd reads them, or into `--certs-dir`.
 
@@ -292,7 +293,7 @@ def _configure_containerd(
         enabled = enable(file, documents, version, certs_dir)
         changes += enabled
         written = any(change.action is not Action.UNCHANGED and not change.failed for change in enabled)
-        if written and not is_rehearsed():
+        if written and not will_restart and not is_rehearsed():
             print("Restart containerd now: it reads its configuration when it starts.", file=sys.stderr)
     elif not in_effect.config_path:
         advice = advise(file, documents, version, certs_dir)

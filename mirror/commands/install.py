@@ -386,7 +386,9 @@ def _configure_containerd(settings: Settings, steps: Steps, *, restart: bool, sy
     from mirror.commands.configure import enable_containerd_mirror
 
     mirror = url_of(settings.client_address, settings.client_port)
-    changes, must_restart = enable_containerd_mirror(mirror, settings.containerd_socket, _own_registries(settings))
+    changes, must_restart = enable_containerd_mirror(
+        mirror, settings.containerd_socket, _own_registries(settings), will_restart=restart and systemd
+    )
     steps.show(*changes)
     if must_restart and not systemd:
         print("systemd does not run on this machine, so restart containerd yourself. Its containers keep running.")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from mirror.commands.configure import _containerd_version
+from mirror.commands import configure
+from mirror.commands.configure import _containerd_version, enable_containerd_mirror
 from mirror.config.runtimes.containerd_config import NEWEST
 
 
@@ -23,3 +24,14 @@ def test_the_installed_version_is_used_if_it_can_be_read_and_else_the_newest(tmp
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     assert _containerd_version(tmp_path / "no.sock") == version
+
+
+@pytest.mark.parametrize("will_restart", [False, True])
+def test_the_user_is_told_to_restart_containerd_unless_the_caller_does_it(tmp_path, monkeypatch, capsys, will_restart):
+    monkeypatch.setattr(configure, "CONFIG", tmp_path / "config.toml")
+    monkeypatch.setattr(configure, "CERTS_DIR", tmp_path / "certs.d")
+    monkeypatch.setattr(configure, "_containerd_version", lambda _: (1, 7, 24))
+    (tmp_path / "config.toml").write_text("version = 2\n")
+    enable_containerd_mirror("http://127.0.0.1:29990", tmp_path / "no.sock", will_restart=will_restart)
+    assert (tmp_path / "certs.d" / "_default" / "hosts.toml").exists()
+    assert ("Restart containerd" in capsys.readouterr().err) is not will_restart
