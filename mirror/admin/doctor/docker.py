@@ -221,8 +221,7 @@ def _check_registries(facts: DockerFacts, machine: Machine, engine: Engine) -> I
 
 def _check_protected(engine: Engine, agent: Agent) -> Iterator[Finding]:
     """Report the protected registries, whose private images Docker cannot get from the mirror."""
-    rules = agent.get("registries", ())
-    protected = [rule["registry"] for rule in rules if rule["authorize"] == "upstream" or rule["protected_by_others"]]
+    protected = [rule["registry"] for rule in agent.get("registries", ()) if rule["authorize"] == "upstream"]
     if protected and engine.reads_hosts_toml:
         yield Finding(
             "docker",

@@ -69,17 +69,11 @@ def test_a_broken_host_is_reported_with_a_remedy(facts: DockerFacts, agent: dict
 
 
 @pytest.mark.parametrize(
-    ("machine", "authorize", "by_others", "hints"),
-    [
-        (MODERN, "upstream", False, 1),
-        (MODERN, "open", True, 1),
-        (MODERN, "open", False, 0),
-        (CLASSIC, "upstream", False, 0),
-    ],
+    ("machine", "authorize", "hints"), [(MODERN, "upstream", 1), (MODERN, "open", 0), (CLASSIC, "upstream", 0)]
 )
 def test_a_hint_names_the_protected_registries_whose_private_images_bypass_the_mirror(
-    machine: Machine, authorize: str, by_others: bool, hints: int
+    machine: Machine, authorize: str, hints: int
 ) -> None:
-    rules = [{"registry": "registry.test", "authorize": authorize, "protected_by_others": by_others}]
+    rules = [{"registry": "registry.test", "authorize": authorize}]
     node = SimpleNamespace(docker=DockerFacts(machine, asked=True), agent=AGENT | {"registries": rules})
     assert [each.level for each in check_docker(node) if "registry.test" in each.what] == [Level.HINT] * hints
