@@ -89,8 +89,8 @@ def _send(method: str, url: str, path: str, query: Mapping[str, str], headers: M
         cause = getattr(error, "reason", error)
         why = describe_error(cause) if isinstance(cause, OSError) else str(cause)
         raise NoAgentError(
-            f"no agent answers at {url}: {why}. Is `skvaller serve` "
-            "running on this machine, and is this its client port? If not, name it with --agent",
+            f"no agent answers at {url}: {why}. Is `skvaller serve` running on this machine? "
+            "Start it (`systemctl start skvaller`, or check this node's pod), or name its client port with --agent",
             why,
         ) from error
     except (ValueError, HTTPException) as error:

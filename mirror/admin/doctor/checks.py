@@ -356,12 +356,12 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
     """Check one hosts.toml file. Yields nothing if the file is correct."""
     mirror = facts.agent_url.rstrip("/")
     urls = [url.rstrip("/") for url, _ in file.hosts]
-    again = "Run `skvaller configure` again."
+    remedy = "Run `skvaller configure`."
     whose = "every registry without a directory of its own" if file.directory == "_default" else file.directory
     other_local_urls = [url for url in urls if _is_loopback(url) and url != mirror]
     if file.error:
         yield Finding(
-            "hosts", Level.PROBLEM, f"{file.path} cannot be read: {file.error}", f"{whose} is not mirrored.", again
+            "hosts", Level.PROBLEM, f"{file.path} cannot be read: {file.error}", f"{whose} is not mirrored.", remedy
         )
     elif mirror in urls:
         capabilities = dict(zip(urls, (each for _, each in file.hosts), strict=True))[mirror]
@@ -379,11 +379,15 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
                 Level.WARNING,
                 f"{file.path} has no `server` key, so K3s and RKE2 never fall back to the registry.",
                 "Pulls fail while the agent is stopped or mirroring is off.",
-                'Run `skvaller configure` again. If you wrote the file yourself, add server = "" as its first line.',
+                'Run `skvaller configure`. If you wrote the file yourself, add server = "" as its first line.',
             )
         if "pull" not in capabilities:
             yield Finding(
-                "hosts", Level.PROBLEM, f"{file.path} does not let the mirror pull.", f"{whose} is not mirrored.", again
+                "hosts",
+                Level.PROBLEM,
+                f"{file.path} does not let the mirror pull.",
+                f"{whose} is not mirrored.",
+                remedy,
             )
         elif "resolve" not in capabilities:
             yield Finding(
@@ -408,7 +412,7 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
             Level.PROBLEM if is_default else Level.WARNING,
             f"{file.path} does not name the mirror.",
             f"{whose} is not mirrored{'' if is_default else ': its own directory takes precedence over _default'}.",
-            again,
+            remedy,
         )
 
 

@@ -285,7 +285,8 @@ def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
             f"The runtime reaches {name}, but the agent does not: {why.rstrip('.')}.",
             f"The runtime has resolved these tags itself{_since(facts, name)}, and downloads from the registry what no "
             "other node has.",
-            "Give the agent the registry's CA: set ca_file in the registry's rule, or `ca` in its hosts.toml."
+            "Give the agent the registry's CA: set ca_file in the registry's rule, or `ca` in its hosts.toml. "
+            "If you did, look in the agent's log for a file that it may not read, such as one under /root."
             if "certificate" in why
             else "If the runtime has a proxy, run `skvaller install` again (in the chart: HTTPS_PROXY in extraEnv). "
             "Otherwise check the agent's name servers, and firewall rules for its service or pod.",
@@ -314,7 +315,7 @@ def check_upstream(facts: NodeFacts) -> Iterator[Finding]:
         yield Finding(
             "registries",
             Level.WARNING,
-            f"{name} did not answer this node: {why}.",
+            f"{name} did not answer this node: {why.rstrip('.')}.",
             "The runtime has to pull new images directly, and other nodes lose time waiting for this one.",
             _tls_remedy(why)
             or "Check the agent's name servers (/etc/resolv.conf; in Kubernetes its pod's `dnsPolicy`), its proxy "
