@@ -22,7 +22,7 @@ from mirror.core.oci import Digest
 from mirror.p2p.cluster.keys import group_of
 from tests.lab import Image, Lab, Node, Registry
 from tests.lab.process import Process
-from tests.waiting import until
+from tests.waiting import HANG_S, until
 
 ROOT = Path(__file__).parent.parent.parent
 COMMAND = (sys.executable, "-m", "mirror")
@@ -114,7 +114,7 @@ class Agent:
     async def fetch(self, path: str) -> str | None:
         """Return a page from the agent's metrics port, or None if it does not respond."""
         try:
-            async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as session:
+            async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=HANG_S)) as session:
                 async with session.get(f"http://{self.node.address}:{METRICS_PORT}/{path}") as response:
                     return await response.text()
         except (aiohttp.ClientError, TimeoutError):

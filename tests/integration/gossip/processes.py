@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.integration.gossip import member
 from tests.ports import free_ports
-from tests.waiting import PATIENCE_S
+from tests.waiting import HANG_S, PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -29,9 +29,7 @@ if TYPE_CHECKING:
 
 SECRET = "the secret of a cluster of processes in a test"
 SEEDS = 3
-ANSWER_S = 5.0
 ASK_S = 0.2
-EXIT_S = 5.0
 _FORKS = multiprocessing.get_context("forkserver")
 _FORKS.set_forkserver_preload([member.__name__])
 
@@ -74,8 +72,8 @@ class MemberProcess:
         assert self.writer is not None
         os.kill(process.pid, number)
         try:
-            async with asyncio.timeout(EXIT_S):
-                await asyncio.to_thread(process.join, EXIT_S)
+            async with asyncio.timeout(HANG_S):
+                await asyncio.to_thread(process.join, HANG_S)
                 await self.reader.read()
         finally:
             process.kill()
@@ -96,7 +94,7 @@ class MemberProcess:
     async def state(self) -> dict[str, Any]:
         """Query the node's state."""
         assert self.writer is not None
-        async with self.lock, asyncio.timeout(ANSWER_S):
+        async with self.lock, asyncio.timeout(HANG_S):
             self.writer.write(b"state\n")
             line = await self.reader.readline()
         assert line, f"{self.name} has ended"

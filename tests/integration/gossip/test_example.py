@@ -46,11 +46,11 @@ async def test_the_example_finds_holders_and_reports_joins_a_leave_and_a_failure
         await until(lambda: printed("a") >= {"c has cherry", "Joined b", "Joined c"})
         await until(lambda: printed("b") >= {"a has apple", "Joined a", "Joined c"})
         await until(lambda: printed("c") >= {"b has banana", "Joined a", "Joined b"})
-        await asyncio.sleep(2)  # keys can arrive before the subscription that carries the leave message is connected
-        processes["b"].send_signal(signal.SIGINT)
-        await until(lambda: "Left b" in printed("a") & printed("c"))
+        # The failure comes first, because keys can arrive before the subscription that carries a leave is connected.
         processes["c"].kill()
-        await until(lambda: "Failed c" in printed("a"))
+        await until(lambda: "Failed c" in printed("a") & printed("b"))
+        processes["b"].send_signal(signal.SIGINT)
+        await until(lambda: "Left b" in printed("a"))
     finally:
         for process in processes.values():
             if process.returncode is None:

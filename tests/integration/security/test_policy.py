@@ -12,13 +12,16 @@ from pathlib import Path
 import pytest
 
 from mirror.core.oci import OCI_MANIFEST, Digest
+from mirror.p2p.cluster.keys import SWITCH_GROUP
 from tests.integration.agents import (
     READY_TIMEOUT_S,
     Agent,
     add_job_agent,
     all_agree,
+    all_met,
     all_see_image,
     all_see_tag,
+    observer,
     start_agents,
 )
 from tests.integration.security.requests import ask, registry_that_says_yes
@@ -279,9 +282,10 @@ async def test_the_cluster_wide_kill_switch_stays_off_when_the_node_that_set_it_
     await agents[0].command("mirroring", "off", "--everywhere")
     await until(lambda: all_are(0), READY_TIMEOUT_S)
     assert (await ask(nodes[1], f"lib/app/manifests/{image.root.digest}", registry.name))[0] == 404
-    await asyncio.sleep(11)  # by now the other nodes have adopted the switch
+    async with observer(lab) as member:
+        await until(lambda: any(len(member.holders(key)) == 3 for key in member.keys_in_group(SWITCH_GROUP)))
     await agents[0].process.stop()
-    await asyncio.sleep(1)
+    await all_met(agents[1:])
     assert await all_are(0)
     await agents[0].start()
     await until(lambda: all_are(0), READY_TIMEOUT_S)

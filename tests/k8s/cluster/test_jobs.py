@@ -91,8 +91,14 @@ async def test_a_job_pulls_and_pushes_through_the_service_and_a_deployment_runs_
     assert (await plane.kubectl(*in_job_agent, "id", "-u")).strip() == "65532"
     token = (await plane.kubectl(*in_job_agent, "skvaller", "token")).strip()
     service = (await plane.get("service", "skvaller-jobs"))["spec"]["clusterIP"]
+
+    async def is_routed() -> bool:
+        rules = [await each.node.run("iptables", "-t", "nat", "-S") for each in cluster.nodes]
+        return all(f"-d {service}/32" in each for each in rules)
+
+    await until(is_routed, START_S_MAX)  # kube-proxy adds these rules once the Service has endpoints
     command = [
-        *(str(SKOPEO), "--insecure-policy", "copy", "--preserve-digests", "--retry-times=5"),
+        *(str(SKOPEO), "--insecure-policy", "copy", "--preserve-digests"),
         *("--src-tls-verify=false", "--dest-tls-verify=false", f"--dest-creds=ci:{token}"),
         *(f"docker://{service}:29989/{base.name}", f"docker://{service}:29988/skvaller.internal/app:1"),
     ]
