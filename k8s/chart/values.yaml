@@ -21,7 +21,7 @@ image:
 # Pull secrets for the agent's image, as NAME or {name: NAME}.
 imagePullSecrets: []
 
-# The cluster's name. Agents with another name are refused, even if they have the same secret.
+# The cluster's name. Set it if several clusters share a network.
 cluster: skvaller
 
 secret:
@@ -53,8 +53,8 @@ seeding:
 # the URL of a page that lists them.
 seeds: []
 
-# The ports on every node. client listens on 127.0.0.1, the others on the node's address. If client is below 1024, only
-# root can take that port while no agent runs.
+# The ports on every node. client listens on 127.0.0.1, the others on the node's address. See
+# docs/concepts/security.md#ports.
 ports:
   client: 29990
   peer: 29991
@@ -69,7 +69,7 @@ registryPorts: []
 containerd:
   # Whether the nodes run containerd. Set it to false for CRI-O: agents then use their own store (layoutBytesMax).
   enabled: true
-  # The socket's path on the node. Its directory is mounted, so the agent survives a restart of containerd.
+  # The socket's path on the node.
   socket: /run/containerd/containerd.sock
   # The content store on the node: io.containerd.content.v1.content in containerd's root.
   contentDir: /var/lib/containerd/io.containerd.content.v1.content
@@ -95,8 +95,8 @@ hosts:
   mode: prepend
   # How often to check the files for new directories and for changes by other tools.
   intervalSeconds: 600
-  # Pods remove the mirror from hosts.toml when they stop. After an uninstall, a hook repeats this on all nodes in case
-  # a pod crashed, and Helm waits this long for it. 0 disables the hook; then turn push off before you uninstall.
+  # How long Helm waits for the uninstall hook, which cleans up after crashed pods. 0 disables the hook
+  # (docs/guides/upgrade.md#uninstall).
   cleanupSeconds: 30
 
 # Registries that are not at https://<name>, or have a custom CA: a list of {name, url, caFile}. caFile is optional, and
@@ -117,10 +117,11 @@ caConfigMap: ""
 cachePullSecret: ""
 
 # Enables TLS between nodes: a Secret in the release's namespace with tls.crt, tls.key and ca.crt, as cert-manager
-# creates it. All agents share the certificate, and its CA must sign nothing else. TLS costs many times the CPU.
+# creates it. All agents share the certificate. TLS costs many times the CPU
+# (docs/concepts/security.md#encryption-between-nodes).
 peerTlsSecret: ""
 
-# Disk space on each node for downloads in progress. Layers above this size are shared too.
+# Disk space on each node for downloads in progress. It need not fit the largest layer.
 spoolBytesMax: 4G
 
 # The free space that agents leave on a node's disk, as a percentage or a size such as 5G. Empty or `auto` fits the
@@ -130,8 +131,7 @@ diskFreeMin: ""
 # Disk space in stateDir for images, on nodes without containerd.
 layoutBytesMax: 20G
 
-# The directory on the node for the agent's state: its restart counter, the content it last advertised, and its images
-# on nodes without containerd.
+# The directory on the node for the agent's state and its own copies of images.
 stateDir: /var/lib/skvaller
 
 # How long a stopping agent waits for running transfers. The pod's grace period is 10 seconds longer.
@@ -164,8 +164,8 @@ resources:
 # chart creates the ResourceQuota that GKE requires.
 priorityClassName: system-node-critical
 
-# Run on all nodes, whatever their taints. The Job of the uninstall hook uses only the entries that have a key, because
-# it must avoid dead nodes. So if all your nodes are tainted, add an entry for one of those taints.
+# Run on all nodes, whatever their taints. The uninstall hook's Job uses only the entries that have a key
+# (docs/guides/upgrade.md#uninstall).
 tolerations:
   - operator: Exists
 
@@ -195,8 +195,7 @@ startupTaint: ""
 
 # Pull images before pods need them. See docs/guides/prefetching.md.
 prefetch:
-  # Images that every node prefetches, such as docker.io/library/nginx:1.27; at most 100. Agents reload the list when it
-  # changes.
+  # Images that every node prefetches, such as docker.io/library/nginx:1.27; at most 100.
   images: []
   # Prefetching stops at this disk usage, in percent (docs/concepts/disk-space.md).
   diskPercentMax: 75
@@ -206,8 +205,8 @@ prefetch:
   # Prefetch new versions of the images that a node runs. Either true, or a list of repositories such as
   # [quay.io/team/*].
   rollouts: false
-  # Before startupTaint is removed, a new node prefetches the images used by this percentage of the nodes with its zone
-  # and architecture. 0 disables this; 80 is a good value.
+  # A new node prefetches the images that this percentage of similar nodes use (docs/guides/new-nodes.md). 0 disables
+  # this.
   joinPercent: 0
   # The taint is removed after this many seconds, even if images are missing.
   joinTimeoutSeconds: 300
@@ -235,8 +234,7 @@ jobs:
   enabled: false
   # The registries whose public images it serves.
   registries: [docker.io]
-  # A pull secret in the release's namespace. Job agents download with its login, for a higher pull limit. They still
-  # serve only public images.
+  # A pull secret in the release's namespace. Job agents download with its login, for a higher pull limit.
   pullSecret: ""
   # The number of job agents.
   replicas: 2
