@@ -181,7 +181,8 @@ class Paths:
         """For a request that has no other source: return whether one of these peers is not down after all.
 
         A peer that is down only for being slow is accepted at once. The others that are down are probed early, unless
-        they just were.
+        they just were. While `Health.distrusts_all` is true, a peer that is not down has to pass its probe first,
+        because `is_open` would refuse it.
         """
         names, now = list(names), _now()
         for name in names:
@@ -190,6 +191,8 @@ class Paths:
         for path in filter(None, map(self._paths.get, names)):
             if not self.health.reason(path.name):
                 path.recovered.set()
+                if self.health.distrusts_all:
+                    due.append(path)
             elif path.probe or now - path.probed_at >= self._timing.reprobe_s_min:
                 due.append(path)
         await asyncio.gather(*(self._probe(path, Probe.SAMPLE, self._timing.late_s_max) for path in due))

@@ -409,3 +409,16 @@ def test_a_request_that_needs_a_peer_just_as_its_probe_passes_starts_no_probe_wi
         await paths.aclose()
 
     run(scene())
+
+
+def test_a_request_without_another_source_waits_for_the_probe_of_a_peer_that_is_only_distrusted() -> None:
+    async def scene() -> None:
+        wires = Wires(*(f"dead-{number}" for number in range(FAILURES_IN_A_ROW)))
+        for name in sorted(wires.silent):
+            await wires.time_to_fail(name)
+        assert not wires.paths.is_open("healthy")
+        assert await wires.paths.reopen(["healthy"])
+        assert wires.paths.is_open("healthy")
+        await wires.paths.aclose()
+
+    run(scene())
