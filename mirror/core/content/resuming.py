@@ -173,7 +173,7 @@ class ResumingBody:
 
     def _continue_with(self, rest: Content) -> None:
         self._current, self._silence = rest, (self._position, 0.0)
-        self._content.lineage = rest.lineage
+        self._content.lineage, self._content.unshared = rest.lineage, rest.unshared
         self._note_origins()
 
     def _fits(self, rest: Content) -> bool:

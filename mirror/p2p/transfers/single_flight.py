@@ -454,10 +454,11 @@ class Transfers:
     async def _close_finished(self, above_bytes: int = VERIFY_FIRST_BYTES_MAX) -> None:
         """Close the finished transfers that are larger than `above_bytes` and have no reader.
 
-        The runtime has received these blobs, so they will soon be in the store.
+        The runtime has received these blobs, so they will soon be in the store. Closing a file would wait for a disk
+        that hangs, so none is closed then.
         """
         for transfer in list(self._running):
-            if transfer.size > above_bytes and transfer.is_idle:
+            if transfer.size > above_bytes and transfer.is_idle and not self._spool.hangs:
                 await transfer.aclose()
 
     def _add(

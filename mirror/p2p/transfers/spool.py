@@ -23,6 +23,9 @@ kinds:
 cache holds files in large groups of pages (folios). If a hole covers a part of a folio that sendfile has just queued,
 the client receives zeros. So holes start and end only at multiples of `PUNCH_BYTES`, or of `MEMORY_PUNCH_BYTES` in a
 file in memory.
+
+**A disk that hangs.** A blocked thread cannot be interrupted, so the spool only stops waiting for it. A call that makes
+no progress for `HUNG_CHECKS` checks fails its transfer, and the disk counts as full until that call returns.
 """
 
 from __future__ import annotations
@@ -32,18 +35,20 @@ import ctypes
 import logging
 import os
 import tempfile
+from contextlib import contextmanager
 from io import FileIO
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from mirror.core.content.incoming_file import IncomingFile
 from mirror.core.content.socket_to_file import finished, write_all
 from mirror.core.disk import FREE_SHARE_MIN, Disk, DiskGuard
 from mirror.core.errors import CorruptError
+from mirror.core.notifier import Notifier
 from mirror.core.threads import in_thread, in_thread_or_here
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
     from pathlib import Path
 
     from mirror.core.oci import Digest
@@ -74,6 +79,17 @@ MEMORY_PUNCH_BYTES: Final = 2 * 1024 * 1024
 """`PUNCH_BYTES` for a file in memory: one huge page."""
 MEASURE_S: Final = 0.5
 """How long a measurement of the disk's free space stays valid."""
+CHECK_S: Final = 1.0
+"""How often a running call to the disk is checked for progress."""
+HUNG_CHECKS: Final = 15
+"""The number of checks without progress after which the disk counts as hung.
+
+Counting checks instead of seconds gives more time to an agent that is short of CPU, because its checks are late too. A
+lower value costs extra copies from the registry on a busy disk. A higher one leaves a request too little of its time
+limit to use another source.
+"""
+
+T = TypeVar("T")
 
 _PUNCH_HOLE: Final = 0x02
 _KEEP_SIZE: Final = 0x01
@@ -107,8 +123,43 @@ class Spool:
         self._limit = bytes_max  # lower if the disk has less free space
         self._used = 0  # the sum of the rooms of the files on disk
         self._files: set[SpoolFile] = set()
-        self._measuring = asyncio.Lock()
+        self._measuring: asyncio.Task[None] | None = None
         self._measured_at = float("-inf")
+        self._hung_calls = 0
+        self._changed = Notifier()  # a measurement ended, or a call hangs
+
+    @property
+    def hangs(self) -> bool:
+        """Whether a call to the disk is overdue and has not returned yet."""
+        return self._hung_calls > 0
+
+    @contextmanager
+    def watching(self, progress: Callable[[], int] = int, on_hang: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Wrap a call to the disk. If `progress` stands still for `HUNG_CHECKS` checks, call `on_hang`, and report
+        that the disk `hangs` until the block ends.
+        """
+        loop, is_hung = asyncio.get_running_loop(), False
+        timer: asyncio.TimerHandle
+
+        def check(before: int, checks: int) -> None:
+            nonlocal timer, is_hung
+            checks = checks + 1 if progress() == before else 0
+            if checks < HUNG_CHECKS:
+                timer = loop.call_later(CHECK_S, check, progress(), checks)
+                return
+            if not self.hangs:
+                _log.warning("spool_dir %s hangs, and is not used until it responds", self._directory)
+            is_hung = True
+            self._hung_calls += 1
+            self._changed.notify()
+            on_hang()
+
+        timer = loop.call_later(CHECK_S, check, progress(), 0)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._hung_calls -= is_hung
 
     async def prepare(self, size: int) -> None:
         """Measure the disk, and reclaim space if a blob of `size` bytes does not fit whole. Call this before `take` or
@@ -202,24 +253,35 @@ class Spool:
 
     @property
     def _free(self) -> int:
-        return self._limit - self._used
+        return 0 if self.hangs else self._limit - self._used
 
     async def _measure(self) -> None:
+        """Wait until the limit is up to date, or the disk hangs. Callers share one measurement, so that a hung disk
+        blocks only one thread.
+        """
+        is_stale = asyncio.get_running_loop().time() - self._measured_at >= MEASURE_S
+        if is_stale and self._measuring is None and not self.hangs:
+            self._measuring = asyncio.create_task(self._update_limit())
+        while self._measuring is not None and not self.hangs:
+            await self._changed.wait()
+
+    async def _update_limit(self) -> None:
         """Set the limit to what the disk guard allows. Checking first is better than a failed write, which wastes
         downloaded bytes.
         """
-        clock = asyncio.get_running_loop().time
-        async with self._measuring:
-            if clock() - self._measured_at < MEASURE_S:
-                return
+        try:
             # The disk's free space excludes what the spool's files already hold, but the limit includes it. So add it
             # back.
             held, had_space = sum(file.held for file in self._files), self._limit >= WINDOW_BYTES_MIN
-            free, reason = await in_thread_or_here(self._free_on_disk)
+            with self.watching():
+                free, reason = await in_thread_or_here(self._free_on_disk)
             self._limit = min(self._bytes_max, held + free)
-            self._measured_at = clock()
+            self._measured_at = asyncio.get_running_loop().time()
             if had_space and self._limit < WINDOW_BYTES_MIN:
                 _log.warning("cannot write to the spool, so memory is used: spool_dir %s: %s", self._directory, reason)
+        finally:
+            self._measuring = None
+            self._changed.notify()
 
     def _free_on_disk(self) -> tuple[int, str]:
         """Return how many bytes may be written, and the reason for that limit."""
@@ -271,6 +333,8 @@ class SpoolFile:
         self.room = room
         self.in_memory = in_memory
         self.size = size
+        self.on_hang: Callable[[], None] = lambda: None
+        """Called when a call to the file hangs. That call keeps waiting."""
         self._spool = spool
         self._digest = digest
         self._file = IncomingFile(_make_in_memory if in_memory else spool.make, digest, self._reserve)
@@ -325,7 +389,7 @@ class SpoolFile:
             return False
         try:
             if self.in_memory:
-                await finished(in_thread(self._move_to_disk, reader, more))
+                await finished(self._watched(in_thread(self._move_to_disk, reader, more)))
             else:
                 self.room += more
         except OSError as error:
@@ -351,8 +415,12 @@ class SpoolFile:
 
     async def write(self, chunks: Sequence[bytes]) -> bool:
         """Append bytes. Returns False if the write fails."""
+        # If a hung write could be cancelled, `abort` would block a second thread.
+        return await finished(self._write(chunks))
+
+    async def _write(self, chunks: Sequence[bytes]) -> bool:
         try:
-            await in_thread(self._file.write, chunks)
+            await self._watched(in_thread(self._file.write, chunks))
         except OSError as error:
             _log.warning("cannot write to the spool, so running downloads are not shared; is spool_dir full? %s", error)
             return False
@@ -360,7 +428,7 @@ class SpoolFile:
 
     async def write_from(self, connection: socket.socket, wanted: int) -> int:
         """Append the bytes that have arrived on a connection. See `mirror.stores.Ingest`."""
-        return await in_thread(self._file.write_from, connection, wanted)
+        return await self._watched(in_thread(self._file.write_from, connection, wanted))
 
     def take_from(self, connection: socket.socket, wanted: int) -> int:
         """Append bytes as `write_from` does, but in the caller's thread. Only code written for earlier releases calls
@@ -375,11 +443,11 @@ class SpoolFile:
 
     async def put(self, chunk: bytes, position: int) -> None:
         """Write bytes after a gap. See `mirror.stores.Ingest`."""
-        await in_thread(self._file.put, chunk, position)
+        await self._watched(in_thread(self._file.put, chunk, position))
 
     async def put_from(self, connection: socket.socket, wanted: int, position: int) -> int:
         """Write the bytes that have arrived on a connection after a gap, and return their number."""
-        return await in_thread(self._file.put_from, connection, wanted, position)
+        return await self._watched(in_thread(self._file.put_from, connection, wanted, position))
 
     async def extend(self, stop: int) -> bool:
         """Count the bytes up to `stop`, which were stored with `put`, as written. Return False if they cannot be read
@@ -389,7 +457,7 @@ class SpoolFile:
             if self._digest is None:  # Without a hash nothing is read from the file, so the call does not block.
                 self._file.extend(stop)
             else:
-                await in_thread(self._file.extend, stop)
+                await self._watched(in_thread(self._file.extend, stop))
         except OSError as error:
             _log.warning("the spool cannot be read: %s", error)
             return False
@@ -404,22 +472,26 @@ class SpoolFile:
         assert stop % self.block_bytes == 0, "a part of a folio must not be punched"
         # In memory, punch from the start of the file each time, because some kernels refill an earlier hole when a late
         # reader touches it.
-        return await in_thread(self._punch, 0 if self.in_memory else start - start % PUNCH_BYTES, stop)
+        return await self._watched(in_thread(self._punch, 0 if self.in_memory else start - start % PUNCH_BYTES, stop))
 
     async def commit(self) -> bool:
         """Verify a hashed file, or raise `CorruptError`. Returns False, because the spool never keeps a blob."""
-        if self._digest is not None and await in_thread_or_here(self._file.finish) != self._digest.hex:
+        if self._digest is not None and await self._watched(in_thread_or_here(self._file.finish)) != self._digest.hex:
             raise CorruptError(f"the bytes are not {self._digest}")
         return False
 
     async def abort(self) -> None:
         """Close the file and free its space. Closing a large file takes up to 0.1 s, so a thread does it."""
         if not self._ended:
-            self._ended = True
+            self._ended, self.on_hang = True, lambda: None  # the callback is part of a reference cycle
             try:
                 await in_thread_or_here(self._file.finish)
             finally:
                 self._spool.remove(self)
+
+    async def _watched(self, call: Awaitable[T]) -> T:
+        with self._spool.watching(lambda: self.written, lambda: self.on_hang()):  # noqa: PLW0108 - it may be set later
+            return await call
 
     def _reserve(self, file: int, start: int, stop: int) -> None:
         """Allocate the disk blocks for a write, within `room`. A failure is ignored: the write then allocates them or

@@ -169,6 +169,8 @@ class Transfer:
         self._waiting: dict[Callable[[], None], int] = {}  # what to call when the byte at a position can be read
         self._readers_changed = Notifier()  # a reader joined, advanced or left
         self._window: Window | None = None
+        if isinstance(file, SpoolFile):
+            file.on_hang = self._abandon
         if isinstance(file, SpoolFile) and file.room < self.size:
             window_args = file, self._readers, self._readers_changed.wait
             if copy is None:
@@ -264,7 +266,7 @@ class Transfer:
 
         - For an open-ended range, or a blob that arrives in pieces, return after `QUEUED_S` even without the byte.
         - For a reader in the middle of the blob, raise `TimeoutError` after `FIRST_BYTES_S`.
-        - A reader at the start waits without a limit.
+        - A reader at the start waits until the byte is written or the transfer fails, as it does if the disk hangs.
         """
         limit_s = QUEUED_S if is_open_ended or self._comes_in_pieces() else FIRST_BYTES_S if position else None
         try:
@@ -494,15 +496,25 @@ class Transfer:
         finally:
             if not self._verified or self.written < self.size:
                 self.failure = self.failure or UnavailableError("the transfer was cancelled")
-            # Report the failure before any reader sees it, so that a client's retry does not find this transfer.
-            self._changed(self)
-            self._wake_readers()
-            if self.gaps is not None:
-                self.gaps.ring()  # wakes each `_PieceBody`
-            if not self._readers:
-                self._linger()
+            self._report_end()
         if isinstance(self._window, BackedWindow) and self.failure is None:
             await self._window.drain()
+
+    def _abandon(self) -> None:
+        """Fail without waiting for the writer, which cannot end while its call to the disk hangs."""
+        self.content.unshared()  # Release the lease, so that another node can lead.
+        if self.joinable or self.paused:
+            self.failure = UnavailableError("the spool's disk hangs")
+            self._report_end()
+
+    def _report_end(self) -> None:
+        # Report a failure before any reader sees it, so that a client's retry does not find this transfer.
+        self._changed(self)
+        self._wake_readers()
+        if self.gaps is not None:
+            self.gaps.ring()  # wakes each `_PieceBody`
+        if not self._readers:
+            self._linger()
 
     async def wait_for_space(self, length: int) -> None:
         """Wait until `length` more bytes may be written. Raises `UnavailableError`."""
