@@ -31,9 +31,8 @@ async def closed(url: str) -> AsyncGenerator[Peers]:
     """Yield `Peers` whose only holder was found to be unreachable."""
     holder = Holder(Target("peer", "1.1"), f"http://127.0.0.1:{free_port()}", "")
     index = Listed([holder])
-    ranking = PeerRanking(
-        "", random.Random(1), asyncio.get_running_loop().time, Health(Timing(reprobe_s_min=600.0, late_s_max=30.0))
-    )
+    timing = Timing(reprobe_s_min=600.0, late_s_min=30.0, late_s_max=30.0)  # no probe is late enough to be repeated
+    ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time, Health(timing))
     async with Peers(index, None, ranking) as peers:
         with pytest.raises(UnavailableError):
             await peers.open(REQUEST)
