@@ -21,8 +21,8 @@ from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.spool import Spool
 from tests.fakes import BLOB, DATA, DIGEST, FakeRegistry
 from tests.simulated_time import SimulatedLoop, run
-from tests.unit.p2p.transfers.test_transfer import SOON_S, Place, place
-from tests.waiting import until
+from tests.unit.p2p.transfers.test_transfer import Place, place
+from tests.waiting import HANG_S, until
 
 SIZED = replace(BLOB, size=len(DATA))
 
@@ -76,7 +76,7 @@ async def node(
     disk = Disk(monkeypatch)
     async with place(directory, pieces=pieces) as here:
         try:
-            async with asyncio.timeout(SOON_S):
+            async with asyncio.timeout(HANG_S):
                 yield here, disk
         finally:
             disk.thawed.set()
