@@ -225,7 +225,7 @@ class Overtaking:
         return await self._routes.claims.look(name, Look(self._name, position, rate, pace))
 
     async def compare(self, position: int, rate: float, waits_for_peer: bool) -> None:
-        """Receive the download's steady rate, and move the download if another source is much faster.
+        """Receive the download's rate, and move the download if another source is much faster.
 
         `waits_for_peer` says that this node read the bytes as fast as they came, so the peer may be the bottleneck.
         """

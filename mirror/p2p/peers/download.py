@@ -9,7 +9,8 @@ The watcher checks two things:
   (`DownloadWatch.judge_rate`) only if another source could take over. A low rate does not count against the peer while
   the *reader*, which consumes the body on this node, is behind.
 
-The watcher also reports steady rates to `mirror.p2p.coordination.overtaking`, which compares them with other sources.
+The watcher also reports the rate to `mirror.p2p.coordination.overtaking`, which compares it with other sources: at once
+if it is steady, and otherwise as an average over `AVERAGE_S`.
 """
 
 from __future__ import annotations
@@ -44,13 +45,18 @@ if TYPE_CHECKING:
     Compare = Callable[[int, float, bool], Coroutine[Any, Any, None]]
     """Compares a download's rate with other sources.
 
-    The arguments are the position in the blob, the steady rate, and whether this node kept waiting for the peer.
+    The arguments are the position in the blob, the rate, and whether this node kept waiting for the peer.
     """
 
 FULL_SHARE: Final = 0.25
 """The fraction of a socket's receive buffer that has to be unread for the buffer to count as full.
 
 It is this low because the kernel's own overhead uses up to half of the buffer.
+"""
+AVERAGE_S: Final = 5.0
+"""How long this node waits for a peer before it reports the average rate.
+
+An uploader whose runtime is slow sends in bursts, so its rate is never steady. A lower value mistakes a pause for that.
 """
 
 
@@ -63,7 +69,7 @@ class DownloadWatch:
     - `error`: why the watcher cut the download, or None.
     - `positions`: the byte range of the blob that the response carries. The caller sets it.
     - `ask_uploader`: asks the peer whether it is too slow. If None, `Timing.floor_bytes_s` is the lowest accepted rate.
-    - `compare`: receives the download's steady rates, once `judge_rate` has been called.
+    - `compare`: receives the download's rates, once `judge_rate` has been called.
     """
 
     def __init__(self, name: str, answer: PeerResponse, health: Health, doubt: Doubt | None) -> None:
@@ -74,6 +80,7 @@ class DownloadWatch:
         self._comparing: asyncio.Task[None] | None = None
         self._checks: deque[tuple[float, int]] = deque(maxlen=3)  # the time, and how many bytes had arrived
         self._waiting_checks = 0  # how many checks in a row found this node waiting for the peer
+        self._average_from = (0.0, 0)  # the check at which the next average begins
         self._download = Download(name)
         self._answer = answer
         self._health = health
@@ -130,16 +137,24 @@ class DownloadWatch:
             return True
 
     def _report(self, compare: Compare, came: int, *, waits_for_peer: bool) -> None:
-        """Report the rate if it was steady between the last three checks."""
+        """Report the average rate if one is due, or else the rate between the last three checks if it was steady."""
         now, checks = self._loop.time(), self._checks
         self._waiting_checks = self._waiting_checks + 1 if waits_for_peer and not self._health.is_lagging(now) else 0
         checks.append((now, came))
+        if self._waiting_checks <= 1:  # an average covers only time in which this node waited for the peer
+            self._average_from = now, came
         if len(checks) < 3 or (self._comparing and not self._comparing.done()):
             return
         low, high = sorted((after - before) / (end - start) for (start, before), (end, after) in pairwise(checks))
-        if high < self._health.timing.steady_factor * low:
-            position, has_waited = self.positions.start + came, self._waiting_checks >= len(checks)
-            self._comparing = asyncio.create_task(compare(position, (low + high) / 2, has_waited))
+        began, came_then = self._average_from
+        if now - began >= AVERAGE_S and came > came_then:
+            rate, self._average_from = (came - came_then) / (now - began), (now, came)
+        elif high < self._health.timing.steady_factor * low:
+            rate = (low + high) / 2
+        else:
+            return
+        has_waited = self._waiting_checks >= len(checks)
+        self._comparing = asyncio.create_task(compare(self.positions.start + came, rate, has_waited))
 
     async def _judge(self, rate: float, position: int) -> None:
         """Ask the uploader about the rate, if it can be asked, and cut the download if `Health` says to leave."""

@@ -145,6 +145,23 @@ async def test_a_steady_rate_is_reported_with_the_side_that_limits_it(chunk_byte
     assert expected or not any(reports)
 
 
+async def test_a_peer_that_sends_in_bursts_is_reported_with_its_average_rate(monkeypatch):
+    reports = []
+
+    async def compare(_position, rate, waits_for_peer):
+        reports.append((rate, waits_for_peer))
+
+    monkeypatch.setattr("mirror.p2p.peers.download.AVERAGE_S", 0.5)
+    timing = replace(QUICK, check_s=0.05, floor_bytes_s=0, steady_factor=0)  # no rate counts as steady
+    async with download(1000, 0.2, timing=timing) as (content, _):
+        content.stream.report_rates(compare)
+        reading = asyncio.create_task(read_for(content, 60))
+        await until(lambda: reports)
+        reading.cancel()
+        await asyncio.wait([reading])
+    assert all(rate > 0 and waits_for_peer for rate, waits_for_peer in reports)
+
+
 async def test_a_closed_download_is_no_longer_watched():
     ask, heard = saying(False)
     async with download(1000, 0.02, ask) as (content, _):
