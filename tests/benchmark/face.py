@@ -33,7 +33,7 @@ from mirror.pull.oci_api.middleware import LoopbackMiddleware
 from mirror.pull.sources import Pull
 from mirror.stores import Ingest, Store, StoreEvent
 from mirror.stores.oci_layout import OciLayout
-from tests.herds import Listed, lone_herd, nobody_says
+from tests.support.herds import Listed, lone_herd, nobody_says
 
 
 class Nothing:

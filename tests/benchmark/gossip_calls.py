@@ -38,7 +38,7 @@ from gossip.wire.messages import (
     Versions,
 )
 from tests.benchmark.figures import figure
-from tests.steps import outcome
+from tests.support.steps import outcome
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence

@@ -31,7 +31,7 @@ from gossip.state.or_set import Epoch, Snapshot
 from gossip.wire.messages import Deltas, Members, Sender
 from tests.benchmark.figures import figure, memory_bytes, quantile
 from tests.benchmark.gossip_index import KEY_BYTES, sample
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -53,7 +53,7 @@ from tests.benchmark.herd_cluster import Cluster, Node
 from tests.benchmark.herd_flows import Link
 from tests.benchmark.herd_pieces import PieceCluster
 from tests.benchmark.herd_plot import to_svg
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 GBIT = 125_000_000.0
 STEPS = 128

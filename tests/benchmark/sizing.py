@@ -27,7 +27,7 @@ from mirror.app.lifecycle import LISTING_S_MAX, run_agent
 from mirror.config.settings.settings import load
 from tests.benchmark.figures import figure, memory_bytes
 from tests.benchmark.gossip_join import feed
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 if TYPE_CHECKING:
     from gossip import Config

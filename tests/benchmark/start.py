@@ -24,7 +24,7 @@ from mirror.p2p.cluster.advertisement_limit import ELEMENTS_MAX
 from tests.benchmark.figures import figure
 from tests.benchmark.idle import resident_bytes
 from tests.lab.control_group import cpu_s, cpu_share
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 READY_S_MAX: Final = 10.0
 FEW: Final = 10

@@ -37,9 +37,9 @@ from mirror.pull.sources import Pull
 from mirror.stores.oci_layout import OciLayout
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.gating import gated
-from tests.herds import Listed, lone_herd, nobody_says
-from tests.serving import serving
+from tests.support.gating import gated
+from tests.support.herds import Listed, lone_herd, nobody_says
+from tests.support.serving import serving
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

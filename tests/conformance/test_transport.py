@@ -20,7 +20,7 @@ from gossip import BindError, ClusterSecret
 from gossip.network.transport import Address, Handler, Transport
 from gossip.network.zmq_connection import create_zmq_connection
 from gossip.wire.codec import MESSAGE_BYTES_MAX
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from unittest.mock import patch
 from mirror.core.content.gaps import PieceMap
 from mirror.p2p.transfers.relay import Relay
 from mirror.p2p.transfers.single_flight import Transfers
-from tests.eager_ranges import EAGER_RANGES
 from tests.faults.scene import LARGE_MANIFEST_BYTES, MANIFEST_BYTES, Agent, Scene, ask
+from tests.support.eager_ranges import EAGER_RANGES
 
 COPIED, HASHED, STREAMED = 20_000, 300_000, 8_400_000
 """Sizes of a blob that is sent with the headers, one that is hashed before its first byte, and one that is streamed."""

@@ -17,8 +17,8 @@ from pathlib import Path
 from mirror.app import run_agent
 from mirror.config.settings.settings import load
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 
 NAME = "registry.test"
 REPOSITORY = "lib/app"

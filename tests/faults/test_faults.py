@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-from tests.mutation import ROOT, copy_code, edit, edited
+from tests.support.mutation import ROOT, copy_code, edit, edited
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.faults.scene import HOST, Agent, Registry, Scene
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 DESCRIPTORS = 256
 PULLS = 300

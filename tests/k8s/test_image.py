@@ -22,8 +22,8 @@ from tests.k8s.pod import Pod
 from tests.k8s.tools import ROOT, render, require
 from tests.lab.process import CommandError, Process, run
 from tests.lab.requirements import require_module
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from pathlib import Path
 import aiohttp
 
 from tests.lab.requirements import require
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import until
 
 ROOT = Path(__file__).parent.parent.parent

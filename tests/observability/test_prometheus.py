@@ -15,7 +15,7 @@ from mirror.commands.demo.scene import REPOSITORY, TAG, DemoRegistry, known_ever
 from mirror.core.oci import Kind
 from mirror.version import installed_version
 from tests.observability.prometheus import COLLAPSED, RULES, prometheus
-from tests.unwatched import Unwatched
+from tests.support.unwatched import Unwatched
 from tests.waiting import until
 
 QUIET = {"Deleted tags served", "Fallbacks to the registry", "Failed sources", "Pushes"}

@@ -23,7 +23,7 @@ from mirror.core.observability.metrics import Metrics
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.page.slow_registry import Throttled, make_layer
-from tests.serving import serving
+from tests.support.serving import serving
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

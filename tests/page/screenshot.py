@@ -18,8 +18,8 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.page.browser import visiting
 from tests.page.slow_registry import Throttled
-from tests.serving import serving
-from tests.unwatched import Unwatched
+from tests.support.serving import serving
+from tests.support.unwatched import Unwatched
 
 FILE = Path(__file__).parent.parent.parent / "docs" / "images" / "page.png"
 MB = 1024 * 1024

@@ -23,9 +23,9 @@ from tests.integration.agents import all_see
 from tests.page.browser import Visit, visiting
 from tests.page.slow_registry import Throttled, make_layer
 from tests.page.thousand import simulated_agent, thousand
-from tests.ports import free_port
-from tests.serving import HOST, serving
-from tests.unwatched import Unwatched
+from tests.support.ports import free_port
+from tests.support.serving import HOST, serving
+from tests.support.unwatched import Unwatched
 
 AGENTS = 10
 ZONES = ("zone-a", "zone-b", "zone-c")

@@ -38,7 +38,7 @@ from mirror.prefetch.cluster_wide import Rollouts
 from mirror.prefetch.jobs import JobQueue
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
-from tests.serving import serving
+from tests.support.serving import serving
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

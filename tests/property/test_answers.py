@@ -29,8 +29,8 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
-from tests.herds import Listed
-from tests.serving import Heard, scripted, serving
+from tests.support.herds import Listed
+from tests.support.serving import Heard, scripted, serving
 
 BLOB = b"0123456789" * 100
 MANIFEST = json.dumps({"mediaType": OCI_MANIFEST, "config": {"digest": str(Digest.of(BLOB))}, "layers": []}).encode()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-from tests.mutation import ROOT, TIMEOUT_S, copy_code, edit, edited, run_tests
+from tests.support.mutation import ROOT, TIMEOUT_S, copy_code, edit, edited, run_tests
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from gossip.state import or_set
 from gossip.state.or_set import BOTTOM, Epoch, ORSet, Outcome
 from tests.property.tombstone_or_set import TombstoneORSet
-from tests.steps import outcome
+from tests.support.steps import outcome
 
 if TYPE_CHECKING:
     from random import Random

@@ -24,11 +24,11 @@ from mirror.pull.authorization import Authorization
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy, Unreachable
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
-from tests.fakes import FakeStore
 from tests.lab.registries import KINDS, zot
 from tests.lab.registries.projects import ANSWERS_TO_STRANGERS, PAGE, Projects, with_projects
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.fakes import FakeStore
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 
 NAME = "registry.corp"
 ALICE, BOB = "Basic alice", "Basic bob"

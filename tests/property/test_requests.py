@@ -13,7 +13,7 @@ from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import ByteRange, Digest, InvalidReferenceError, Repository, parse_image_name, parse_reference
 from mirror.pull.oci_api.endpoints import create_registry
 from tests.fuzz.request_law import DATA, DIGEST, Checked, hold
-from tests.serving import HOST, serving
+from tests.support.serving import HOST, serving
 
 PIECES = st.sampled_from(
     [

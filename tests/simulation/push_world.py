@@ -31,7 +31,7 @@ from mirror.push.names import Names
 from mirror.push.replica import Replica
 from mirror.push.source import PushedImages, Registries
 from mirror.push.timing import Timing
-from tests import simulated_time
+from tests.support import simulated_time
 
 TIMING = Timing(poll_s=0.5, members_s=0.5, decline_s=5, confirm_s=20, sweep_s=10)
 GOSSIP_S = 0.4

@@ -13,7 +13,7 @@ import pytest
 from gossip.simulation import Faults, Simulation
 from gossip.state import membership
 from gossip.state.membership import Visibility
-from tests.repetitions import first_in_ci
+from tests.support.repetitions import first_in_ci
 
 CONVERGENCE_S = 20.0
 """Simulated seconds. By then an unresponsive member is hidden, and a lost member has been contacted again."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossip.simulation import Faults, Simulation
-from tests.repetitions import first_in_ci
+from tests.support.repetitions import first_in_ci
 
 
 @pytest.mark.parametrize("latency_s", [0.005, 0.02])

@@ -16,7 +16,7 @@ from mirror.p2p.cluster.images_in_use import ClusterUses
 from mirror.p2p.cluster.keys import UseFlag, content_key
 from mirror.prefetch.automatic import COPIES_S
 from mirror.prefetch.copies import Copies
-from tests.repetitions import first_in_ci
+from tests.support.repetitions import first_in_ci
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 
 NODES = 15

@@ -13,7 +13,7 @@ from gossip.simulated_network import Port
 from gossip.simulation import Faults, Simulation
 from gossip.state.membership import GRACE_S, MASS_GRACE_S, REFUTATIONS_MIN, Claim, Status, Visibility
 from gossip.state.or_set import Epoch
-from tests.repetitions import first_in_ci
+from tests.support.repetitions import first_in_ci
 
 CRASH_S = 10.0
 POWER_LOSS_S = 13.0

@@ -6,8 +6,8 @@ import pytest
 
 from mirror.p2p.coordination.plan import Plan
 from tests.benchmark.herd_simulation import SCENES, Options, Scene, play
-from tests.repetitions import first_in_ci
-from tests.simulated_time import run
+from tests.support.repetitions import first_in_ci
+from tests.support.simulated_time import run
 
 NODES = 200
 [BUSY] = (scene for scene in SCENES if scene.cpu_share)

@@ -8,7 +8,7 @@ import pytest
 
 from gossip.simulation import Faults, Simulation
 from gossip.state.membership import Visibility
-from tests.repetitions import first_in_ci
+from tests.support.repetitions import first_in_ci
 
 NODES = 100
 NAMES = [f"node{number:03}" for number in range(NODES)]

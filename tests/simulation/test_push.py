@@ -18,9 +18,9 @@ from mirror.push import expiry
 from mirror.push.catalog import Name
 from mirror.push.files import NoSpaceError
 from mirror.push.names import Names
-from tests import simulated_time
-from tests.repetitions import first_in_ci
 from tests.simulation.push_world import CALM_S, DAY_S, FORGOTTEN_S, NAMES, UNUSED_S, World, manifest_of, now, scene
+from tests.support import simulated_time
+from tests.support.repetitions import first_in_ci
 
 
 class Scenario:

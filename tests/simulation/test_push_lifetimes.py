@@ -20,8 +20,8 @@ from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.push.catalog import TOMBSTONE_S, Name
 from mirror.push.files import NoSpaceError
 from mirror.push.manifests import Manifest
-from tests import simulated_time
 from tests.simulation.push_world import CALM_S, DAY_S, TIMING, UNUSED_S, World, scene
+from tests.support import simulated_time
 from tests.unit.push.agents import descriptor, index, manifest
 
 APP = Repository("skvaller.internal", "app")

@@ -11,9 +11,9 @@ import pytest
 
 from tests.lab.cache import FetchError
 from tests.lab.requirements import skip_or_fail
-from tests.repetitions import first_in_ci
 from tests.simulation.play import play
 from tests.simulation.released import ROOT, unpack
+from tests.support.repetitions import first_in_ci
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -32,8 +32,8 @@ from mirror.pull.tag_resolution import RENEWAL_S, Tags
 from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet
 from mirror.stores.containerd.labels import SAME_PULL_S
 from mirror.stores.notes import Arrival
-from tests.gating import Alone
 from tests.lab.cache import run
+from tests.support.gating import Alone
 
 SEEDS, STEPS, NODES = range(10), 120, 5
 APP = Repository("registry.test", "app")

@@ -13,10 +13,10 @@ from pathlib import Path
 from random import Random
 
 from tests.benchmark.herd import limit
-from tests.eager_ranges import EAGER_RANGES
 from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_met
 from tests.lab import Image, Lab, Node, Registry, require
 from tests.lifecycle.versions import eager, set_constant
+from tests.support.eager_ranges import EAGER_RANGES
 
 SMALL_DISK = "16m"
 """The file system on which an agent keeps its spool and its epoch file; a fault can fill it."""

@@ -12,7 +12,16 @@ import pytest
 
 from gossip import Counters, Gauges
 from mirror.core.observability.gossip_metrics import COUNTERS, GAUGES
-from tests.exported import PAGE, PROCESS, TABLE, Exported, documented, exported, labels_named_in, metrics_named_in
+from tests.manual_pages.metrics import (
+    PAGE,
+    PROCESS,
+    TABLE,
+    Exported,
+    documented,
+    exported,
+    labels_named_in,
+    metrics_named_in,
+)
 
 CHART = Path(__file__).parent.parent.parent / "k8s" / "chart"
 DASHBOARD = CHART / "dashboards" / "skvaller.json"
@@ -43,7 +52,7 @@ def alert_queries() -> list[str]:
 
 def test_the_page_lists_every_metric_with_type_labels_and_meaning_and_no_other() -> None:
     table = PAGE.read_text().partition(TABLE)[2].partition("\n\n")[0].strip().splitlines()
-    assert table == [documented(each) for each in exported()], "run `python -m tests.exported`"
+    assert table == [documented(each) for each in exported()], "run `python -m tests.manual_pages.metrics`"
 
 
 @pytest.mark.parametrize("query", [*dashboard_queries(), *alert_queries()])

@@ -16,12 +16,12 @@ import pytest
 
 from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
 from mirror.config.settings.settings import Settings
-from tests import values_page
-from tests.commands_page import PAGE as COMMANDS_PAGE
-from tests.commands_page import commands, table
-from tests.exported import exported
-from tests.manual import DOCS, ROOT
-from tests.manual import PAGES as ALL_PAGES
+from tests.manual_pages import values as values_page
+from tests.manual_pages.commands import PAGE as COMMANDS_PAGE
+from tests.manual_pages.commands import commands, table
+from tests.manual_pages.metrics import exported
+from tests.manual_pages.paths import DOCS, ROOT
+from tests.manual_pages.paths import PAGES as ALL_PAGES
 from tests.unit.test_chart_files import DEFAULTS, leaves
 
 PAGES = [page for page in ALL_PAGES if page.name != "CHANGELOG.md"]  # it also names what no longer exists
@@ -127,11 +127,11 @@ def test_every_module_and_every_environment_of_tox_exists(page: Path) -> None:
 
 
 def test_the_page_of_commands_has_every_command_with_its_flags() -> None:
-    assert table() in COMMANDS_PAGE.read_text(), "run `python -m tests.commands_page`"
+    assert table() in COMMANDS_PAGE.read_text(), "run `python -m tests.manual_pages.commands`"
 
 
 def test_the_page_of_values_has_every_value_of_the_chart() -> None:
-    assert values_page.table() in values_page.PAGE.read_text(), "run `python -m tests.values_page`"
+    assert values_page.table() in values_page.PAGE.read_text(), "run `python -m tests.manual_pages.values`"
     ports = {f"ports.{name}" for name in DEFAULTS["ports"]}  # they share one row
     first_cells = "".join(re.findall(r"^\| (`.*?) \|", values_page.table(), re.MULTILINE))
     assert leaves(DEFAULTS) <= set(re.findall(r"`(.+?)`", first_cells)) | ports

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.manual import DOCS, PAGES, ROOT
+from tests.manual_pages.paths import DOCS, PAGES, ROOT
 
 every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 

@@ -16,7 +16,7 @@ import pytest
 
 from mirror.core.http_server.asgi_extensions import ZERO_COPY_SEND
 from mirror.core.http_server.sendfile import WINDOW_BYTES
-from tests.serving import serving
+from tests.support.serving import serving
 from tests.test_architecture import ROOT, modules
 
 LACKING = re.compile(

@@ -5,7 +5,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 def test_threads_get_different_ports():
@@ -16,6 +16,6 @@ def test_threads_get_different_ports():
 
 def test_processes_get_different_ports():
     own = free_ports(150)
-    program = "from tests.ports import free_ports; print(*free_ports(150))"
+    program = "from tests.support.ports import free_ports; print(*free_ports(150))"
     others = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[2]).split()
     assert len({*own, *map(int, others)}) == 300

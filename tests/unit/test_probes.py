@@ -6,7 +6,7 @@ import aiohttp
 from starlette.applications import Starlette
 
 from mirror.app.status import probe_routes
-from tests.serving import serving
+from tests.support.serving import serving
 
 
 async def test_an_agent_is_ready_until_it_stops_and_live_until_it_ends() -> None:

@@ -6,7 +6,7 @@ import re
 from dataclasses import fields
 
 from mirror.config.settings.settings import Settings
-from tests.manual import PAGES, ROOT
+from tests.manual_pages.paths import PAGES, ROOT
 
 PAGE = (ROOT / "docs" / "concepts" / "security.md").read_text()
 TABLES = PAGE.partition("## How private images are protected")[0]

@@ -12,7 +12,7 @@ from mirror.commands.demo.scene import REPOSITORY, TAG, DemoRegistry, build_demo
 from mirror.core.observability.text import size_text
 from mirror.p2p.peers.headers import ID_HEADER
 from tests.integration.agents import all_see
-from tests.unwatched import Unwatched
+from tests.support.unwatched import Unwatched
 
 TIMEOUT_S = 20.0
 

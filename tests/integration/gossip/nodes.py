@@ -10,7 +10,7 @@ import zmq
 import zmq.asyncio
 
 from gossip import ClusterSecret, Config, Node
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tests.integration.gossip import member
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 from tests.waiting import HANG_S, PATIENCE_S
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 from tests.waiting import until
 
 ROOT = Path(__file__).parents[3]

@@ -11,7 +11,7 @@ import pytest
 from gossip import JoinCause, JoinError, Node
 from gossip.network.join_diagnosis import loopback_problem
 from tests.integration.gossip.nodes import OTHER_SECRET, SECRET, configs
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.waiting import PATIENCE_S, until
 
 

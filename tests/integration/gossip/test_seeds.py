@@ -8,7 +8,7 @@ from dataclasses import replace
 from gossip import Node
 from mirror.p2p.discovery.bootstrap import Bootstrap
 from tests.integration.gossip.nodes import configs, listens_to
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 from tests.waiting import until
 
 

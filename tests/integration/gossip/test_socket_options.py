@@ -14,7 +14,7 @@ import zmq
 
 from gossip.network.transport import Address, Handler, Transport
 from tests.integration.gossip.nodes import SECRET
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from tests.integration.install.machines import MEGABYTE, SKVALLER, works
 from tests.lab import Image, Lab
 from tests.lab.booted import Booted
 from tests.lab.docker import CONTAINERD_STORE
-from tests.manual import DOCS
+from tests.manual_pages.paths import DOCS
 from tests.waiting import until
 
 PAGE = DOCS / "getting-started" / "two-nodes.md"

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from mirror.core.oci import Digest
-from tests.ports import free_port
-from tests.repetitions import first_in_ci
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.repetitions import first_in_ci
+from tests.support.serving import HOST
 
 ROOT = Path(__file__).parents[3]
 MEGABYTE = 10**6

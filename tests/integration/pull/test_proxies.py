@@ -14,7 +14,7 @@ from tests.lab import Lab, Login, Node, Registry
 from tests.lab.forward_proxy import PASSWORDS, PORT, USER, forward_proxy
 from tests.lab.process import Process
 from tests.lab.requirements import require
-from tests.repetitions import first_in_ci
+from tests.support.repetitions import first_in_ci
 
 LAYERS = [2_000, 200_000, 9_000_000]
 """One layer that stays in memory, one that is verified before its first byte is sent, and one that is streamed."""

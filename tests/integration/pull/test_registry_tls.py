@@ -20,8 +20,8 @@ from mirror.upstream.endpoints import Registries
 from mirror.upstream.source import Upstream
 from tests.lab.process import Process
 from tests.lab.requirements import require
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 
 REGISTRY = "registry.test"
 LAYER = random.Random(1).randbytes(9_000_001)

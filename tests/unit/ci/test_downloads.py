@@ -15,7 +15,7 @@ from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.oci import ByteRange, Digest
 from mirror.p2p.transfers.single_flight import SharedSource, Transfers
 from mirror.p2p.transfers.spool import Spool
-from tests.fakes import BLOB, DATA, FakePeer, FakeRegistry, FakeStore
+from tests.support.fakes import BLOB, DATA, FakePeer, FakeRegistry, FakeStore
 from tests.waiting import until
 
 DOCKERS = replace(BLOB, user_agent="docker/28")

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from mirror.ci.fair_semaphore import CLIENT, FairSemaphore
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 
 def start_times(requests: list[tuple[str, object]]) -> list[int]:

@@ -11,7 +11,7 @@ from mirror.ci.indexes import WholeIndexes
 from mirror.core.content.source import read_all
 from mirror.core.errors import NotFoundError, OverQuotaError, UnavailableError
 from mirror.core.oci import Digest, Kind
-from tests.fakes import BLOB, FakeRegistry
+from tests.support.fakes import BLOB, FakeRegistry
 
 DIGESTS = {name: Digest.of(name.encode()) for name in ("amd64", "arm64", "s390x")}
 ENTRIES = [{"digest": str(digest), "platform": {"architecture": name}} for name, digest in DIGESTS.items()]

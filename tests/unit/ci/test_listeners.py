@@ -17,8 +17,8 @@ from mirror.ci.listeners import (
 from mirror.config.settings.settings import load
 from mirror.core.observability.metrics import Metrics
 from mirror.core.options import SettingsError
-from tests.fakes import BLOB, FakeRegistry
-from tests.simulated_time import run
+from tests.support.fakes import BLOB, FakeRegistry
+from tests.support.simulated_time import run
 
 LAYER, TAG, MANIFEST = "/v2/a/blobs/sha256:0", "/v2/a/manifests/v1", "/v2/a/manifests/sha256:0"
 

@@ -10,7 +10,7 @@ import pytest
 from mirror.ci.tokens import AuthenticatedRegistries
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.upstream.error_responses import REDIRECTED_HEADER
-from tests.fakes import BLOB
+from tests.support.fakes import BLOB
 
 CONFIRMED = replace(BLOB, confirmed_public=True)
 

@@ -13,8 +13,8 @@ import aiohttp
 
 from mirror.core.oci import OCI_MANIFEST, Digest
 from tests.lab.process import run
-from tests.ports import free_port
-from tests.serving import HOST, Heard, answering, scripted
+from tests.support.ports import free_port
+from tests.support.serving import HOST, Heard, answering, scripted
 
 COMMAND = (sys.executable, "-m", "mirror")
 CONFIG, LAYER = b'{"os": "linux"}', b"layer" * 1000

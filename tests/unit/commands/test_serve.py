@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 PORTS = ("client_port", "peer_port", "publish_port", "router_port", "metrics_port")
 

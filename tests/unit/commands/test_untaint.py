@@ -11,8 +11,8 @@ from starlette.routing import Route
 
 from mirror.commands.untaint import _is_warm, remove_taint
 from mirror.p2p.discovery.kubernetes import KubernetesApi
-from tests.ports import free_port
-from tests.serving import serving
+from tests.support.ports import free_port
+from tests.support.serving import serving
 
 KEY = "skvaller.example/starting"
 

@@ -15,8 +15,8 @@ from gossip.errors import EpochFileError
 from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.runtime import open_runtime
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import PATIENCE_S
 
 RAW = re.compile(r"Errno|Error|ssl:|\(|\[|None")

@@ -8,7 +8,7 @@ import time
 from mirror.prefetch import configured
 from mirror.prefetch.configured import follow_configuration
 from mirror.prefetch.jobs import JobQueue, State
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 from tests.waiting import HANG_S, until
 
 

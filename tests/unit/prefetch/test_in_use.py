@@ -13,7 +13,7 @@ from mirror.p2p.cluster.keys import Use
 from mirror.prefetch.in_use import LIST_INTERVAL_S_MIN, SETTLE_S, ImagesInUse, images_were_present, uses
 from mirror.stores.containerd.api.images_pb2 import Image
 from mirror.stores.containerd.cri import Container
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 ROOT = Digest.of(b"root")
 IMAGE_ID = str(Digest.of(b"config"))

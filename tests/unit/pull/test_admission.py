@@ -14,7 +14,7 @@ from mirror.p2p.cluster.protection import Protection
 from mirror.pull.admission import Switched
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from mirror.upstream.challenge import Challenge
-from tests.gating import gated
+from tests.support.gating import gated
 
 DATA = b"a manifest"
 DIGEST = Digest.of(DATA)

@@ -20,7 +20,7 @@ from mirror.core.oci import Digest
 from mirror.p2p.coordination.claims import Lease
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.stores.oci_layout import OciLayout
-from tests.fakes import BLOB, FakePeer, FakeStore
+from tests.support.fakes import BLOB, FakePeer, FakeStore
 from tests.unit.pull.test_sources import node_with
 
 SMALL, LARGE, IN_PIECES = 1_000_000, 9_000_000, 16_000_000

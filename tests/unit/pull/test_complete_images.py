@@ -18,7 +18,7 @@ from mirror.pull import complete_images
 from mirror.pull.complete_images import AllOrNothing
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream.challenge import Challenge
-from tests.serving import serving
+from tests.support.serving import serving
 
 REPOSITORY = Repository("registry.test", "lib/app")
 CONFIG = Digest.of(b"config")

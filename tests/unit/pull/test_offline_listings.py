@@ -21,7 +21,7 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.offline_listings import KnownLists
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy, Unreachable
 from mirror.upstream.challenge import Challenge
-from tests.serving import serving
+from tests.support.serving import serving
 
 REPOSITORY = Repository("registry.test", "lib/app")
 SUBJECT = Digest.of(b"subject")

@@ -15,7 +15,7 @@ from mirror.pull.policy import Policy
 from mirror.pull.private_images import PrivateImages
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 DIGEST = Digest.of(b"manifest")
 ANONYMOUS_JWT = "Bearer e30.eyJzdWIiOiIifQ.signature"  # its claims are {"sub":""}

@@ -13,7 +13,7 @@ from mirror.core.oci import OCI_MANIFEST, Digest, Kind, Repository
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from mirror.pull.provenance import Provenance
 from mirror.stores.oci_layout import OciLayout
-from tests.attributes import require_attributes
+from tests.support.attributes import require_attributes
 
 PRIVATE = Repository("registry.corp", "team/app")
 NEIGHBOUR = Repository("registry.corp", "team/other")

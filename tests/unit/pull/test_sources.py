@@ -32,8 +32,8 @@ from mirror.pull.complete_images import AllOrNothing
 from mirror.pull.sources import Pull
 from mirror.stores import ContentAdded, Store
 from mirror.stores.oci_layout import OciLayout
-from tests.fakes import FakeRegistry, FakeStore
-from tests.herds import Listed, lone_herd
+from tests.support.fakes import FakeRegistry, FakeStore
+from tests.support.herds import Listed, lone_herd
 from tests.waiting import HANG_S, until
 
 REPOSITORY = Repository("registry.test", "lib/app")

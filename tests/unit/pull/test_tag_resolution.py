@@ -17,8 +17,8 @@ from mirror.pull.policy import Tags as Rule
 from mirror.pull.tag_resolution import Tags
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.health import WAIT_S
-from tests.gating import Alone, Heard
-from tests.simulated_time import run
+from tests.support.gating import Alone, Heard
+from tests.support.simulated_time import run
 
 REPOSITORY = Repository("registry.test", "lib/app")
 V1 = Request(REPOSITORY, Kind.MANIFEST, Tag("v1"))

@@ -20,7 +20,7 @@ from mirror.config.settings.settings import Settings, load
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest
 from mirror.push.token import PushTokens
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from gossip import ClusterSecret
 from mirror.core.oci import Digest
 from mirror.push.token import PushTokens
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.unit.push.agents import APP, PORTS
 from tests.waiting import PATIENCE_S
 

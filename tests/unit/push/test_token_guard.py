@@ -12,7 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from mirror.core.oci import Digest
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.unit.push.agents import agents
 
 BLOB = b"a layer of a registry"

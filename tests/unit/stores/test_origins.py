@@ -9,7 +9,7 @@ import pytest
 
 from mirror.core.oci import Repository
 from mirror.stores.origins import ATTRIBUTE, ORIGINS_BYTES_MAX, read_origins, record_origins
-from tests.attributes import require_attributes
+from tests.support.attributes import require_attributes
 
 ONE, TWO = Repository("docker.io", "library/nginx"), Repository("10.0.0.1:5000", "lib/app")
 

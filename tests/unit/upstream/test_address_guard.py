@@ -18,8 +18,8 @@ from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream.address_guard import AddressGuard, is_refused
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.ports import free_port
-from tests.serving import HOST, Heard, Scripted, answering, scripted
+from tests.support.ports import free_port
+from tests.support.serving import HOST, Heard, Scripted, answering, scripted
 
 BLOB = b"content"
 DIGEST = Digest.of(BLOB)

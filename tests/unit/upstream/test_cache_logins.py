@@ -12,7 +12,7 @@ from mirror.core.errors import NotFoundError, RefusedError
 from mirror.upstream import cache_logins
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries, read_host
 from mirror.upstream.source import Upstream
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 from tests.unit.upstream.test_registry_answers import LAYER, REGISTRY, blob, giving, read
 from tests.waiting import until
 

@@ -17,8 +17,8 @@ from mirror.upstream import client as client_module
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.client import Client
 from mirror.upstream.proxies import Proxies
-from tests.ports import free_port
-from tests.serving import HOST, answering, scripted
+from tests.support.ports import free_port
+from tests.support.serving import HOST, answering, scripted
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 on_both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])

@@ -10,7 +10,7 @@ from mirror.core.errors import SourceError
 from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 
 DATA = b"a blob"
 DIGEST = Digest.of(DATA)

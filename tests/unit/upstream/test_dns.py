@@ -9,7 +9,7 @@ import pytest
 
 from mirror.upstream import dns as names
 from mirror.upstream.dns import DnsCache
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 
 class Servers:

@@ -14,7 +14,7 @@ from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.error_responses import RETRY_QUOTA_S, RETRY_S, RETRY_S_MAX, OutageError, read_retry_s
 from mirror.upstream.health import IN_VAIN_S
 from mirror.upstream.source import Upstream
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 
 DATE = "Fri, 18 Dec 2026 12:00:00 GMT"
 

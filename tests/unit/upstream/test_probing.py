@@ -7,7 +7,7 @@ import pytest
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
 from mirror.upstream.error_responses import OutageError
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 from tests.unit.upstream.test_source import DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
 
 

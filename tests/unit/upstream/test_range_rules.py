@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from tests.eager_ranges import EAGER_RANGES
 from tests.faults.scene import NAME, REPOSITORY, Registry
-from tests.serving import HOST
+from tests.support.eager_ranges import EAGER_RANGES
+from tests.support.serving import HOST
 from tests.unit.push.agents import agents
 
 

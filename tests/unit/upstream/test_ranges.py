@@ -21,8 +21,8 @@ from mirror.core.oci import ByteRange, Digest, Kind, Repository
 from mirror.upstream import ranges
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.ranged_registry import RangedRegistry, Reply
-from tests.simulated_time import run
+from tests.support.ranged_registry import RangedRegistry, Reply
+from tests.support.simulated_time import run
 
 BLOB = random.Random(1).randbytes(48_000_000)
 DIGEST = Digest.of(BLOB)

@@ -17,7 +17,7 @@ from mirror.core.errors import CorruptError, NotFoundError, RefusedError, Unavai
 from mirror.core.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import Heard, Script, answering, scripted
+from tests.support.serving import Heard, Script, answering, scripted
 from tests.waiting import HANG_S
 
 REGISTRY = "registry.test"

@@ -26,8 +26,8 @@ from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.error_responses import REDIRECTED_HEADER, REFUSAL_BYTES_MAX, InconclusiveError, OutageError
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
-from tests.ports import free_port
-from tests.serving import HOST, Heard, Script, answering, scripted
+from tests.support.ports import free_port
+from tests.support.serving import HOST, Heard, Script, answering, scripted
 from tests.waiting import HANG_S
 
 REGISTRY = "registry.test"

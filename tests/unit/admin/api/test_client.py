@@ -8,8 +8,8 @@ import pytest
 
 from mirror.admin.api.client import AgentError, NoAgentError, ask_agent
 from mirror.cli import main
-from tests.ports import free_port
-from tests.serving import HOST, answering, scripted
+from tests.support.ports import free_port
+from tests.support.serving import HOST, answering, scripted
 
 
 def test_no_agent_is_an_error_that_says_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:

@@ -22,7 +22,7 @@ from mirror.admin.api.command_auth import HEADER, PROOF_S, CommandProof
 from mirror.admin.api.control import control_routes
 from mirror.cli import main
 from mirror.core.oci import Repository, Tag
-from tests.serving import serving
+from tests.support.serving import serving
 
 NOW = 1_000_000.0
 

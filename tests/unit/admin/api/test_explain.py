@@ -28,7 +28,7 @@ from mirror.p2p.peers.headers import Load
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
-from tests.serving import answering, scripted, serving
+from tests.support.serving import answering, scripted, serving
 
 REPOSITORY = Repository("registry.test", "lib/app")
 CONFIG, LAYER = Digest.of(b"config"), Digest.of(b"layer")

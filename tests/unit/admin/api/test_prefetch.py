@@ -13,7 +13,7 @@ from mirror.admin.api.prefetch import Prefetching, choose, prefetch_routes, read
 from mirror.p2p.cluster.index import JOBS
 from mirror.prefetch.cluster_wide import Rollouts
 from mirror.prefetch.jobs import JobQueue, JobRequest, Source
-from tests.serving import serving
+from tests.support.serving import serving
 from tests.unit.prefetch.test_cluster_wide import member
 
 IMAGE = "registry.test/lib/app:v1"

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from mirror.admin.api.routes import PREFIX, create_local_api
-from tests.serving import serving
+from tests.support.serving import serving
 
 
 async def test_an_unknown_path_lists_the_known_ones_in_the_format_that_programs_parse() -> None:

@@ -33,8 +33,8 @@ from mirror.p2p.transfers.single_flight import Transfers
 from mirror.p2p.transfers.spool import Spool
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
-from tests.ports import free_port
-from tests.serving import HOST, serving
+from tests.support.ports import free_port
+from tests.support.serving import HOST, serving
 from tests.waiting import HANG_S
 
 DATA = b"x" * 3000

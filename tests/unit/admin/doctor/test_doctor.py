@@ -21,8 +21,8 @@ from mirror.config.installation.detection import Machine
 from mirror.config.runtimes.containerd_config import IMAGES, OLDER, ConfigFileError, Effective, effective, load
 from mirror.config.runtimes.podman import DROP_IN, RegistriesConf, Review, configure
 from mirror.config.settings.registry_ports import RegistryPort
-from tests.ports import free_port
-from tests.serving import HOST, answering, scripted
+from tests.support.ports import free_port
+from tests.support.serving import HOST, answering, scripted
 from tests.unit.config.runtimes.test_containerd import put
 
 CERTS = Path("/etc/containerd/certs.d")

@@ -15,7 +15,7 @@ from starlette.routing import Route
 
 from mirror.admin.page.token import COOKIE, TOKEN_CHARACTERS_MIN, TokenError, TokenMiddleware, read_token
 from mirror.core.observability.metrics import Metrics
-from tests.serving import serving
+from tests.support.serving import serving
 
 TOKEN = "0123456789abcdef;,=%"
 

@@ -10,7 +10,7 @@ from mirror.peers.connection import connect, read_place
 from mirror.core.content.source import read_all
 from mirror.core.errors import UnavailableError
 from mirror.p2p.peers.client import PeerClient, PeerResponse
-from tests.serving import HOST
+from tests.support.serving import HOST
 from tests.unit.upstream.test_client import contexts, listening, on_both_loops
 
 BODY = bytes(range(256)) * 1000

@@ -12,7 +12,7 @@ from mirror.core.errors import NotFoundError
 from mirror.core.oci import ByteRange
 from mirror.p2p.coordination.leases import AHEAD_BYTES, ATTACHED_S, RENEW_S, Leases
 from mirror.p2p.coordination.messages import Claim, End, Follow, Noted, Release, Renewal, Scope
-from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakeRegistry
+from tests.support.fakes import BLOB, CHUNK_BYTES, DATA, FakeRegistry
 
 IT = Scope.CLUSTER, "it"
 

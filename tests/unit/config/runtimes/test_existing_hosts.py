@@ -14,7 +14,7 @@ from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Kind, Repository, parse_reference
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 
 PORT = 29990
 CACHE = "https://cache.corp"

@@ -19,8 +19,8 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.ports import free_port
-from tests.serving import Heard, Script, answering, scripted, serving
+from tests.support.ports import free_port
+from tests.support.serving import Heard, Script, answering, scripted, serving
 
 REGISTRY = "registry.test"
 CHALLENGE = 'Bearer realm="https://auth.test/token",service="registry"'

@@ -26,7 +26,7 @@ from mirror.core.oci import (
 )
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 
 LAYER, CONFIG = Digest.of(b"layer"), Digest.of(b"config")
 SIZE = 20_000_000

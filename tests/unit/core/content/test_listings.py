@@ -18,7 +18,7 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import Script, Scripted, answering, scripted, serving
+from tests.support.serving import Script, Scripted, answering, scripted, serving
 
 REGISTRY = "registry.test"
 SUBJECT = Digest.of(b"subject")

@@ -13,8 +13,8 @@ from mirror.core.content.resuming import CHECK_S, RESUMES_MAX, SILENCE_S, resumi
 from mirror.core.content.source import read_all, read_chunks
 from mirror.core.errors import NoBodyError, NoSourceLeftError, RefusedError, UnavailableError
 from mirror.core.oci import ByteRange
-from tests.fakes import BLOB, DATA, FakeConnection, FakePeer, FakeRegistry
-from tests.simulated_time import run
+from tests.support.fakes import BLOB, DATA, FakeConnection, FakePeer, FakeRegistry
+from tests.support.simulated_time import run
 
 STALLS_AT = 3_000_000
 

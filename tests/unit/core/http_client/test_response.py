@@ -14,7 +14,7 @@ from mirror.core.oci import ByteRange, Digest, Kind, Repository
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.connecting import Route
 from mirror.upstream.urls import Url
-from tests.serving import HOST
+from tests.support.serving import HOST
 from tests.unit.upstream.test_client import OK, client_of, contexts, get, keeping, listening
 from tests.waiting import HANG_S
 

@@ -13,8 +13,8 @@ from starlette.responses import PlainTextResponse
 
 from mirror.core.http_server.backlog import ACCEPTED_MAX
 from mirror.core.http_server.listener import HttpServer
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 
 CLIENTS = ACCEPTED_MAX - 4
 

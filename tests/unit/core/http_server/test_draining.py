@@ -13,8 +13,8 @@ from uvicorn.config import Config
 from mirror.core.http_server import draining
 from mirror.core.http_server.draining import RangedPulls
 from mirror.core.http_server.listener import HttpServer, _Server
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
 
 

@@ -16,8 +16,8 @@ from starlette.routing import Route
 
 from mirror.core.http_server import listener as http_server
 from mirror.core.http_server.listener import HttpServer
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
 
 

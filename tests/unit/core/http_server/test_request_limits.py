@@ -21,7 +21,7 @@ from mirror.core.http_server.request_limits import (
     PIPELINED_MAX,
     URL_BYTES_MAX,
 )
-from tests.serving import pouring, serving
+from tests.support.serving import pouring, serving
 from tests.waiting import HANG_S, until
 
 

@@ -8,7 +8,7 @@ import pytest
 from mirror.core.errors import Code
 from mirror.core.http_server.status_line import REASON_CHARACTERS_MAX
 from mirror.pull.oci_api.response import ErrorResponse
-from tests.serving import serving
+from tests.support.serving import serving
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import Digest
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 
 DATA = random.Random(5).randbytes(5_000_001)
 DIGEST = Digest.of(DATA)

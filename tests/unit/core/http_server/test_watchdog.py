@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from mirror.core.http_server.watchdog import CLOSE_AFTER_S, EXIT_AFTER_S, EXIT_CODE
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[4]

@@ -26,8 +26,8 @@ from mirror.core.content.chunks import FileChunk
 from mirror.core.http_server import listener as http_server
 from mirror.core.http_server import sendfile, zero_copy
 from mirror.core.http_server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
-from tests.ports import free_port
-from tests.serving import HOST, serving
+from tests.support.ports import free_port
+from tests.support.serving import HOST, serving
 from tests.waiting import HANG_S, until
 
 MEGABYTE = 1024 * 1024

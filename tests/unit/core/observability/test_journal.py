@@ -24,7 +24,7 @@ from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.p2p.peers.headers import ID_HEADER, READER_HEADER
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.serving import serving
+from tests.support.serving import serving
 from tests.waiting import HANG_S
 
 DATA = b"x" * 3000

@@ -22,7 +22,7 @@ from mirror.p2p.peers.mac import KEY_LABEL, PeerMac
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import Heard, answering, scripted, serving
+from tests.support.serving import Heard, answering, scripted, serving
 
 HOSTILE = ["a\nERROR forged", "a\r\nforged", "\x1b[2Jcleared", "a\x00b", "a\u2028b", "\u202egnp.exe", "\x9bc1"]
 

@@ -26,7 +26,7 @@ from mirror.p2p.peers.upload_slots import SlotDependencies, UploadSlots
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from mirror.upstream.health import RegistryHealth
-from tests.serving import serving
+from tests.support.serving import serving
 
 DATA = random.Random(3).randbytes(2_000_000)
 DIGEST = Digest.of(DATA)

@@ -48,7 +48,7 @@ from gossip.wire.messages import (
     Version,
     Versions,
 )
-from tests.steps import outcome
+from tests.support.steps import outcome
 
 BEN_EPOCH = Epoch(1, 5)
 BEN = Member("ben", BEN_EPOCH, "192.0.2.2", 1, 2)

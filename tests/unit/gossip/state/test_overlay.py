@@ -9,7 +9,7 @@ import pytest
 
 from gossip.state import overlay
 from gossip.state.overlay import mesh, neighbours, points, rings
-from tests.steps import outcome
+from tests.support.steps import outcome
 
 
 def graph(names: list[str]) -> dict[str, list[str]]:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from gossip import UnansweredError
 from gossip.wire.messages import QUESTION_BYTES_MAX
 from mirror.p2p.coordination.batches import BATCH_PREFIX, PART_BYTES_MAX, QUESTIONS_MAX, Batches, answer_batches
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 
 def answer(_member, question):

@@ -18,8 +18,8 @@ from mirror.p2p.coordination.messages import Claim, End, Follow, Lead, Look, Rel
 from mirror.p2p.peers.connection import UnreachableError
 from mirror.p2p.peers.health import TIMING, Health
 from mirror.p2p.peers.probes import Paths
-from tests.fakes import FakeCluster
-from tests.simulated_time import run
+from tests.support.fakes import FakeCluster
+from tests.support.simulated_time import run
 from tests.unit.p2p.peers.test_deadlines import starve
 
 ANSWER_S, LATE_ANSWER_S, SILENT_S = TIMING.answer_s, TIMING.busy_answer_s, TIMING.reask_s

@@ -18,8 +18,8 @@ from mirror.p2p.coordination.direct_download import REFUSED_S
 from mirror.p2p.coordination.leases import HANDOVER_S, TRIAL_S, Leases
 from mirror.p2p.coordination.messages import Claim, Closed, End, Follow, Lead, Release, Renewal, Scope, Wait
 from mirror.p2p.peers.rates import RECENT_S
-from tests.fakes import BLOB, CHUNK_BYTES, DATA, FakeCluster, FakePeer, FakeRegistry
-from tests.simulated_time import run
+from tests.support.fakes import BLOB, CHUNK_BYTES, DATA, FakeCluster, FakePeer, FakeRegistry
+from tests.support.simulated_time import run
 
 RATE = 300_000
 """At this rate the blob takes long enough for a guess."""

@@ -37,9 +37,9 @@ from mirror.p2p.peers.mac import PeerMac
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
 from mirror.pull.oci_api.middleware import PeerMacMiddleware
-from tests.herds import Listed
-from tests.serving import serving
-from tests.simulated_time import run
+from tests.support.herds import Listed
+from tests.support.serving import serving
+from tests.support.simulated_time import run
 
 REGISTRY, DIGEST = "registry.test", Digest.of(b"layer")
 SIZE = 1000

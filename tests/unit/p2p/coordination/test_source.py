@@ -28,9 +28,9 @@ from mirror.p2p.coordination.claims import YOUNG_S
 from mirror.p2p.coordination.leases import BARREN_S, CONTEST_S, FIRST_S, PATIENCE_S, RENEW_S, STARVED_S, STRANDED_S
 from mirror.p2p.coordination.messages import End, Release, Renewal, Scope
 from mirror.p2p.coordination.plan import TIMING
-from tests import fakes
-from tests.fakes import BLOB, FakeCluster, FakeConnection, FakeRegistry
-from tests.simulated_time import run
+from tests.support import fakes
+from tests.support.fakes import BLOB, FakeCluster, FakeConnection, FakeRegistry
+from tests.support.simulated_time import run
 
 DATA = FakeCluster.DATA
 SMALL = FakeCluster.SMALL

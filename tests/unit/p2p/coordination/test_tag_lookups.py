@@ -20,8 +20,8 @@ from mirror.p2p.coordination.leases import CONTEST_S, PATIENCE_S, RENEWED_S
 from mirror.p2p.coordination.plan import TIMING
 from mirror.p2p.coordination.tag_lookups import KNOWN_HOLD_S, ResolvedTag
 from mirror.pull.policy import TAG_MOMENT_S
-from tests.fakes import FakeCluster
-from tests.simulated_time import run
+from tests.support.fakes import FakeCluster
+from tests.support.simulated_time import run
 from tests.unit.p2p.peers.test_deadlines import starve
 
 NAMES = tuple(f"node{number:02}" for number in range(30))

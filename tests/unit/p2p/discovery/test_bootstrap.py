@@ -23,8 +23,8 @@ from mirror.p2p.discovery.http_seeds import PAGE_BYTES_MAX, HttpSeeds
 from mirror.p2p.discovery.kubernetes import KubernetesApi
 from mirror.p2p.discovery.lease_seed import LeaseSeed
 from mirror.p2p.discovery.polling import SeedError
-from tests.ports import free_port
-from tests.serving import answering, scripted
+from tests.support.ports import free_port
+from tests.support.serving import answering, scripted
 from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from gossip import Config, Node
 from mirror.p2p.discovery import join_diagnosis as joining
 from mirror.p2p.discovery.join_diagnosis import JoinMonitor, seed_endpoints
 from tests.integration.gossip.nodes import configs
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.waiting import until
 
 

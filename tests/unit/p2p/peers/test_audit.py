@@ -17,9 +17,9 @@ from mirror.p2p.peers.audit import Audits
 from mirror.p2p.peers.quarantine import TrustedIndex
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import LastResort, Peers
-from tests.fakes import FakeRegistry
-from tests.herds import Listed
-from tests.serving import answering, scripted
+from tests.support.fakes import FakeRegistry
+from tests.support.herds import Listed
+from tests.support.serving import answering, scripted
 from tests.unit.p2p.peers.test_quarantine import Scene
 
 DATA = random.Random(1).randbytes(8_100_000)

@@ -15,8 +15,8 @@ from mirror.core.http_client.connection import Connection
 from mirror.p2p.peers import client as peer_client
 from mirror.p2p.peers.client import HEAD_BYTES_MAX, PeerClient, PeerResponse
 from mirror.p2p.peers.health import Timing
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
 
 BODY = b"0123456789" * 10

@@ -9,7 +9,7 @@ import pytest
 from mirror.p2p.peers.deadlines import Deadlines
 from mirror.p2p.peers.health import TIMING, Health
 from mirror.p2p.peers.probes import Paths
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 
 def starve(turn_s=0.3):

@@ -23,10 +23,10 @@ from mirror.p2p.peers.health import TIMING, Health, Timing, Verdict
 from mirror.p2p.peers.probes import Paths
 from mirror.p2p.peers.ranking import PeerRanking, Search
 from mirror.p2p.peers.source import Peers
-from tests.fakes import BLOB, DATA, FakeRegistry
-from tests.herds import Listed
-from tests.serving import scripted
-from tests.simulated_time import run
+from tests.support.fakes import BLOB, DATA, FakeRegistry
+from tests.support.herds import Listed
+from tests.support.serving import scripted
+from tests.support.simulated_time import run
 from tests.waiting import until
 
 QUICK = Timing(trickle_s=0.05, check_s=0.05, rate_s=0.2, lag_factor=0.0)

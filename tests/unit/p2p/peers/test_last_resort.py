@@ -16,10 +16,10 @@ from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.peers.health import Health, Timing
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import LastResort, Peers
-from tests.fakes import FakeRegistry
-from tests.herds import Listed
-from tests.ports import free_port
-from tests.serving import answering, scripted
+from tests.support.fakes import FakeRegistry
+from tests.support.herds import Listed
+from tests.support.ports import free_port
+from tests.support.serving import answering, scripted
 
 DATA = b"0123456789" * 10
 REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))

@@ -14,7 +14,7 @@ from mirror.core.errors import UnavailableError
 from mirror.p2p.peers.health import FAILURES_IN_A_ROW, TIMING, Probe
 from mirror.p2p.peers.probes import Paths
 from mirror.p2p.peers.sample import SAMPLE_BYTES
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 
 ROUND_TRIP_S = 0.01
 

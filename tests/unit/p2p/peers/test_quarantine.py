@@ -20,7 +20,7 @@ from mirror.p2p.peers.quarantine import (
     TrustedIndex,
 )
 from mirror.stores import ContentAdded, ContentRemoved
-from tests.herds import Listed
+from tests.support.herds import Listed
 
 ONE, TWO = Digest.of(b"1"), Digest.of(b"2")
 ANN, BOB = (Holder(Target(name, "1.1"), f"http://{name}", "") for name in ("ann", "bob"))

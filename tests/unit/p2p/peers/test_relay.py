@@ -31,9 +31,9 @@ from mirror.p2p.transfers.spool import Spool
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.sources import Pull
 from mirror.stores.oci_layout import OciLayout
-from tests.fakes import FakeRegistry, FakeStore
-from tests.herds import Listed, lone_herd, nobody_says
-from tests.serving import Heard, Script, Scripted, scripted, serving
+from tests.support.fakes import FakeRegistry, FakeStore
+from tests.support.herds import Listed, lone_herd, nobody_says
+from tests.support.serving import Heard, Script, Scripted, scripted, serving
 from tests.waiting import HANG_S, until
 
 DATA = random.Random(5).randbytes(12_000_000)

@@ -17,8 +17,8 @@ from mirror.p2p.peers.health import Health, Timing
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.sample import PATH, SAMPLE_BYTES, SAMPLE_BYTES_MAX, sample_route
 from mirror.p2p.peers.source import Peers
-from tests.herds import Listed
-from tests.serving import Heard, answering, scripted, serving
+from tests.support.herds import Listed
+from tests.support.serving import Heard, answering, scripted, serving
 
 
 @asynccontextmanager

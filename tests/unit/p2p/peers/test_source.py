@@ -24,9 +24,9 @@ from mirror.p2p.peers.mac import PeerMac
 from mirror.p2p.peers.ranking import PeerRanking, Search
 from mirror.p2p.peers.source import TRIES_MAX, Peers
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.herds import Listed, lone_herd
-from tests.ports import free_port
-from tests.serving import HOST, Heard, Script, answering, scripted, serving
+from tests.support.herds import Listed, lone_herd
+from tests.support.ports import free_port
+from tests.support.serving import HOST, Heard, Script, answering, scripted, serving
 from tests.waiting import HANG_S
 
 DATA = b"0123456789" * 10

@@ -33,9 +33,9 @@ from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
 from mirror.p2p.peers.tls import PeerTls, TlsFiles, TlsFilesError
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.herds import Listed
-from tests.ports import free_port
-from tests.serving import HOST, pouring, serving
+from tests.support.herds import Listed
+from tests.support.ports import free_port
+from tests.support.serving import HOST, pouring, serving
 from tests.unit.core.http_server.test_file_descriptors import limited_to
 from tests.waiting import HANG_S
 

@@ -15,7 +15,7 @@ from mirror.core.oci import Digest
 from mirror.p2p.peers.upload_rate import ROUND_S, SAVED_S, TURN_BYTES_MAX, TURN_BYTES_MIN, RateLimitedSource, UploadRate
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
-from tests.serving import serving
+from tests.support.serving import serving
 
 MEGABYTE = 1_000_000
 DATA = random.Random(4).randbytes(6 * MEGABYTE)

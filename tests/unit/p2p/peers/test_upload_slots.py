@@ -36,8 +36,8 @@ from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
 from mirror.p2p.peers.upload_slots import ANSWERS_MAX, CHILDREN_MAX, WAIT_S, SlotDependencies, UploadSlots
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.herds import Listed
-from tests.serving import serving
+from tests.support.herds import Listed
+from tests.support.serving import serving
 from tests.waiting import HANG_S
 
 DATA = b"x" * 100

@@ -28,8 +28,8 @@ from mirror.p2p.pieces.download_policy import DOWNLOADS_MAX, LATE_S, PAUSE_S, UN
 from mirror.p2p.pieces.downloader import PieceDownloader
 from mirror.p2p.pieces.messages import BEGUN_MAX, PATH, PIECE_HEADER, read_question
 from mirror.p2p.transfers.spool import Spool, SpoolFile
-from tests.herds import Listed
-from tests.serving import answering, scripted
+from tests.support.herds import Listed
+from tests.support.serving import answering, scripted
 
 SIZE = 1_000_000
 BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(bytes(SIZE)), size=SIZE)

@@ -13,7 +13,7 @@ from mirror.core.errors import NoSourceLeftError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.p2p.transfers.spool import Spool
 from mirror.p2p.transfers.transfer import Transfer
-from tests.simulated_time import run
+from tests.support.simulated_time import run
 from tests.waiting import HANG_S
 
 SIZE = 1_000_000

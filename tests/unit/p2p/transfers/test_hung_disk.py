@@ -19,8 +19,8 @@ from mirror.core.oci import Digest
 from mirror.p2p.transfers import single_flight, spool, transfer
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.spool import Spool
-from tests.fakes import BLOB, DATA, DIGEST, FakeRegistry
-from tests.simulated_time import SimulatedLoop, run
+from tests.support.fakes import BLOB, DATA, DIGEST, FakeRegistry
+from tests.support.simulated_time import SimulatedLoop, run
 from tests.unit.p2p.transfers.test_transfer import Place, place
 from tests.waiting import HANG_S, until
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from mirror.core.content.source import FirstOf, read_chunks
 from mirror.core.oci import Digest
 from mirror.p2p.transfers.single_flight import InFlight
-from tests.fakes import BLOB, FakeConnection, FakeRegistry
+from tests.support.fakes import BLOB, FakeConnection, FakeRegistry
 from tests.unit.p2p.transfers.test_transfer import place
 
 LAYER = random.Random(6).randbytes(1_000_000) * 100

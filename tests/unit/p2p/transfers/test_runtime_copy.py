@@ -17,7 +17,7 @@ from mirror.p2p.transfers import single_flight, spool, spool_window, transfer
 from mirror.p2p.transfers.single_flight import Transfers
 from mirror.p2p.transfers.spool import Spool
 from mirror.stores.containerd.ingests import find_ingest
-from tests.fakes import BLOB, DATA, FakeRegistry, FakeStore
+from tests.support.fakes import BLOB, DATA, FakeRegistry, FakeStore
 from tests.waiting import until
 
 HALF = len(DATA) // 2

@@ -14,8 +14,8 @@ from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCTET_STREAM, Descriptor
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.fakes import DATA, DIGEST
-from tests.serving import HOST, serving
+from tests.support.fakes import DATA, DIGEST
+from tests.support.serving import HOST, serving
 from tests.unit.p2p.transfers.test_transfer import place
 
 DRIP_BYTES, DRIPS = 4000, 60

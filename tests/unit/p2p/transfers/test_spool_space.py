@@ -14,7 +14,7 @@ from mirror.core.content.source import read_all, read_chunks
 from mirror.core.oci import Digest
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.spool import PUNCH_BYTES, WINDOW_BYTES_MIN, Spool
-from tests.fakes import BLOB, DATA, FakeRegistry
+from tests.support.fakes import BLOB, DATA, FakeRegistry
 from tests.unit.p2p.transfers.test_transfer import place
 
 GB = 10**9

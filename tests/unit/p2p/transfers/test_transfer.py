@@ -40,9 +40,9 @@ from mirror.p2p.transfers.single_flight import InFlight, SharedSource, Transfers
 from mirror.p2p.transfers.spool import PUNCH_BYTES, Spool
 from mirror.p2p.transfers.writer import GATHERED_BYTES_MAX
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.fakes import BLOB, CHUNK_BYTES, DATA, DIGEST, FakeRegistry, FakeStore
-from tests.serving import serving
-from tests.simulated_time import run
+from tests.support.fakes import BLOB, CHUNK_BYTES, DATA, DIGEST, FakeRegistry, FakeStore
+from tests.support.serving import serving
+from tests.support.simulated_time import run
 from tests.waiting import HANG_S, until
 
 SMALL = DATA[:1_000_000]

@@ -19,8 +19,8 @@ from mirror.core.oci import Digest
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.oci_api.middleware import LoopbackMiddleware
 from mirror.stores.oci_layout import OciLayout
-from tests.ports import free_port
-from tests.serving import HOST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
 
 BLOB = random.Random(5).randbytes(3_000_000)

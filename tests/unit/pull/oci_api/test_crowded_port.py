@@ -17,7 +17,7 @@ from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.serving import HOST, serving
+from tests.support.serving import HOST, serving
 
 DATA = b"what this node has"
 REQUESTS = 2100

@@ -19,7 +19,7 @@ from mirror.pull.oci_api import endpoints as registry_module
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
-from tests.serving import Scripted, answering, scripted, serving
+from tests.support.serving import Scripted, answering, scripted, serving
 from tests.waiting import HANG_S
 
 DIGEST = Digest.of(b"x")

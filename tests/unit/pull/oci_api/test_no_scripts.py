@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mirror.core.oci import Digest
-from tests.serving import answering, scripted
+from tests.support.serving import answering, scripted
 from tests.unit.pull.oci_api.test_endpoints import mirror_of
 
 PAGE = b'{"mediaType": "text/html", "a": "<script>alert(1)</script>"}'

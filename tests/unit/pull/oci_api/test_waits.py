@@ -17,7 +17,7 @@ from mirror.core.observability.journal import Entry, Journal
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.pull.oci_api.endpoints import create_registry
-from tests.serving import HOST, serving
+from tests.support.serving import HOST, serving
 
 DATA = bytes(9_000_000)
 """More than the kernel buffers for a client that reads nothing."""

@@ -22,8 +22,8 @@ from mirror.upstream.endpoints import RuntimeTls
 from mirror.upstream.error_responses import OutageError
 from mirror.upstream.health import LATELY_S, SHORT_WAIT_S, WAIT_S, RegistryHealth
 from mirror.upstream.urls import Url
-from tests.gating import Alone, Heard
-from tests.simulated_time import run
+from tests.support.gating import Alone, Heard
+from tests.support.simulated_time import run
 from tests.unit.pull.test_tag_resolution import NEW, OLD, REPOSITORY, V1, Objects
 
 NEVER = 1000.0

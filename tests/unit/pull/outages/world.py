@@ -23,8 +23,8 @@ from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.error_responses import OutageError
 from mirror.upstream.source import CONNECT_TIMEOUT_S, READ_TIMEOUT_S, Upstream
 from mirror.upstream.urls import Url
-from tests.gating import Alone, Heard
-from tests.simulated_time import run
+from tests.support.gating import Alone, Heard
+from tests.support.simulated_time import run
 from tests.unit.pull.test_tag_resolution import NEW, OLD, REPOSITORY, V1, Objects
 
 REGISTRY = REPOSITORY.registry

@@ -1,4 +1,7 @@
-"""The tables of `docs/reference/values.md`, made from the chart's values. `python -m tests.values_page` writes them."""
+"""The tables of `docs/reference/values.md`, made from the chart's values.
+
+`python -m tests.manual_pages.values` writes them.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import re
 import yaml
 
 from tests.k8s.tools import CHART, ROOT
-from tests.settings_page import cell, write
+from tests.manual_pages.settings import cell, write
 
 PAGE = ROOT / "docs" / "reference" / "values.md"
 HEAD = "| value | default | meaning |\n|---|---|---|\n"

@@ -1,4 +1,7 @@
-"""The manual's table of commands, made from the command line's parser. `python -m tests.commands_page` writes it."""
+"""The manual's table of commands, made from the command line's parser.
+
+`python -m tests.manual_pages.commands` writes it.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,9 @@ from typing import Any
 
 from mirror.cli import make_parser
 from mirror.commands.overview import GROUPS
-from tests.settings_page import write_sections
+from tests.manual_pages.settings import write_sections
 
-PAGE = Path(__file__).parent.parent / "docs" / "reference" / "commands.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "commands.md"
 HEAD = "| command | what it does | flags |\n|---|---|---|\n"
 
 

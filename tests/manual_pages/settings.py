@@ -1,4 +1,7 @@
-"""The tables of settings in the docs, made from the settings. `python -m tests.settings_page` writes them."""
+"""The tables of settings in the docs, made from the settings.
+
+`python -m tests.manual_pages.settings` writes them.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from pathlib import Path
 from mirror.config.reload import RELOADED
 from mirror.config.settings.groups import grouped_settings
 from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
-from tests.manual import DOCS
+from tests.manual_pages.paths import DOCS
 
 PAGE = DOCS / "reference" / "settings.md"
 HEAD = "| setting | default | restart needed | meaning |\n|---|---|---|---|\n"

@@ -1,6 +1,6 @@
 """Lists the metrics that an agent exports, so that tests can compare documents, dashboards and alerts with them.
 
-`python -m tests.exported` updates the table in `docs/reference/metrics.md`.
+`python -m tests.manual_pages.metrics` updates the table in `docs/reference/metrics.md`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from prometheus_client.metrics import MetricWrapperBase
 from gossip import Config, Node
 from mirror.core.observability.metrics import Metrics
 
-PAGE = Path(__file__).parent.parent / "docs" / "reference" / "metrics.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "metrics.md"
 TABLE = "|---|---|---|---|"
 
 PROCESS = frozenset(

@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.request_limits import RefusalObserver
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 HOST = "127.0.0.1"
 

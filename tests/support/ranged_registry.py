@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
 from mirror.core.oci import ByteRange
-from tests.serving import HOST
+from tests.support.serving import HOST
 
 STEP_BYTES = 64 * 1024
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 900
 """It only catches a hang: the tests take seconds on an idle machine."""
 NO_SHRINKING = """

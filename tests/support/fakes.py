@@ -18,7 +18,7 @@ from mirror.p2p.coordination import Claims, Coordinator, Herd, Pace
 from mirror.p2p.coordination.messages import Claim, Look, Question, Release, Renewal, read_question
 from mirror.p2p.peers.ranking import Search
 from mirror.p2p.transfers.single_flight import PENDING_S
-from tests.herds import Listed
+from tests.support.herds import Listed
 
 DATA = random.Random(9).randbytes(12_000_000)
 DIGEST = Digest.of(DATA)
