@@ -24,11 +24,13 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.ci.fair_semaphore import FairSemaphore
 from mirror.ci.rules import stays_with_mirror
-from mirror.ci.single_flight import ExpiringCache, SingleFlight
+from mirror.ci.single_flight import SingleFlight
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import ObservedBody
 from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
 from mirror.core.errors import NotFoundError, OverQuotaError, UnavailableError
+from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.oci import Kind
 from mirror.p2p.transfers.single_flight import SharedSource
 
@@ -93,7 +95,7 @@ class Downloads:
         self._uncached = _PassThrough(registries, peers, self._member_turns)
         self._starting: SingleFlight[tuple[Request, Content]] = SingleFlight()
         self._no_space: ExpiringCache[bool] = ExpiringCache(NO_SPACE_S)
-        self._finishing: set[asyncio.Task[None]] = set()
+        self._finishing = BackgroundTasks()
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object. This does not wait for a download slot, because a HEAD takes no upload slot on a node."""
@@ -165,9 +167,7 @@ class Downloads:
                 await turn.enter_async_context(self._member_turns.take(digest))
             start = partial(self._start, source, request)
             starter, content = await self._starting.run((request.repository, digest), start)
-            finishing = asyncio.create_task(self._hold_until_downloaded(turn.pop_all(), digest))
-        self._finishing.add(finishing)
-        finishing.add_done_callback(self._finishing.discard)
+            self._finishing.start(self._hold_until_downloaded(turn.pop_all(), digest))
         return content if starter is request else None
 
     async def _start(self, source: Source, request: Request) -> tuple[Request, Content]:

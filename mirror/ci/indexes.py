@@ -23,11 +23,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from mirror.ci.rules import stays_with_mirror
-from mirror.ci.single_flight import ExpiringCache, SingleFlight
+from mirror.ci.single_flight import SingleFlight
 from mirror.core.content.manifest import descriptors, listed
 from mirror.core.content.platforms import best_first
 from mirror.core.content.source import MemoryBody, read_all
 from mirror.core.errors import OverQuotaError, SourceError, UnavailableError
+from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.oci import MANIFEST_BYTES_MAX, Kind
 from mirror.upstream.error_responses import is_caused_by
 

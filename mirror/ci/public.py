@@ -24,9 +24,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from mirror.ci.single_flight import ExpiringCache, SingleFlight
+from mirror.ci.single_flight import SingleFlight
 from mirror.ci.tokens import Tokens
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
+from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.oci import Digest, Kind
 from mirror.upstream.error_responses import is_caused_by
 

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Hashable
 
 T = TypeVar("T")
-
-ENTRIES_MAX: Final = 4096
-"""The maximum number of entries in one `ExpiringCache`. The oldest entry is evicted first."""
 
 
 class SingleFlight(Generic[T]):
@@ -37,23 +34,3 @@ class SingleFlight(Generic[T]):
         del self._running[key]
         if not task.cancelled():
             task.exception()  # asyncio would log an error that no caller is left to retrieve
-
-
-class ExpiringCache(Generic[T]):
-    """A cache whose entries expire after `keep_s`."""
-
-    def __init__(self, keep_s: float) -> None:
-        self._keep_s = keep_s
-        self._entries: dict[Hashable, tuple[float, T]] = {}
-
-    def get(self, key: Hashable) -> T | None:
-        """The value, or None if it is missing or has expired."""
-        entry = self._entries.get(key)
-        return entry[1] if entry and entry[0] > asyncio.get_running_loop().time() else None
-
-    def put(self, key: Hashable, value: T) -> None:
-        """Add or renew an entry."""
-        self._entries.pop(key, None)
-        self._entries[key] = asyncio.get_running_loop().time() + self._keep_s, value
-        if len(self._entries) > ENTRIES_MAX:
-            del self._entries[next(iter(self._entries))]

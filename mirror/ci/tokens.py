@@ -13,8 +13,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from mirror.ci.single_flight import ExpiringCache, SingleFlight
+from mirror.ci.single_flight import SingleFlight
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
+from mirror.core.expiring_cache import ExpiringCache
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import REDIRECTED_HEADER, OutageError
 

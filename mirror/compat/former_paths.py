@@ -311,7 +311,7 @@ _RENAMED: Final = {
     "mirror.herd.watch.LOOK_S": "mirror.p2p.coordination.rollout_view.SURVEY_S_MAX",
     "mirror.herd.watch.TURN_S": "mirror.p2p.coordination.rollout_view.SURVEY_INTERVAL_S",
     "mirror.installation.place.trouble_with": "mirror.config.installation.host.why_unusable",
-    "mirror.jobs.sharing.Recent": "mirror.ci.single_flight.ExpiringCache",
+    "mirror.jobs.sharing.Recent": "mirror.core.expiring_cache.ExpiringCache",
     "mirror.jobs.tokens.Authenticated": "mirror.ci.tokens.AuthenticatedRegistries",
     "mirror.jobs.turns.Turns": "mirror.ci.fair_semaphore.FairSemaphore",
     "mirror.local_api.control.careful": "mirror.admin.api.control.command_endpoint",

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.core.content.image_objects import read_manifest, walk_to_image
 from mirror.core.errors import SourceError
@@ -31,7 +32,7 @@ class Layers:
         self._source = source
         self._clock = clock
         self._missed: dict[Digest, float] = {}
-        self._known: OrderedDict[Digest, frozenset[Digest]] = OrderedDict()
+        self._known: FIFOCache[Digest, frozenset[Digest]] = FIFOCache(IMAGES_MAX)
 
     async def of(self, repository: Repository, root: Digest) -> frozenset[Digest]:
         """Return the digests of this platform's manifest, its configuration and its layers.
@@ -51,8 +52,6 @@ class Layers:
         except (SourceError, TimeoutError, ValueError):
             self._missed[root] = self._clock()
             return frozenset()
-        if len(self._known) > IMAGES_MAX:
-            self._known.popitem(last=False)
         return found
 
     async def _find(self, repository: Repository, root: Digest) -> frozenset[Digest]:

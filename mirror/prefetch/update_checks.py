@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.core.errors import SourceError
 from mirror.core.oci import Digest, parse_image_name
@@ -54,7 +55,7 @@ class UpdateChecker:
         self._registries = registries
         self._submitted: asyncio.Queue[tuple[Update, str | None]] = asyncio.Queue()
         self._pending = 0
-        self._accepted: OrderedDict[tuple[Repository, Digest], None] = OrderedDict()
+        self._accepted: FIFOCache[tuple[Repository, Digest], None] = FIFOCache(ACCEPTED_MAX)
 
     def submit(self, update: Update, authorization: str | None) -> None:
         """Queue an update for checking. `authorization` is the header of the runtime's request for the new image."""
@@ -66,9 +67,6 @@ class UpdateChecker:
         """Remember that the registry has an image in its repository."""
         key = parse_image_name(image.image)[0], image.digest
         self._accepted[key] = None
-        self._accepted.move_to_end(key)
-        if len(self._accepted) > ACCEPTED_MAX:
-            self._accepted.popitem(last=False)
 
     async def run(self, announce: Callable[[Update], None]) -> NoReturn:
         """Call `announce` with each update that passes, until cancelled."""

@@ -29,9 +29,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections import OrderedDict
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from cachetools import FIFOCache
 
 from mirror.core.content.manifest import listed
 from mirror.core.content.source import MemoryBody, read_all
@@ -214,15 +215,11 @@ class _ExpiringSet(Generic[Element]):
     """A bounded set whose elements expire, at a time in seconds of Unix time."""
 
     def __init__(self, elements_max: int, clock: Callable[[], float]) -> None:
-        self._elements_max = elements_max
         self._clock = clock
-        self._ends: OrderedDict[Element, float] = OrderedDict()
+        self._ends: FIFOCache[Element, float] = FIFOCache(elements_max)
 
     def __contains__(self, element: Element) -> bool:
         return self._ends.get(element, 0.0) > self._clock()
 
     def add(self, element: Element, ends: float) -> None:
         self._ends[element] = ends
-        self._ends.move_to_end(element)
-        if len(self._ends) > self._elements_max:
-            self._ends.popitem(last=False)

@@ -24,8 +24,9 @@ An object that is still being downloaded is not checked here (see `mirror.pull.a
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.compat import released
 from mirror.core.errors import NotFoundError
@@ -53,7 +54,7 @@ class Provenance:
     def __init__(self, store: Store, policy: Callable[[], Policy]) -> None:
         self._store = store
         self._policy = policy
-        self._origins: OrderedDict[Digest, frozenset[Repository]] = OrderedDict()
+        self._origins: FIFOCache[Digest, frozenset[Repository]] = FIFOCache(OBJECTS_MAX)
 
     @property
     def keeps(self) -> bool:
@@ -95,9 +96,6 @@ class Provenance:
         if not protection or self._allows(protection, repository, self._origins.get(digest, frozenset())):
             return
         origins = self._origins[digest] = await self._store.origins(digest)
-        self._origins.move_to_end(digest)
-        if len(self._origins) > OBJECTS_MAX:
-            self._origins.popitem(last=False)
         if not self._allows(protection, repository, origins):
             raise NotFoundError(f"{digest} is not stored here under {repository}")
 

@@ -32,7 +32,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import OrderedDict
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -44,6 +43,7 @@ from mirror.core.content.source import FirstOf, ObservedBody
 from mirror.core.content.trace import StepKind
 from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX, is_hashed_in_transit
 from mirror.core.errors import NotFoundError, SourceError, UnavailableError
+from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.oci import Kind
 from mirror.p2p.coordination import Holders, Unshared
 from mirror.p2p.coordination.read_ahead import ReadAhead
@@ -238,12 +238,11 @@ class _StoreFallback:
 
     def __init__(self, source: Source) -> None:
         self._source = source
-        self._unreadable: OrderedDict[Digest, float] = OrderedDict()
+        self._unreadable: ExpiringCache[bool] = ExpiringCache(UNREADABLE_S, UNREADABLE_MAX)
 
     def lacks(self, digest: Digest) -> bool:
         """Whether the store's file of an object was unreadable a moment ago."""
-        until = self._unreadable.get(digest)
-        return until is not None and until > asyncio.get_running_loop().time()
+        return bool(self._unreadable.get(digest))
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object."""
@@ -251,10 +250,7 @@ class _StoreFallback:
 
     async def open(self, request: Request) -> Content:
         """Open the rest of an object, and remember that the store's file is unreadable."""
-        self._unreadable[request.digest] = asyncio.get_running_loop().time() + UNREADABLE_S
-        self._unreadable.move_to_end(request.digest)
-        if len(self._unreadable) > UNREADABLE_MAX:
-            self._unreadable.popitem(last=False)
+        self._unreadable.put(request.digest, True)
         return await self._source.open(request)
 
 

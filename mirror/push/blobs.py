@@ -14,6 +14,7 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.disk import Disk
 from mirror.core.oci import Kind
 from mirror.push.catalog import Usage
@@ -74,7 +75,7 @@ class Blobs:
         self._uploaded: dict[Digest, float] = {}  # until when each is kept
         self._spare: dict[Digest, float] = {}  # until when each is kept
         self._renaming_or_deleting = asyncio.Lock()  # a blob may be pushed again while a thread deletes it
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = BackgroundTasks()
         self._move: asyncio.Event | None = None  # exists during `moving`, and fires when that ends
 
     # Space.
@@ -267,15 +268,11 @@ class Blobs:
 
     def in_background(self, deletion: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run a deletion as a task. `settled` waits for such tasks."""
-        task = asyncio.create_task(deletion)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-        return task
+        return self._background.start(deletion)
 
     async def settled(self) -> None:
         """Wait until the deletions that have begun have freed their space."""
-        if self._background:
-            await asyncio.wait(self._background)
+        await self._background.wait()
 
     async def _unlink(self, digest: Digest) -> None:
         async with self._renaming_or_deleting:

@@ -22,6 +22,8 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from cachetools import FIFOCache
+
 from mirror.core.content.source import FirstOf, Request, read_all
 from mirror.core.errors import NotFoundError, SourceError
 from mirror.core.oci import DOCKER_HUB, MANIFEST_BYTES_MAX, Digest, Kind, Repository
@@ -49,7 +51,7 @@ class Repositories:
         self._reports = reports
         self._directory = directory
         self._copies = FirstOf([directory.reader, holders])
-        self._children: dict[Digest, tuple[Digest, ...]] = {}
+        self._children: FIFOCache[Digest, tuple[Digest, ...]] = FIFOCache(MANIFESTS_MAX)
         self._reading = asyncio.Lock()
 
     def records(self, repository: Repository) -> list[Record]:
@@ -147,10 +149,7 @@ class Repositories:
         content = await self._copies.open(Request(repository, Kind.MANIFEST, digest))
         data = await read_all(content.body, MANIFEST_BYTES_MAX)
         manifest = Manifest.parse(data)
-        self._children.pop(digest, None)
         self._children[digest] = tuple({each.digest: None for each in manifest.parts if each.kind is Kind.MANIFEST})
-        if len(self._children) > MANIFESTS_MAX:
-            del self._children[next(iter(self._children))]
         return data
 
     async def learn(self, repository: Repository, digest: Digest) -> None:

@@ -27,11 +27,13 @@ import time
 from collections import OrderedDict
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from asyncinotify import Inotify, Mask
+from cachetools import FIFOCache
 
 from mirror.compat import released
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.content.source import Content, FileBody
 from mirror.core.disk import Disk, DiskGuard
 from mirror.core.error_text import describe_error
@@ -103,11 +105,11 @@ class OciLayout:
         self._blobs: OrderedDict[Digest, int] = OrderedDict()  # sizes, least recently used first
         self._index = LayoutIndex.empty()
         self._tags: dict[TagName, TagRecord] = {}  # the tags in index.json whose manifests are in the store
-        self._awaited: dict[TagName, TagRecord] = {}  # the tags to save once their manifests are in the store
+        self._awaited: FIFOCache[TagName, TagRecord] = FIFOCache(AWAITED_TAGS_MAX)  # until their manifests are stored
         self._ingesting: dict[Digest, ExitStack] = {}  # each with its reservation of disk space
         self._being_checked: set[Digest] = set()
         self._changing = asyncio.Lock()
-        self._running: set[asyncio.Task[Any]] = set()
+        self._running = BackgroundTasks()
         self._events: list[StoreEvent] = []
         self._has_events = asyncio.Event()
         self._watched = False
@@ -204,8 +206,6 @@ class OciLayout:
         if known is not None and known.digest == digest and now - known.at < TAG_REFRESH_S:
             return
         self._awaited[name] = TagRecord(digest, now)
-        while len(self._awaited) > AWAITED_TAGS_MAX:
-            del self._awaited[next(iter(self._awaited))]
         await self._change(self._write_tags())
 
     async def read_notes(self) -> dict[Digest, list[str]]:
@@ -258,7 +258,6 @@ class OciLayout:
         assert self._bytes == sum(self._blobs.values()) <= self._bytes_max
         assert all(record.digest in self._blobs for record in self._tags.values())
         assert len(self._ingesting) <= INGESTS_MAX
-        assert len(self._awaited) <= AWAITED_TAGS_MAX
 
     # State in memory. These methods notify the watcher and do no I/O.
 
@@ -356,10 +355,7 @@ class OciLayout:
             async with self._changing:
                 return await steps
 
-        task = asyncio.create_task(exclusively())
-        self._running.add(task)  # the event loop keeps only a weak reference to a task
-        task.add_done_callback(self._running.discard)
-        return await asyncio.shield(task)
+        return await asyncio.shield(self._running.adopt(asyncio.create_task(exclusively())))
 
     async def _make_space(self, size: int) -> Disk:
         """Evict old blobs if that makes `size` bytes fit, and return the disk's measurements. Raises `OSError`."""
@@ -459,9 +455,7 @@ class OciLayout:
         """
         if digest not in self._being_checked:
             self._being_checked.add(digest)
-            task = asyncio.create_task(self._inspect(digest))
-            self._running.add(task)
-            task.add_done_callback(self._running.discard)
+            self._running.start(self._inspect(digest))
 
     async def _inspect(self, digest: Digest) -> None:
         try:

@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from mirror.core.errors import RefusedError, UnavailableError
+from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.oci import Repository
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import read_host
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Hashable
+    from collections.abc import Awaitable, Callable
 
     from mirror.core.http_client.response import Response
     from mirror.upstream.endpoints import Endpoint, Registries
@@ -82,9 +83,9 @@ class CacheLogins:
         self._get_token = get_token
         self._caches: dict[str, _Cache] = {}
         # By cache URL and repository: an expiry time, and the Authorization header that the cache accepted.
-        self._headers: dict[Hashable, tuple[float, str]] = {}
+        self._headers: ExpiringCache[str] = ExpiringCache(KEEP_S, ENTRIES_MAX)
         # By cache URL and password: until when the password is not tried, and why.
-        self._refused: dict[Hashable, tuple[float, str]] = {}
+        self._refused: ExpiringCache[str] = ExpiringCache(KEEP_S, ENTRIES_MAX)
 
     @property
     def refusing(self) -> list[str]:
@@ -134,7 +135,7 @@ class CacheLogins:
         if self._find_login is None or not self._registries.is_cache(repository.registry, endpoint):
             return await send(None)
         key = endpoint.url, repository
-        response = await send(_get(self._headers, key))
+        response = await send(self._headers.get(key))
         if response.status != 401 or response.other_origin:
             return response
         try:
@@ -143,13 +144,13 @@ class CacheLogins:
             response.close()
             raise
         if header is None:
-            self._headers.pop(key, None)
+            self._headers.discard(key)
             return response
         response.close()
         response = await send(header)
         # Remember a header that was accepted, and pause a refused password. A refused token changes nothing.
         if response.status != 401 or response.other_origin:
-            _put(self._headers, key, header)
+            self._headers.put(key, header)
         elif header.startswith("Basic "):
             self._pause(endpoint, header, "it answered 401")
         return response
@@ -165,7 +166,7 @@ class CacheLogins:
         name = path.removeprefix("/v2/").removesuffix("/manifests/").strip("/")
         host = read_host(endpoint.url)
         password = await self._find_login(Repository(host, name))  # as a Basic header
-        if password is None or _get(self._refused, (endpoint.url, password)):
+        if password is None or self._refused.get((endpoint.url, password)):
             return None
         if challenge is None:
             return password
@@ -185,18 +186,6 @@ class CacheLogins:
 
     def _pause(self, endpoint: Endpoint, password: str, why: str) -> None:
         """Stop using a password at this cache for `KEEP_S`, and log why."""
-        _put(self._refused, (endpoint.url, password), why)
+        self._refused.put((endpoint.url, password), why)
         message = "cannot log in to the cache %s, and will not try for %.0f s: %s. Check the login in cache_auth_file"
         log.warning(message, read_host(endpoint.url), KEEP_S, why)
-
-
-def _get(entries: dict[Hashable, tuple[float, str]], key: Hashable) -> str | None:
-    ends_at, value = entries.get(key, (0.0, None))
-    return value if ends_at > asyncio.get_running_loop().time() else None
-
-
-def _put(entries: dict[Hashable, tuple[float, str]], key: Hashable, value: str) -> None:
-    entries.pop(key, None)
-    entries[key] = asyncio.get_running_loop().time() + KEEP_S, value
-    if len(entries) > ENTRIES_MAX:
-        del entries[next(iter(entries))]

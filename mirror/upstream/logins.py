@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections import OrderedDict
 from typing import Final
+
+from cachetools import FIFOCache
 
 from mirror.upstream.challenge import is_basic
 
@@ -26,7 +27,7 @@ class Logins:
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
-        self._urls: OrderedDict[bytes, str] = OrderedDict()
+        self._urls: FIFOCache[bytes, str] = FIFOCache(TOKENS_MAX)
 
     def place(self, authorization: str | None) -> str | None:
         """Return the URL of the endpoint that a token is assigned to. None for a password or an unassigned token."""
@@ -39,10 +40,7 @@ class Logins:
         """
         if authorization is None or is_basic(authorization):
             return True
-        place = self._urls.setdefault(self._hash(authorization), url)
-        if len(self._urls) > TOKENS_MAX:
-            self._urls.popitem(last=False)
-        return place == url
+        return self._urls.setdefault(self._hash(authorization), url) == url
 
     def _hash(self, authorization: str) -> bytes:
         return hashlib.blake2b(authorization.encode(), key=self._key, digest_size=16).digest()

@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
+
+from cachetools import FIFOCache
 
 from mirror.admin.api.image_sizes import IMAGES_ASKED_MAX, image_size
 from mirror.admin.api.member_questions import AT_ONCE, count
@@ -89,7 +91,7 @@ class Images:
         self._left_out = 0
         self._counts = {"cluster": 0, "here": 0}
         self._expires_at = float("-inf")
-        self._sizes: OrderedDict[Digest, int] = OrderedDict()
+        self._sizes: FIFOCache[Digest, int] = FIFOCache(SIZES_MAX)
         self._failed_tries: dict[Digest, int] = {}
         """For each image, how many responses from members lacked its size."""
         self._skipped_until: dict[str, float] = {}
@@ -207,5 +209,3 @@ class Images:
     def _learn(self, digest: Digest, size: int) -> None:
         self._sizes[digest] = size
         self._failed_tries.pop(digest, None)
-        if len(self._sizes) > SIZES_MAX:
-            self._sizes.popitem(last=False)

@@ -10,9 +10,10 @@ digest with a wrong size.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.core.content.manifest import listed
 from mirror.core.content.source import MemoryBody, read_all
@@ -38,7 +39,7 @@ class ExpectedSizes:
 
     def __init__(self, expect: Callable[[Request, Mapping[Digest, int]], None]) -> None:
         self._expect = expect
-        self._sizes: OrderedDict[tuple[Repository, Digest], int] = OrderedDict()
+        self._sizes: FIFOCache[tuple[Repository, Digest], int] = FIFOCache(SIZES_MAX)
 
     def expected(self, request: Request) -> Request:
         """Return the request with the size that its object must have, if that is known (`Request.size`)."""
@@ -60,7 +61,4 @@ class ExpectedSizes:
 
     def _learn(self, repository: Repository, sizes: dict[Digest, int]) -> None:
         for digest, size in sizes.items():
-            self._sizes.pop((repository, digest), None)
             self._sizes[repository, digest] = size
-        while len(self._sizes) > SIZES_MAX:
-            self._sizes.popitem(last=False)

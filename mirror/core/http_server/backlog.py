@@ -11,6 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.core.background_tasks import BackgroundTasks
+
 if TYPE_CHECKING:
     import socket
     import ssl
@@ -30,7 +32,7 @@ class Backlog:
         self.listener: socket.socket | None = None
         self._make_protocol = make_protocol
         self._tls = tls
-        self._starting: set[asyncio.Task[None]] = set()
+        self._starting = BackgroundTasks()
 
     def protocol(self, **arguments: Any) -> asyncio.Protocol:
         """Return the protocol for the connection that the event loop has accepted, and accept those behind it."""
@@ -38,9 +40,7 @@ class Backlog:
         make_protocol = partial(self._make_protocol, **arguments)
         with suppress(OSError):  # the queue is empty, or the event loop meets the same error and handles it
             for _ in range(ACCEPTED_MAX):
-                task = asyncio.create_task(self._start(self.listener.accept()[0], make_protocol))
-                self._starting.add(task)
-                task.add_done_callback(self._starting.discard)
+                self._starting.start(self._start(self.listener.accept()[0], make_protocol))
         return make_protocol()
 
     async def _start(self, connection: socket.socket, make_protocol: Callable[[], asyncio.Protocol]) -> None:

@@ -16,6 +16,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from cachetools import FIFOCache
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
@@ -43,7 +44,7 @@ class RangedPulls:
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
-        self._layers: dict[str, _Layer] = {}  # by path, least recently requested first
+        self._layers: FIFOCache[str, _Layer] = FIFOCache(LAYERS_MAX)  # by path
         self._is_draining = False
 
     async def drain(self) -> None:
@@ -64,9 +65,7 @@ class RangedPulls:
             await self._serve_range(scope, receive, send, is_first=offset == 0)
 
     async def _serve_range(self, scope: Scope, receive: Receive, send: Send, *, is_first: bool) -> None:
-        layer = self._layers[scope["path"]] = self._layers.pop(scope["path"], _Layer())
-        if len(self._layers) > LAYERS_MAX:
-            del self._layers[next(iter(self._layers))]
+        layer = self._layers[scope["path"]] = self._layers.get(scope["path"], _Layer())
         if is_first:
             layer.wait_s = NEXT_RANGE_S
 

@@ -20,10 +20,12 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import OrderedDict, deque
+from collections import deque
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.core.observability.logs import ResponseLogRecord
 from mirror.core.observability.text import route_text, size_text, steps_text
@@ -108,11 +110,11 @@ class Journal:
     """The recent responses, and those in progress."""
 
     def __init__(self) -> None:
-        self._last: OrderedDict[tuple[str, str], Entry] = OrderedDict()
+        self._last: FIFOCache[tuple[str, str], Entry] = FIFOCache(ENTRIES_MAX)
         self._recent: deque[Entry] = deque(maxlen=RECENT_MAX)
         self._running: dict[ResponseRecord, str] = {}
         self._number = 0
-        self._tags: OrderedDict[tuple[str, str], str] = OrderedDict()
+        self._tags: FIFOCache[tuple[str, str], str] = FIFOCache(RECENT_MAX)
         """The tags that were just resolved, by repository and digest. An entry lasts from a runtime's HEAD for the tag
         until its GET for the digest, whose journal entry then shows the tag.
         """
@@ -168,15 +170,10 @@ class Journal:
         if entry.tag:
             entry.resolved = digest
             self._tags[entry.repository, digest] = entry.tag
-            if len(self._tags) > RECENT_MAX:
-                self._tags.popitem(last=False)
 
     def _remember(self, request: Request, entry: Entry) -> None:
         key = (request.repository.registry, f"{request.repository.name}/{entry.kind}/{entry.reference}")
         self._last[key] = entry
-        self._last.move_to_end(key)
-        if len(self._last) > ENTRIES_MAX:
-            self._last.popitem(last=False)
 
 
 class ListenerJournal:

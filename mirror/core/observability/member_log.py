@@ -9,6 +9,8 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from cachetools import FIFOCache
+
 from gossip import Failed, Joined, Left, MemberEvent, Status
 from gossip.network.join_diagnosis import is_loopback, loopback_problem
 from mirror.core.ticks import to_tick
@@ -30,7 +32,7 @@ DOWN_MAX: Final = 10_000
 
 async def log_members(node: Node) -> None:
     """Run until cancelled, or until the node is closed."""
-    down: dict[str, None] = {}
+    down: FIFOCache[str, None] = FIFOCache(DOWN_MAX)
     warned: set[str] = set()
     events = node.events()
     async for first in events:
@@ -44,7 +46,7 @@ async def log_members(node: Node) -> None:
                 log.warning("%s", warning)
 
 
-def _log_failures(events: Collection[MemberEvent], down: dict[str, None]) -> None:
+def _log_failures(events: Collection[MemberEvent], down: FIFOCache[str, None]) -> None:
     """Log the net effect of the events, and update `down`, the members that were logged as down."""
     lost, back = [], []
     for name, event in {event.member.name: event for event in events}.items():
@@ -57,8 +59,6 @@ def _log_failures(events: Collection[MemberEvent], down: dict[str, None]) -> Non
             del down[name]
             if not isinstance(event, Failed | Left):
                 back.append(name)
-    while len(down) > DOWN_MAX:
-        del down[next(iter(down))]
     if lost:
         log.warning("%s down: no response to probes", _members_are(lost))
     if back:

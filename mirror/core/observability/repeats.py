@@ -7,8 +7,9 @@ reported totals subtract the repeats.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.core.oci import Kind
 
@@ -28,7 +29,7 @@ class Repeats:
     def __init__(self) -> None:
         self.bytes = 0
         self.pulls = 0
-        self._prefetched: OrderedDict[Digest, int] = OrderedDict()
+        self._prefetched: FIFOCache[Digest, int] = FIFOCache(OBJECTS_MAX)
         """For each prefetched object, the bytes that have not been served again. A runtime may ask for ranges."""
 
     def sent(self, answer: ResponseRecord, size: int) -> None:
@@ -61,8 +62,6 @@ class Repeats:
             self.pulls += is_pull
         if answer.request.user_agent == OWN_CLIENT:
             self._prefetched[digest] = answer.content.descriptor.size or answer.progress()
-            if len(self._prefetched) > OBJECTS_MAX:
-                self._prefetched.popitem(last=False)
 
 
 def _is_repeat(answer: ResponseRecord) -> bool:
