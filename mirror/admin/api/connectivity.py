@@ -23,7 +23,7 @@ from urllib.parse import quote
 import orjson
 
 from gossip import Knock
-from mirror.admin.api.routes import ApiRequestError
+from mirror.admin.api.handler import ApiRequestError
 from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.index import PEER_PORT
 from mirror.p2p.discovery.join_diagnosis import address_seeds

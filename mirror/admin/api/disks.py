@@ -9,7 +9,7 @@ from mirror.core.error_text import describe_error
 from mirror.core.threads import in_thread
 
 if TYPE_CHECKING:
-    from mirror.admin.api.routes import Answer
+    from mirror.admin.api.handler import Answer
     from mirror.config.settings.settings import Settings
     from mirror.core.disk import DiskGuard
 

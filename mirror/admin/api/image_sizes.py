@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from mirror.admin.api.handler import ApiRequestError
 from mirror.admin.api.member_questions import COUNT_MAX
-from mirror.admin.api.routes import ApiRequestError
 from mirror.core.content.image_objects import image_objects
 from mirror.core.oci import Digest, InvalidReferenceError
 
 if TYPE_CHECKING:
     from starlette.datastructures import QueryParams
 
-    from mirror.admin.api.routes import Answer
+    from mirror.admin.api.handler import Answer
     from mirror.core.content.source import Source
 
 IMAGES_ASKED_MAX: Final = 32

@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from mirror.admin.api.routes import ApiRequestError
+from mirror.admin.api.handler import ApiRequestError
 from mirror.p2p.cluster.keys import content_digest, content_prefix
 
 if TYPE_CHECKING:

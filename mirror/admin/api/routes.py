@@ -40,6 +40,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from mirror.admin.api.explain import failure_text
+from mirror.admin.api.handler import Answer, ApiRequestError
 from mirror.core.errors import SourceError, UnavailableError, without_credentials
 from mirror.core.oci import Digest, InvalidReferenceError, Kind, parse_image_name, parse_registry
 from mirror.p2p.cluster.encryption import unencrypted_members
@@ -47,7 +48,7 @@ from mirror.p2p.cluster.index import JOBS, PEER_PORT
 from mirror.version import installed_version
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Callable, Mapping
 
     from starlette.datastructures import QueryParams
     from starlette.requests import Request
@@ -65,18 +66,8 @@ if TYPE_CHECKING:
     from mirror.stores import Store
     from mirror.upstream.health import RegistryHealth
 
-    Answer = Callable[[QueryParams], Awaitable[object]]
-    """A request handler: an async function from a request's query to the JSON value of the response."""
 
 PREFIX: Final = "/-/api"
-
-
-class ApiRequestError(Exception):
-    """An API request failed. The message says why, and `status` is the HTTP status to respond with."""
-
-    def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
-        self.status = status
 
 
 def create_local_api(answers: Mapping[str, Answer], events: EventStream | None = None) -> Starlette:

@@ -21,7 +21,7 @@ from mirror.core.oci import ACCEPT, Kind
 if TYPE_CHECKING:
     from starlette.datastructures import QueryParams
 
-    from mirror.admin.api.routes import Answer
+    from mirror.admin.api.handler import Answer
     from mirror.core.content.source import Source
     from mirror.p2p.cluster.tags import ClusterTags, Verified
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from starlette.datastructures import QueryParams
 
     from gossip import Node
-    from mirror.admin.api.routes import Answer
+    from mirror.admin.api.handler import Answer
     from mirror.core.observability.metrics import Metrics
 
 POLL_S_MAX: Final = 2.0

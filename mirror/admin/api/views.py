@@ -16,9 +16,9 @@ from dataclasses import asdict, dataclass, fields
 from typing import TYPE_CHECKING, Any, Final
 
 from gossip import Status, Visibility
+from mirror.admin.api.handler import ApiRequestError
 from mirror.admin.api.known_objects import KnownObjects
 from mirror.admin.api.other_registries import same_elsewhere
-from mirror.admin.api.routes import ApiRequestError
 from mirror.core.errors import without_credentials
 from mirror.core.oci import Digest, InvalidReferenceError, parse_image_name
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from starlette.datastructures import QueryParams
 
     from gossip import Member, Node
-    from mirror.admin.api.routes import Answer
+    from mirror.admin.api.handler import Answer
     from mirror.config.settings.settings import Settings
     from mirror.core.observability.journal import Journal
     from mirror.core.observability.metrics import Metrics

@@ -14,11 +14,10 @@ import asyncio
 import secrets
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.api.client import AgentError, ask_agent
-from mirror.admin.doctor.facts import PROBE_REGISTRY
+from mirror.admin.doctor.facts import PROBE_REGISTRY, DockerFacts
 from mirror.admin.doctor.findings import Finding, Level
 from mirror.config.installation.detection import inspect_machine
 from mirror.config.runtimes import docker
@@ -43,28 +42,6 @@ PROBE_S_MAX: Final = 20.0
 PROBE_S_STEP: Final = 0.2
 """The interval at which the agent is asked whether the test pull has reached it."""
 INSTALL_AGAIN: Final = "Run `skvaller install --reload-docker`."
-
-
-@dataclass(frozen=True, slots=True)
-class DockerFacts:
-    """The facts about Docker.
-
-    - `machine` describes the runtimes, and is None if Docker's settings cannot be read.
-    - `asked` says whether the test pull reached the agent, and is None if the pull could not be tried.
-    - `error` says why `machine` or `asked` is None.
-    - `outdated` has the hosts.toml files that need another `skvaller configure --runtime docker`, or that this command
-      cannot handle.
-    """
-
-    machine: Machine | None
-    asked: bool | None = None
-    error: str = ""
-    outdated: tuple[Change, ...] = ()
-
-    @property
-    def alone(self) -> bool:
-        """Whether Docker is the only user of containerd on this machine."""
-        return self.machine is not None and self.machine.docker_only
 
 
 def is_docker_host(node: NodeFacts) -> bool:

@@ -9,7 +9,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from mirror.admin.doctor.docker import DockerFacts
+    from mirror.config.installation.detection import Machine
+    from mirror.config.runtimes.atomic_files import Change
     from mirror.config.runtimes.containerd_config import Effective
     from mirror.config.runtimes.podman import Review
 
@@ -87,6 +88,28 @@ class Reach:
     port: int
     use: str
     error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class DockerFacts:
+    """The facts about Docker.
+
+    - `machine` describes the runtimes, and is None if Docker's settings cannot be read.
+    - `asked` says whether the test pull reached the agent, and is None if the pull could not be tried.
+    - `error` says why `machine` or `asked` is None.
+    - `outdated` has the hosts.toml files that need another `skvaller configure --runtime docker`, or that this command
+      cannot handle.
+    """
+
+    machine: Machine | None
+    asked: bool | None = None
+    error: str = ""
+    outdated: tuple[Change, ...] = ()
+
+    @property
+    def alone(self) -> bool:
+        """Whether Docker is the only user of containerd on this machine."""
+        return self.machine is not None and self.machine.docker_only
 
 
 @dataclass(frozen=True, slots=True)

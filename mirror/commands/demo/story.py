@@ -9,11 +9,10 @@ import asyncio
 import tempfile
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from mirror.commands.demo.client import Fetched, PullError, pull
+from mirror.commands.demo.client import PullError, pull
 from mirror.commands.demo.scene import (
     LOADED,
     REPOSITORY,
@@ -27,7 +26,7 @@ from mirror.commands.demo.scene import (
     prefetch,
     running_agents,
 )
-from mirror.commands.demo.view import View
+from mirror.commands.demo.view import Claim, Pulled, View
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,25 +36,6 @@ if TYPE_CHECKING:
 NODES: Final = ("node-a", "node-b", "node-c")
 AHEAD: Final = "node-d"
 """The node that prefetches the image before it is pulled there."""
-
-
-@dataclass(frozen=True, slots=True)
-class Pulled:
-    """One pull through one node: its objects, its duration, and the load that it put on the registry."""
-
-    node: str
-    objects: Sequence[Fetched]
-    duration_s: float
-    registry_requests: int
-    registry_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class Claim:
-    """A statement about the demo's result. `held` says whether the statement was true."""
-
-    text: str
-    held: bool
 
 
 async def run_story(*, once: bool, view: View | None = None) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,25 @@ if TYPE_CHECKING:
     from mirror.commands.demo import client
     from mirror.commands.demo.client import Fetched
     from mirror.commands.demo.scene import Agent
-    from mirror.commands.demo.story import Claim, Pulled
+
+
+@dataclass(frozen=True, slots=True)
+class Pulled:
+    """One pull through one node: its objects, its duration, and the load that it put on the registry."""
+
+    node: str
+    objects: Sequence[Fetched]
+    duration_s: float
+    registry_requests: int
+    registry_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """A statement about the demo's result. `held` says whether the statement was true."""
+
+    text: str
+    held: bool
 
 
 class View:

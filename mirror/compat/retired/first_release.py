@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from io import FileIO
 
     from gossip import Node
+    from mirror.admin.api.handler import Answer
     from mirror.config.settings.settings import Settings
     from mirror.core.content.source import Body, Content, Source
     from mirror.core.oci import Descriptor
@@ -139,7 +140,7 @@ def crowded(self: Herd, request: Request | Digest | None = None, *, digest: Dige
     return self.has_few_holders(wanted)
 
 
-def answer_node(node: Node, settings: Settings, store: Store, peers: Peers, **callbacks: Any) -> routes.Answer:
+def answer_node(node: Node, settings: Settings, store: Store, peers: Peers, **callbacks: Any) -> Answer:
     """Wrap `describe_node` as a handler of the local API. The callbacks are `refused` and `switches`."""
     condition = RegistryHealth(time.monotonic)
     return routes.answer_node(routes.describe_node(node, settings, store, peers, condition, **callbacks))
