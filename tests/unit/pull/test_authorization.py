@@ -11,7 +11,7 @@ import pytest
 from mirror.core.content.source import Content, MemoryBody, Request, read_all
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
-from mirror.pull.authorization import NO_S, YES_S, Authorization
+from mirror.pull.authorization import NO_S, OBJECTS_MAX, YES_S, Authorization
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy, Unreachable
 from mirror.upstream.challenge import Challenge
 from tests.unit.upstream.test_challenge import jwt
@@ -224,11 +224,10 @@ async def test_in_an_outage_only_clients_with_a_cached_authorization_are_served(
     assert await stage.admitted(wanted(LAYER, MALLORY))
 
 
-async def test_the_caches_are_bounded(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stage.authorization._attested, "_elements_max", 3)
-    for number in range(5):
+async def test_the_caches_are_bounded(stage: Stage) -> None:
+    for number in range(OBJECTS_MAX + 2):
         stage.authorization.attested(TEAM, Kind.BLOB, Digest.of(str(number).encode()))
-    assert len(stage.authorization._attested._ends) == 3
+    assert len(stage.authorization._attested._ends) == OBJECTS_MAX
 
 
 async def test_no_authorization_header_is_stored(stage: Stage) -> None:
