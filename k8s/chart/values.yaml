@@ -82,11 +82,13 @@ containerd:
   imageGcPercent: 85
 
 hosts:
-  # Configure containerd to use the mirror by writing hosts.toml files. Disable this if you manage them yourself.
+  # Configure containerd to use the mirror by writing hosts.toml files. If false, the agent only reads them.
   enabled: true
   # containerd's config_path on the node: one directory, or several separated by colons. If empty, it is read from
   # containerd's configuration, and the hosts containers get write access to /etc/containerd.
   certsDir: ""
+  # A parent of certsDir to mount in its place, if the platform replaces that directory while pods run.
+  mountDir: ""
   # Registries that get their own directory, as NAME or NAME=URL. All others use _default.
   registries: []
   # Mirror only the registries above, and pushed names.
@@ -107,6 +109,9 @@ registries: []
 # (docs/reference/registry-rules.md). It cannot be combined with `registries`, and the chart's other values take
 # precedence. Helm does not check it: use `skvaller serve --check`.
 config: ""
+
+# Trust the CAs that the node trusts. This mounts /etc/ssl/certs and its link targets in /etc/pki, read-only.
+trustNodeCas: true
 
 # A ConfigMap in the release's namespace with CA certificates for `config` or `registries`. It is mounted at
 # /etc/skvaller/ca.
@@ -137,7 +142,7 @@ stateDir: /var/lib/skvaller
 # How long a stopping agent waits for running transfers. The pod's grace period is 10 seconds longer.
 graceSeconds: 20
 
-# debug, info, warning or error.
+# debug, info, warning (or warn) or error.
 logLevel: info
 
 # Additional environment variables for the agent, such as SKVALLER_UPLOAD_SLOTS, HTTPS_PROXY and NO_PROXY.

@@ -105,6 +105,11 @@ spec:
     spec:
       # Only the cluster's DNS can resolve the seed Service.
       dnsPolicy: ClusterFirstWithHostNet
+      # Resolve a registry's name as the node does. With the default of 5, a search domain with a wildcard would answer first.
+      dnsConfig:
+        options:
+          - name: ndots
+            value: "1"
       serviceAccountName: skvaller
       # The variables for a Service named skvaller would look like the agent's settings.
       enableServiceLinks: false
@@ -196,7 +201,7 @@ spec:
             - name: SKVALLER_CLUSTER
               value: skvaller
             - name: SKVALLER_SEEDS
-              value: skvaller.skvaller.svc:29993
+              value: skvaller:29993
             - name: SKVALLER_SECRET_FILE
               value: /etc/skvaller/secret/secret
             - name: SKVALLER_EPOCH_FILE
@@ -227,6 +232,8 @@ spec:
               value: "0"
             - name: SKVALLER_CONFIG
               value: /etc/skvaller/config/skvaller.toml
+            - name: SSL_CERT_DIR
+              value: /etc/ssl/certs:/run/skvaller/node-cas
             - name: SKVALLER_REGISTRIES_DIR
               value: /etc/containerd/certs.d:/etc/docker/certs.d
             - name: SKVALLER_GRACE_S
@@ -294,13 +301,18 @@ spec:
             - name: secret
               mountPath: /etc/skvaller/secret
               readOnly: true
-            # The agent reads the registries' hosts.toml files, and doctor reads containerd's configuration. These files can
-            # refer to each other by absolute path, so the paths are the same as on the node.
+            # The agent reaches registries with the runtime's settings and CAs, and doctor reads the runtime's configuration.
             - name: certs-0
               mountPath: /etc/containerd
               readOnly: true
             - name: certs-1
               mountPath: /etc/docker/certs.d
+              readOnly: true
+            - name: node-trust-bundles
+              mountPath: /etc/pki/ca-trust/extracted
+              readOnly: true
+            - name: node-trust-store
+              mountPath: /run/skvaller/node-cas
               readOnly: true
             - name: config
               mountPath: /etc/skvaller/config
@@ -380,4 +392,12 @@ spec:
         - name: certs-1
           hostPath:
             path: /etc/docker/certs.d
+            type: DirectoryOrCreate
+        - name: node-trust-bundles
+          hostPath:
+            path: /etc/pki/ca-trust/extracted
+            type: DirectoryOrCreate
+        - name: node-trust-store
+          hostPath:
+            path: /etc/ssl/certs
             type: DirectoryOrCreate

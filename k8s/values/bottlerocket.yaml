@@ -15,8 +15,10 @@
 #     [settings.network]
 #     hosts = [["127.0.0.1", ["skvaller.internal"]]]
 #
-# containerd keeps its layers here, so nothing has to be pinned. SELinux is enforced: if it denies the agent
-# containerd's socket, add seLinuxOptions: {type: super_t}.
+# The agent reads the hosts.toml files that Bottlerocket writes, so that it uses your other mirrors too. SELinux hides
+# /etc/containerd from ordinary containers, so the pods run as control_t.
+#
+# containerd keeps its layers here, so nothing has to be pinned.
 #
 # These values come from Bottlerocket's sources and have not been run there.
 # https://bottlerocket.dev/en/os/latest/api/settings/container-registry/
@@ -24,6 +26,9 @@
 # https://github.com/bottlerocket-os/bottlerocket/blob/develop/SECURITY_GUIDANCE.md
 hosts:
   enabled: false
+  certsDir: /etc/containerd/certs.d
+seLinuxOptions:
+  type: control_t
 containerd:
   pinBytesMax: "0"
 

@@ -24,6 +24,7 @@
 # https://cloud.google.com/kubernetes-engine/docs/reference/rest/v1/ContainerdConfig
 hosts:
   certsDir: /etc/containerd/hosts.d
+  mountDir: /etc/containerd
   onlyNamed: true
 containerd:
   pinBytesMax: 25%

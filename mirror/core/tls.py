@@ -3,16 +3,25 @@
 The agent should accept the CAs that containerd accepts, on every version of Python. So it does not use
 `ssl.create_default_context`, which is stricter than Go in two ways. From Python 3.13 on, it refuses a CA without key
 usage or key identifiers. Before 3.13, it accepts only a root certificate as a CA.
+
+Go also reads every file in the directories of `SSL_CERT_DIR`, whereas OpenSSL finds only files that are named by their
+hash. The agent follows Go, so that a pod can use the trust store of its node, whatever the distribution.
 """
 
 from __future__ import annotations
 
+import os
+import re
 import ssl
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from pathlib import Path
+
+BUNDLE_BYTES_MAX: Final = 4 * 1024 * 1024
+_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
 def tls_context(
@@ -35,9 +44,32 @@ def tls_context(
     context.set_alpn_protocols(["http/1.1"])
     if system_cas and not skip_verify:
         context.load_default_certs()
+        _load_directories(context)
     for file in ca_files:
         context.load_verify_locations(file)
     if certificate is not None:
         # Without a password, OpenSSL would prompt at the terminal for an encrypted key.
         context.load_cert_chain(*certificate, password="")
     return context
+
+
+def _load_directories(context: ssl.SSLContext) -> None:
+    """Trust the certificates in `SSL_CERT_DIR`. Dangling links, unreadable files and other content are skipped."""
+    found: set[bytes] = set()
+    for directory in filter(None, os.environ.get("SSL_CERT_DIR", "").split(":")):
+        with suppress(OSError):
+            found.update(*map(_certificates_in, Path(directory).iterdir()))
+    # Parsing is the slow part, and the default bundle has most of these certificates.
+    if found and (bundle := ssl.get_default_verify_paths().cafile):
+        found -= _certificates_in(Path(bundle))
+    for certificate in sorted(found):
+        with suppress(ssl.SSLError):
+            context.load_verify_locations(cadata=certificate.decode("ascii", "ignore"))
+
+
+def _certificates_in(file: Path) -> set[bytes]:
+    with suppress(OSError):
+        if file.is_file():
+            with file.open("rb") as opened:
+                return set(_CERTIFICATE.findall(opened.read(BUNDLE_BYTES_MAX)))
+    return set()

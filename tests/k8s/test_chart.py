@@ -271,8 +271,7 @@ def test_the_seeds_are_the_name_of_the_headless_service() -> None:
     assert service["spec"]["clusterIP"] == "None"
     assert service["spec"]["publishNotReadyAddresses"] is True
     port = service["spec"]["ports"][0]["port"]
-    metadata = service["metadata"]
-    name = f"{metadata['name']}.{metadata['namespace']}.svc:{port}"
+    name = f"{service['metadata']['name']}:{port}"
     assert environment()["SKVALLER_SEEDS"] == name
     assert (
         environment("--set=seeds={10.0.0.7:29993,[::1]:29993}")["SKVALLER_SEEDS"]
@@ -508,7 +507,10 @@ def test_without_hosts_nothing_of_the_nodes_configuration_is_touched() -> None:
     pod = objects("--set=hosts.enabled=false")["DaemonSet"]["spec"]["template"]["spec"]
     assert [part["name"] for part in pod["containers"]] == ["agent"]
     assert [part["name"] for part in pod["initContainers"]] == ["secret"]
-    assert not any("/etc" in volume.get("hostPath", {}).get("path", "") for volume in pod["volumes"])
+    assert {each["name"] for each in pod["containers"][0]["volumeMounts"] if not each.get("readOnly")} == {
+        "state",
+        "tmp",
+    }
 
 
 def test_the_job_that_helm_waits_for_avoids_dead_nodes_and_is_not_limited_to_the_agents_nodes() -> None:
@@ -539,6 +541,7 @@ def test_the_hook_cleans_up_as_the_pods_do_and_is_left_out_where_there_is_nothin
     parts = [part for part in yaml.safe_load_all(render()) if part]
     hooks = {part["kind"]: part for part in parts if "helm.sh/hook" in part["metadata"].get("annotations", {})}
     assert hooks.keys() == {"ConfigMap", "DaemonSet", "Job"}
+    assert hooks["DaemonSet"]["spec"]["updateStrategy"] == {"type": "OnDelete"}  # Argo CD then waits for no pod
     [cleanup] = hooks["DaemonSet"]["spec"]["template"]["spec"]["containers"]
     hosts = container("hosts")
     assert cleanup["securityContext"] == hosts["securityContext"]
@@ -548,3 +551,14 @@ def test_the_hook_cleans_up_as_the_pods_do_and_is_left_out_where_there_is_nothin
     assert elsewhere.count("skvaller cleanup --only-hosts --certs-dir /etc/hosts.d") == 3
     for nothing in ("--set=hosts.enabled=false", "--set=hosts.cleanupSeconds=0"):
         assert "helm.sh/hook" not in render(nothing)
+
+
+@pytest.mark.parametrize("level", ["warn", "WARN", "warning"])
+def test_the_log_level_may_be_spelled_as_in_other_charts(level: str) -> None:
+    assert environment(f"--set=logLevel={level}")["SKVALLER_LOG_LEVEL"] == "warning"
+
+
+def test_agents_and_job_agents_try_a_registrys_name_before_the_search_domains() -> None:
+    parts = [each for each in yaml.safe_load_all(render("--no-hooks", "--set=jobs.enabled=true")) if each]
+    pods = [each["spec"]["template"]["spec"] for each in parts if each["kind"] in {"DaemonSet", "Deployment"}]
+    assert [pod["dnsConfig"]["options"] for pod in pods] == [[{"name": "ndots", "value": "1"}]] * 2

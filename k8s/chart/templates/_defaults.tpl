@@ -11,6 +11,8 @@ image: {digest: ""}
 address: ""
 dualStack: false
 containerd: {enabled: true, imageGcPercent: 85}
+hosts: {mountDir: ""}
+trustNodeCas: true
 layoutBytesMax: 20G
 diskFreeMin: ""
 cachePullSecret: ""

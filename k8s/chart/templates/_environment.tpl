@@ -121,7 +121,11 @@
 - name: SKVALLER_PEER_AUTHORITY
   value: /etc/skvaller/tls/ca.crt
 {{- end }}
-{{- if .Values.hosts.enabled }}
+{{- if .Values.trustNodeCas }}
+- name: SSL_CERT_DIR
+  value: /etc/ssl/certs:/run/skvaller/node-cas
+{{- end }}
+{{- if or .Values.hosts.enabled .Values.containerd.enabled }}
 - name: SKVALLER_REGISTRIES_DIR
   value: {{ include "skvaller.certsDirs" . | quote }}
 {{- end }}
@@ -156,7 +160,7 @@
 - name: SKVALLER_GRACE_S
   value: {{ .Values.graceSeconds | quote }}
 - name: SKVALLER_LOG_LEVEL
-  value: {{ .Values.logLevel | quote }}
+  value: {{ regexReplaceAll "^warn$" (lower .Values.logLevel) "warning" | quote }}
 {{- end }}
 
 {{/* The agents' configuration file, with the settings that they reload. In TOML, keys must precede the tables of `config`. */}}

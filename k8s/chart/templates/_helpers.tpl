@@ -53,11 +53,12 @@ seLinuxOptions:
 {{- end }}
 {{- end }}
 
-{{/* SKVALLER_SEEDS: the headless Service, the Lease, and the value `seeds`. */}}
+{{/* SKVALLER_SEEDS: the headless Service, the Lease, and the value `seeds`. The Service's name has no dots, so that
+     the pod's namespace is searched first, and discovery does not wait for name servers outside the cluster. */}}
 {{- define "skvaller.seeds" -}}
 {{- $seeds := list }}
 {{- if .Values.seeding.service }}
-{{- $seeds = append $seeds (printf "%s.%s.svc:%v" (include "skvaller.name" .) .Release.Namespace .Values.ports.router) }}
+{{- $seeds = append $seeds (printf "%s:%v" (include "skvaller.name" .) .Values.ports.router) }}
 {{- end }}
 {{- if .Values.seeding.lease }}
 {{- $seeds = append $seeds (printf "lease:%s" (include "skvaller.name" .)) }}
@@ -95,27 +96,6 @@ tolerations:
 {{- end }}
 {{- end }}
 
-{{/* containerd's config_path: hosts.certsDir, or containerd's default. */}}
-{{- define "skvaller.certsDirs" -}}
-{{ .Values.hosts.certsDir | default "/etc/containerd/certs.d:/etc/docker/certs.d" }}
-{{- end }}
-
-{{/* The directories to mount for that config_path. For a list, the parent of the first directory is mounted: it contains
-     containerd's configuration, and the combined path that containerd's transfer service reads. */}}
-{{- define "skvaller.certsMounts" -}}
-{{- $dirs := splitList ":" (include "skvaller.certsDirs" .) }}
-{{- if gt (len $dirs) 1 }}{{ dir (first $dirs) }}:{{ join ":" (rest $dirs) }}{{ else }}{{ first $dirs }}{{ end }}
-{{- end }}
-
-{{- define "skvaller.certsVolumes" -}}
-{{- range $index, $dir := splitList ":" (include "skvaller.certsMounts" .) }}
-- name: certs-{{ $index }}
-  hostPath:
-    path: {{ $dir }}
-    type: DirectoryOrCreate
-{{- end }}
-{{- end }}
-
 {{/* Whether the pods generate the cluster secret, for which they need API permissions. */}}
 {{- define "skvaller.makesSecret" -}}
 {{- if not .Values.secret.existingSecret }}true{{ end }}
@@ -147,6 +127,9 @@ volumeMounts:
   {{- range $index, $dir := splitList ":" (include "skvaller.certsMounts" .) }}
   - name: certs-{{ $index }}
     mountPath: {{ $dir }}
+    {{- if eq $dir $.Values.hosts.mountDir }}
+    mountPropagation: HostToContainer
+    {{- end }}
   {{- end }}
   # Every command needs a directory for temporary files.
   - name: tmp

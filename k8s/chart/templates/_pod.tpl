@@ -93,3 +93,11 @@ imagePullSecrets:
   {{- end }}
 {{- end }}
 {{- end }}
+
+{{- define "skvaller.dnsConfig" -}}
+# Resolve a registry's name as the node does. With the default of 5, a search domain with a wildcard would answer first.
+dnsConfig:
+  options:
+    - name: ndots
+      value: "1"
+{{- end }}

@@ -32,6 +32,9 @@ metadata:
     helm.sh/hook-weight: "0"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
+  # With RollingUpdate, Argo CD waits until every pod is available, which never happens on a dead node.
+  updateStrategy:
+    type: OnDelete
   selector:
     matchLabels:
       app.kubernetes.io/name: {{ $name }}

@@ -30,6 +30,7 @@ spec:
     spec:
       # Only the cluster's DNS can resolve the seed Service.
       dnsPolicy: ClusterFirstWithHostNet
+      {{- include "skvaller.dnsConfig" . | nindent 6 }}
       serviceAccountName: {{ $name }}
       # The variables for a Service named skvaller would look like the agent's settings.
       enableServiceLinks: false
@@ -124,14 +125,14 @@ spec:
             {{- if .Values.seeding.lease }}
             {{- include "skvaller.tokenMount" . | nindent 12 }}
             {{- end }}
-            {{- if .Values.hosts.enabled }}
-            # The agent reads the registries' hosts.toml files, and doctor reads containerd's configuration. These files can
-            # refer to each other by absolute path, so the paths are the same as on the node.
-            {{- range $index, $dir := splitList ":" (include "skvaller.certsMounts" .) }}
-            - name: certs-{{ $index }}
-              mountPath: {{ $dir }}
+            # The agent reaches registries with the runtime's settings and CAs, and doctor reads the runtime's configuration.
+            {{- range $volume, $dir := include "skvaller.nodeDirs" . | fromYaml }}
+            - name: {{ $volume }}
+              mountPath: {{ $dir.mountPath | default $dir.path }}
+              {{- if eq $dir.path $.Values.hosts.mountDir }}
+              mountPropagation: HostToContainer
+              {{- end }}
               readOnly: true
-            {{- end }}
             {{- end }}
             {{- with include "skvaller.settingsMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
             {{- if .Values.cachePullSecret }}
@@ -230,8 +231,11 @@ spec:
             # Without this Secret the agent still starts, but cannot prefetch private images.
             optional: true
         {{- end }}
-        {{- if .Values.hosts.enabled }}
-        {{- include "skvaller.certsVolumes" . | trim | nindent 8 }}
+        {{- range $volume, $dir := include "skvaller.nodeDirs" . | fromYaml }}
+        - name: {{ $volume }}
+          hostPath:
+            path: {{ $dir.path }}
+            type: DirectoryOrCreate
         {{- end }}
         {{- if or .Values.seeding.lease .Values.startupTaint (include "skvaller.makesSecret" .) }}
         {{- include "skvaller.tokenVolume" . | nindent 8 }}

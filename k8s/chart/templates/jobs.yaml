@@ -31,6 +31,7 @@ spec:
       serviceAccountName: {{ include "skvaller.name" . }}
       automountServiceAccountToken: false
       enableServiceLinks: false
+      {{- include "skvaller.dnsConfig" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add .Values.graceSeconds 15 }}
       {{- with include "skvaller.pullSecrets" . | trim }}{{ . | nindent 6 }}{{ end }}
       {{- with .Values.jobs.nodeSelector | default .Values.nodeSelector }}
