@@ -62,7 +62,6 @@ class Automatic:
     - `uses` exchanges the images in use with the other members.
     - `public` checks whether the operator's rules allow an image, and `layers` lists an image's objects.
     - `guessed` is called with the outcome of a prediction that this node will need a rollout's new image.
-    - `needs_images_in_use` makes all nodes advertise the images of their containers, even if prefetching is off.
     """
 
     def __init__(
@@ -76,7 +75,6 @@ class Automatic:
         settings: Callable[[], Settings],
         clock: Callable[[], float] = time.monotonic,
         guessed: Callable[[str], None] = lambda _result: None,
-        needs_images_in_use: bool = False,
     ) -> None:
         self._node = node
         self._uses = uses
@@ -85,7 +83,6 @@ class Automatic:
         self._layers = layers
         self._settings = settings
         self._clock = clock
-        self._needs_images_in_use = needs_images_in_use
         self._in_use: frozenset[Use] | None = None
         self._advertised: frozenset[Use] | None = None
         self._joined_at: float | None = None
@@ -107,6 +104,11 @@ class Automatic:
     def joined(self) -> bool:
         """Whether the prefetching for a new node has finished or timed out, so that the node is ready for pods."""
         return self._joined_at is not None
+
+    @property
+    def in_use(self) -> frozenset[Use] | None:
+        """The images that this node's containers run or mount; None if the runtime has not reported them."""
+        return self._in_use
 
     def used(self, uses: frozenset[Use]) -> None:
         """Record the images that this node's containers use now."""
@@ -134,27 +136,21 @@ class Automatic:
             await asyncio.sleep(to_tick(POLL_INTERVAL_S))
 
     def _advertise(self) -> None:
-        """Advertise this node's flags, and its images in use if any member has the flag `WANTED`.
+        """Advertise this node's flags and its images in use.
 
-        - `WANTED` asks all members to advertise their images in use. They do so only on request, because each image
-          takes a key of 60 to 150 bytes, and most clusters have no use for these keys.
+        - `WANTED` asks for the images in use. Agents of earlier releases advertise theirs only on request.
         - `COPIES` says that this node fetches images that have too few copies.
         - `NEW` says that this node joined recently, so that its images are not yet typical of the cluster.
         """
-        settings = self._settings()
-        flags = []
-        prefetches = settings.prefetch_join_percent or settings.prefetch_copies or settings.prefetch_rollouts
-        if prefetches or self._needs_images_in_use:
-            flags.append(UseFlag.WANTED)
-        if settings.prefetch_copies and self._keeps_layers:
+        flags = [UseFlag.WANTED]
+        if self._settings().prefetch_copies and self._keeps_layers:
             flags.append(UseFlag.COPIES)
-        if (flags or self._uses.wanted) and (self._joined_at is None or self._clock() < self._joined_at + NEW_S):
+        if self._joined_at is None or self._clock() < self._joined_at + NEW_S:
             flags.append(UseFlag.NEW)
         self._uses.say(*flags)
-        in_use = self._in_use if self._uses.wanted else None
-        if in_use is not self._advertised:
-            self._uses.tell(in_use)
-            self._advertised = in_use
+        if self._in_use is not self._advertised:
+            self._uses.tell(self._in_use)
+            self._advertised = self._in_use
 
     async def _join(self) -> None:
         """Fetch the images that a new node needs, if the settings ask for that, and then set `joined`."""

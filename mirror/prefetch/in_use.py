@@ -1,4 +1,4 @@
-"""Watches which images this node's containers use, through containerd's CRI plugin.
+"""Watches which images this node's containers run or mount as volumes, through containerd's CRI plugin.
 
 Both running and exited containers are included, because the kubelet keeps the images of both. A container refers to its
 image by an ID, which differs between architectures. containerd's image record maps that ID to the *root* digest: that
@@ -14,6 +14,7 @@ import asyncio
 from contextlib import aclosing, suppress
 from functools import partial
 from importlib import import_module
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from mirror.compat import released
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
     from mirror.stores.containerd.api.images_pb2 import Image
     from mirror.stores.containerd.client import Containerd
-    from mirror.stores.containerd.cri import Container, Cri
+    from mirror.stores.containerd.cri import Container, Cri, ImageVolume
     from mirror.stores.containerd.unpacking import Unpacker
 else:
     __getattr__ = released.names_of(__name__)
@@ -72,6 +73,7 @@ class ImagesInUse:
         self._used = used
         self._started = started
         self._seen: set[str] | None = None  # the container IDs of the previous listing, for `_list_containers`
+        self._volumes: dict[str, list[ImageVolume]] = {}  # by container ID
         self._pause_s = RETRY_S_MIN
 
     async def run(self) -> NoReturn:
@@ -118,7 +120,12 @@ class ImagesInUse:
         for was_here in images_were_present(new, await runtime.pods() if new else {}, images):
             self._started(was_here)
         self._seen = {each.id for each in containers}
-        self._used(uses(containers, images))
+        # A container's mounts never change, so each container costs one call.
+        self._volumes = {
+            each: self._volumes[each] if each in self._volumes else await runtime.image_volumes(each)
+            for each in self._seen
+        }
+        self._used(uses(chain(containers, *self._volumes.values()), images))
 
     async def _list_records(self, containerd: Containerd, records: Unpacker) -> None:
         """Read containerd's container records, which have only the image's name and no digest.
@@ -143,8 +150,8 @@ async def _signal_events(containerd: Containerd, namespace: str, changed: asynci
             changed.set()
 
 
-def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[Use]:
-    """Return the images that the containers use, under the names in their pods' specs.
+def uses(containers: Iterable[Container | ImageVolume], images: Sequence[Image]) -> frozenset[Use]:
+    """Return the images of containers and volumes, under the names in their pods' specs.
 
     If the CRI does not report that name, the image is listed under each of its tags, or else by digest.
     """
@@ -158,7 +165,9 @@ def uses(containers: Iterable[Container], images: Sequence[Image]) -> frozenset[
         if (digest := roots.get(container.image_id)) is None:
             continue
         if name := _named(container):
-            found.add(Use(name, digest))
+            # Several roots can share one image ID, such as an index and its manifest. The ID's record has only one.
+            named_digest = name.partition("@")[2]
+            found.add(Use(name, Digest.parse(named_digest) if named_digest else digest))
         else:  # before Kubernetes 1.30, the CRI reports only the image ID
             all_names = names.get(digest, [])
             # A name with "@" has a digest, and is used only if the image has no other name.
@@ -182,16 +191,15 @@ def images_were_present(
 
 
 def _roots(images: Iterable[Image]) -> Mapping[str, Digest]:
-    """Map image IDs to root digests. The CRI plugin creates an image record that is named after each ID."""
+    """Map image IDs and names to root digests. The CRI plugin creates an image record that is named after each ID."""
     roots = {}
     for image in images:
-        if "/" not in image.name:
-            with suppress(InvalidReferenceError):
-                roots[image.name] = Digest.parse(image.target.digest)
+        with suppress(InvalidReferenceError):
+            roots[image.name] = Digest.parse(image.target.digest)
     return roots
 
 
-def _named(container: Container) -> str | None:
+def _named(container: Container | ImageVolume) -> str | None:
     """Return the image name from the pod's spec, if the CRI reports it."""
     for text in container.names:
         if text and not text.startswith("sha256:"):

@@ -21,6 +21,7 @@ from tests.lab.api.pods_pb2 import (
     LinuxContainer,
     LinuxPod,
     Metadata,
+    Mount,
     NamespaceOption,
     Pod,
     PodRequest,
@@ -83,12 +84,13 @@ async def pod(node: Node, name: str) -> AsyncIterator[Pod]:
             await node.cri(method, PodRequest(pod_sandbox_id=made.pod_sandbox_id), Done, service=_RUNTIME)
 
 
-async def create_container(node: Node, pod: Pod, image: str) -> str:
+async def create_container(node: Node, pod: Pod, image: str, *volumes: ImageName) -> str:
     """Create a container from an image that the node has, without starting it. Return its id."""
     container = Container(
         metadata=ContainerMetadata(name=re.sub(r"\W", "-", image)),
         image=ImageName(image=image),
         command=[SLEEP, "infinity"],
+        mounts=[Mount(container_path=f"/{number}", readonly=True, image=each) for number, each in enumerate(volumes)],
         linux=LinuxContainer(),
     )
     request = CreateContainerRequest(pod_sandbox_id=pod.metadata.uid, config=container, sandbox_config=pod)

@@ -16,6 +16,8 @@ from mirror.core.error_text import describe_error
 from mirror.core.errors import UnavailableError
 from mirror.stores.containerd.api.runtime_pb2 import (
     AuthConfig,
+    ContainerStatusRequest,
+    ContainerStatusResponse,
     ImageSpec,
     ImageStatusRequest,
     ImageStatusResponse,
@@ -79,6 +81,13 @@ class Container(NamedTuple):
     restarts: int
 
 
+class ImageVolume(NamedTuple):
+    """An image that a container mounts. The fields are as in `Container`, but `image_id` may also be a full name."""
+
+    image_id: str
+    names: tuple[str, ...]
+
+
 class Cri:
     """A connection to a runtime. Create it with `connect`."""
 
@@ -110,6 +119,13 @@ class Cri:
             for each in answer.containers
         ]
 
+    async def image_volumes(self, container: str) -> list[ImageVolume]:
+        """The images that the container with this ID mounts; none if the container is gone."""
+        request = ContainerStatusRequest(container_id=container)
+        answer = await self._call("RuntimeService/ContainerStatus", request, ContainerStatusResponse)
+        images = [each.image for each in answer.status.mounts if each.image.image]
+        return [ImageVolume(each.image, (each.user_specified_image, each.image)) for each in images]
+
     async def pods(self) -> dict[str, int]:
         """The creation time of each pod by its ID, in nanoseconds of Unix time."""
         answer = await self._call("RuntimeService/ListPodSandbox", ListPodSandboxRequest(), ListPodSandboxResponse)
@@ -139,6 +155,8 @@ class Cri:
         try:
             reply: Reply = await self._method(method, request, answer)(request, timeout=ANSWER_S_MAX)
         except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.NOT_FOUND:
+                return answer()
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise NoCriError("containerd runs without its CRI plugin") from error
             raise UnavailableError(

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from mirror.p2p.cluster.keys import Use
 from mirror.prefetch import in_use
 from mirror.prefetch.in_use import ImagesInUse
+from mirror.stores.containerd import cri
 from tests.lab import Lab
-from tests.lab.pods import create_container, pod, publish_pause
+from tests.lab.pods import ImageName, create_container, pod, publish_pause
 from tests.waiting import until
 
 
@@ -44,3 +47,26 @@ async def test_images_in_use_are_reported_with_whether_each_was_there_before_its
     finally:
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)
+
+
+@pytest.mark.containerd2
+async def test_an_image_volume_is_in_use_until_its_container_is_gone(lab: Lab, monkeypatch) -> None:
+    monkeypatch.setattr(in_use, "LIST_INTERVAL_S_MIN", 0.1)
+    registry = await lab.add_registry()
+    (node,) = await lab.add_nodes(1)
+    await publish_pause(registry, node.directory / "pause")
+    server, model = images = [await registry.publish(f"lib/{name}:v1") for name in ("server", "model")]
+    for image in images:
+        await node.pull(image.name)
+    seen: list[frozenset[Use]] = []
+    async with cri.connect(node.socket) as runtime, asyncio.TaskGroup() as tasks:
+        [model_id] = [each.id for each in await runtime.images() if model.name in each.tags]
+        async with pod(node, "one") as one:
+            volume = ImageName(image=model_id, user_specified_image=model.name)
+            container = await create_container(node, one, server.name, volume)
+            watching = tasks.create_task(ImagesInUse(node.socket, seen.append, print).run())
+            await until(lambda: seen)
+            assert seen[-1] == {Use(each.name, each.root.digest) for each in images}
+        await until(lambda: not seen[-1])
+        assert await runtime.image_volumes(container) == []
+        watching.cancel()

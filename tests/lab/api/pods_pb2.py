@@ -27,7 +27,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tests/lab/api/pods.proto\x12\x08lab.pods\"8\n\x08Metadata\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"\"\n\x0fNamespaceOption\x12\x0f\n\x07network\x18\x01 \x01(\x05\"G\n\x0fSecurityContext\x12\x34\n\x11namespace_options\x18\x01 \x01(\x0b\x32\x19.lab.pods.NamespaceOption\"?\n\x08LinuxPod\x12\x33\n\x10security_context\x18\x02 \x01(\x0b\x32\x19.lab.pods.SecurityContext\"e\n\x03Pod\x12$\n\x08metadata\x18\x01 \x01(\x0b\x32\x12.lab.pods.Metadata\x12\x15\n\rlog_directory\x18\x03 \x01(\t\x12!\n\x05linux\x18\x08 \x01(\x0b\x32\x12.lab.pods.LinuxPod\"5\n\x14RunPodSandboxRequest\x12\x1d\n\x06\x63onfig\x18\x01 \x01(\x0b\x32\r.lab.pods.Pod\"/\n\x15RunPodSandboxResponse\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\"!\n\x11\x43ontainerMetadata\x12\x0c\n\x04name\x18\x01 \x01(\t\"4\n\x05Image\x12\r\n\x05image\x18\x01 \x01(\t\x12\x1c\n\x14user_specified_image\x18\x12 \x01(\t\"\x10\n\x0eLinuxContainer\"\xa6\x01\n\tContainer\x12-\n\x08metadata\x18\x01 \x01(\x0b\x32\x1b.lab.pods.ContainerMetadata\x12\x1e\n\x05image\x18\x02 \x01(\x0b\x32\x0f.lab.pods.Image\x12\x0f\n\x07\x63ommand\x18\x03 \x03(\t\x12\x10\n\x08log_path\x18\x0b \x01(\t\x12\'\n\x05linux\x18\x0f \x01(\x0b\x32\x18.lab.pods.LinuxContainer\"|\n\x16\x43reateContainerRequest\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\x12#\n\x06\x63onfig\x18\x02 \x01(\x0b\x32\x13.lab.pods.Container\x12%\n\x0esandbox_config\x18\x03 \x01(\x0b\x32\r.lab.pods.Pod\"/\n\x17\x43reateContainerResponse\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"$\n\nPodRequest\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\"\x06\n\x04\x44oneb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tests/lab/api/pods.proto\x12\x08lab.pods\"8\n\x08Metadata\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\"\"\n\x0fNamespaceOption\x12\x0f\n\x07network\x18\x01 \x01(\x05\"G\n\x0fSecurityContext\x12\x34\n\x11namespace_options\x18\x01 \x01(\x0b\x32\x19.lab.pods.NamespaceOption\"?\n\x08LinuxPod\x12\x33\n\x10security_context\x18\x02 \x01(\x0b\x32\x19.lab.pods.SecurityContext\"e\n\x03Pod\x12$\n\x08metadata\x18\x01 \x01(\x0b\x32\x12.lab.pods.Metadata\x12\x15\n\rlog_directory\x18\x03 \x01(\t\x12!\n\x05linux\x18\x08 \x01(\x0b\x32\x12.lab.pods.LinuxPod\"5\n\x14RunPodSandboxRequest\x12\x1d\n\x06\x63onfig\x18\x01 \x01(\x0b\x32\r.lab.pods.Pod\"/\n\x15RunPodSandboxResponse\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\"!\n\x11\x43ontainerMetadata\x12\x0c\n\x04name\x18\x01 \x01(\t\"4\n\x05Image\x12\r\n\x05image\x18\x01 \x01(\t\x12\x1c\n\x14user_specified_image\x18\x12 \x01(\t\"Q\n\x05Mount\x12\x16\n\x0e\x63ontainer_path\x18\x01 \x01(\t\x12\x10\n\x08readonly\x18\x03 \x01(\x08\x12\x1e\n\x05image\x18\t \x01(\x0b\x32\x0f.lab.pods.Image\"\x10\n\x0eLinuxContainer\"\xc7\x01\n\tContainer\x12-\n\x08metadata\x18\x01 \x01(\x0b\x32\x1b.lab.pods.ContainerMetadata\x12\x1e\n\x05image\x18\x02 \x01(\x0b\x32\x0f.lab.pods.Image\x12\x0f\n\x07\x63ommand\x18\x03 \x03(\t\x12\x1f\n\x06mounts\x18\x07 \x03(\x0b\x32\x0f.lab.pods.Mount\x12\x10\n\x08log_path\x18\x0b \x01(\t\x12\'\n\x05linux\x18\x0f \x01(\x0b\x32\x18.lab.pods.LinuxContainer\"|\n\x16\x43reateContainerRequest\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\x12#\n\x06\x63onfig\x18\x02 \x01(\x0b\x32\x13.lab.pods.Container\x12%\n\x0esandbox_config\x18\x03 \x01(\x0b\x32\r.lab.pods.Pod\"/\n\x17\x43reateContainerResponse\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"$\n\nPodRequest\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\"\x06\n\x04\x44oneb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -52,16 +52,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CONTAINERMETADATA']._serialized_end=510
   _globals['_IMAGE']._serialized_start=512
   _globals['_IMAGE']._serialized_end=564
-  _globals['_LINUXCONTAINER']._serialized_start=566
-  _globals['_LINUXCONTAINER']._serialized_end=582
-  _globals['_CONTAINER']._serialized_start=585
-  _globals['_CONTAINER']._serialized_end=751
-  _globals['_CREATECONTAINERREQUEST']._serialized_start=753
-  _globals['_CREATECONTAINERREQUEST']._serialized_end=877
-  _globals['_CREATECONTAINERRESPONSE']._serialized_start=879
-  _globals['_CREATECONTAINERRESPONSE']._serialized_end=926
-  _globals['_PODREQUEST']._serialized_start=928
-  _globals['_PODREQUEST']._serialized_end=964
-  _globals['_DONE']._serialized_start=966
-  _globals['_DONE']._serialized_end=972
+  _globals['_MOUNT']._serialized_start=566
+  _globals['_MOUNT']._serialized_end=647
+  _globals['_LINUXCONTAINER']._serialized_start=649
+  _globals['_LINUXCONTAINER']._serialized_end=665
+  _globals['_CONTAINER']._serialized_start=668
+  _globals['_CONTAINER']._serialized_end=867
+  _globals['_CREATECONTAINERREQUEST']._serialized_start=869
+  _globals['_CREATECONTAINERREQUEST']._serialized_end=993
+  _globals['_CREATECONTAINERRESPONSE']._serialized_start=995
+  _globals['_CREATECONTAINERRESPONSE']._serialized_end=1042
+  _globals['_PODREQUEST']._serialized_start=1044
+  _globals['_PODREQUEST']._serialized_end=1080
+  _globals['_DONE']._serialized_start=1082
+  _globals['_DONE']._serialized_end=1088
 # @@protoc_insertion_point(module_scope)

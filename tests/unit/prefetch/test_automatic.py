@@ -102,17 +102,12 @@ async def test_a_node_with_nothing_to_fetch_is_ready_at_once(percent):
         assert not stage.wishes.all()
 
 
-async def test_a_node_advertises_its_images_only_while_a_member_needs_them():
+async def test_a_node_advertises_its_images_and_asks_for_the_others_with_default_settings():
     stage = Stage(1)
     async with stage.running():
         stage.automatic.used(frozenset({APP}))
         await until(lambda: stage.automatic.joined)
-        assert not stage.node.keys
-        stage.others[0].say(UseFlag.WANTED)
-        await until(lambda: APP.key in stage.node.keys)
-        assert UseFlag.TOLD.value in stage.node.keys
-        stage.others[0].say()
-        await until(lambda: not stage.node.keys)
+        assert {APP.key, UseFlag.TOLD.value, UseFlag.WANTED.value} <= stage.node.keys
 
 
 async def test_a_copy_job_names_the_digest_and_is_withdrawn_when_others_have_enough():

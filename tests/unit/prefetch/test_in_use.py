@@ -35,6 +35,12 @@ def test_an_image_is_reported_under_the_name_in_the_pod_spec() -> None:
     assert uses([container("nginx", IMAGE_ID)], known) == {Use("docker.io/library/nginx:latest", ROOT)}
 
 
+def test_the_digest_in_a_pod_spec_applies_when_two_roots_share_an_image_id() -> None:
+    other = Digest.of(b"another index")
+    [use] = uses([container(f"{TAGGED}@{other}", IMAGE_ID)], records(PINNED, IMAGE_ID))
+    assert Use.parse(use.key) == Use(f"registry.test/lib/app@{other}", other)
+
+
 def test_without_a_name_from_the_pod_all_tags_are_reported_or_else_the_digest() -> None:
     silent = container("", IMAGE_ID)
     both = {Use(TAGGED, ROOT), Use("registry.test/lib/app:other", ROOT)}

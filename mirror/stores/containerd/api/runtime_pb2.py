@@ -27,7 +27,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mirror/stores/containerd/api/runtime.proto\x12\x10skvaller.runtime\"\"\n\x0fVersionResponse\x12\x0f\n\x07version\x18\x01 \x01(\t\"8\n\tImageSpec\x12\r\n\x05image\x18\x01 \x01(\t\x12\x1c\n\x14user_specified_image\x18\x12 \x01(\t\"0\n\nAuthConfig\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"j\n\x10PullImageRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12*\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x1c.skvaller.runtime.AuthConfig\"&\n\x11PullImageResponse\x12\x11\n\timage_ref\x18\x01 \x01(\t\"J\n\x05Image\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\trepo_tags\x18\x02 \x03(\t\x12\x14\n\x0crepo_digests\x18\x03 \x03(\t\x12\x0c\n\x04size\x18\x04 \x01(\x04\"@\n\x12ImageStatusRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\"=\n\x13ImageStatusResponse\x12&\n\x05image\x18\x01 \x01(\x0b\x32\x17.skvaller.runtime.Image\"\x13\n\x11ListImagesRequest\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.skvaller.runtime.Image\"$\n\x11\x43ontainerMetadata\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\xa5\x01\n\tContainer\x12\n\n\x02id\x18\x01 \x01(\t\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12\x35\n\x08metadata\x18\x03 \x01(\x0b\x32#.skvaller.runtime.ContainerMetadata\x12*\n\x05image\x18\x04 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12\x11\n\timage_ref\x18\x05 \x01(\t\"\x17\n\x15ListContainersRequest\"I\n\x16ListContainersResponse\x12/\n\ncontainers\x18\x01 \x03(\x0b\x32\x1b.skvaller.runtime.Container\",\n\nPodSandbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_at\x18\x04 \x01(\x03\"\x17\n\x15ListPodSandboxRequest\"E\n\x16ListPodSandboxResponse\x12+\n\x05items\x18\x01 \x03(\x0b\x32\x1c.skvaller.runtime.PodSandboxb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mirror/stores/containerd/api/runtime.proto\x12\x10skvaller.runtime\"\"\n\x0fVersionResponse\x12\x0f\n\x07version\x18\x01 \x01(\t\"8\n\tImageSpec\x12\r\n\x05image\x18\x01 \x01(\t\x12\x1c\n\x14user_specified_image\x18\x12 \x01(\t\"0\n\nAuthConfig\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"j\n\x10PullImageRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12*\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x1c.skvaller.runtime.AuthConfig\"&\n\x11PullImageResponse\x12\x11\n\timage_ref\x18\x01 \x01(\t\"J\n\x05Image\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\trepo_tags\x18\x02 \x03(\t\x12\x14\n\x0crepo_digests\x18\x03 \x03(\t\x12\x0c\n\x04size\x18\x04 \x01(\x04\"@\n\x12ImageStatusRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\"=\n\x13ImageStatusResponse\x12&\n\x05image\x18\x01 \x01(\x0b\x32\x17.skvaller.runtime.Image\"\x13\n\x11ListImagesRequest\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.skvaller.runtime.Image\"$\n\x11\x43ontainerMetadata\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\xa5\x01\n\tContainer\x12\n\n\x02id\x18\x01 \x01(\t\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12\x35\n\x08metadata\x18\x03 \x01(\x0b\x32#.skvaller.runtime.ContainerMetadata\x12*\n\x05image\x18\x04 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12\x11\n\timage_ref\x18\x05 \x01(\t\"\x17\n\x15ListContainersRequest\"I\n\x16ListContainersResponse\x12/\n\ncontainers\x18\x01 \x03(\x0b\x32\x1b.skvaller.runtime.Container\"3\n\x05Mount\x12*\n\x05image\x18\t \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\":\n\x0f\x43ontainerStatus\x12\'\n\x06mounts\x18\x0e \x03(\x0b\x32\x17.skvaller.runtime.Mount\".\n\x16\x43ontainerStatusRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"L\n\x17\x43ontainerStatusResponse\x12\x31\n\x06status\x18\x01 \x01(\x0b\x32!.skvaller.runtime.ContainerStatus\",\n\nPodSandbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_at\x18\x04 \x01(\x03\"\x17\n\x15ListPodSandboxRequest\"E\n\x16ListPodSandboxResponse\x12+\n\x05items\x18\x01 \x03(\x0b\x32\x1c.skvaller.runtime.PodSandboxb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -62,10 +62,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTCONTAINERSREQUEST']._serialized_end=874
   _globals['_LISTCONTAINERSRESPONSE']._serialized_start=876
   _globals['_LISTCONTAINERSRESPONSE']._serialized_end=949
-  _globals['_PODSANDBOX']._serialized_start=951
-  _globals['_PODSANDBOX']._serialized_end=995
-  _globals['_LISTPODSANDBOXREQUEST']._serialized_start=997
-  _globals['_LISTPODSANDBOXREQUEST']._serialized_end=1020
-  _globals['_LISTPODSANDBOXRESPONSE']._serialized_start=1022
-  _globals['_LISTPODSANDBOXRESPONSE']._serialized_end=1091
+  _globals['_MOUNT']._serialized_start=951
+  _globals['_MOUNT']._serialized_end=1002
+  _globals['_CONTAINERSTATUS']._serialized_start=1004
+  _globals['_CONTAINERSTATUS']._serialized_end=1062
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_start=1064
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_end=1110
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_start=1112
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_end=1188
+  _globals['_PODSANDBOX']._serialized_start=1190
+  _globals['_PODSANDBOX']._serialized_end=1234
+  _globals['_LISTPODSANDBOXREQUEST']._serialized_start=1236
+  _globals['_LISTPODSANDBOXREQUEST']._serialized_end=1259
+  _globals['_LISTPODSANDBOXRESPONSE']._serialized_start=1261
+  _globals['_LISTPODSANDBOXRESPONSE']._serialized_end=1330
 # @@protoc_insertion_point(module_scope)
