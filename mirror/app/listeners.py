@@ -20,6 +20,7 @@ from mirror.admin.api.routes import answer_part, create_local_api
 from mirror.admin.api.savings import answer_served
 from mirror.admin.page import PAGE_PREFIX
 from mirror.admin.page.token import TokenMiddleware
+from mirror.app.sources import create_upload_slots
 from mirror.app.status import probe_routes
 from mirror.core.content.source import FirstOf
 from mirror.core.http_server.file_descriptors import WithinLimits
@@ -27,7 +28,6 @@ from mirror.core.http_server.listener import HttpServer
 from mirror.core.observability.journal import PIECE
 from mirror.p2p.peers.sample import sample_route
 from mirror.p2p.peers.upload_rate import RateLimitedSource, UploadRate
-from mirror.p2p.peers.upload_slots import SlotDependencies, UploadSlots
 from mirror.p2p.pieces.uploader import Availability, PieceUploader
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.prefetch.pods import Lookups
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from mirror.config.settings.settings import Settings
     from mirror.core.content.source import Source
     from mirror.core.observability.metrics import Metrics
+    from mirror.p2p.peers.upload_slots import UploadSlots
 
 
 def create_client_listeners(
@@ -103,14 +104,6 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
     switched, past_slots = sources.push.for_peers(switched)
     served: Source = RateLimitedSource(switched, UploadRate(settings.upload_rate)) if settings.upload_rate else switched
     agent.metrics.upload_slots.set(settings.upload_slots)
-    dependencies = SlotDependencies(
-        alternatives=sources.peers.alternatives,
-        lineage=sources.transfers.lineage,
-        near=agent.cluster.near,
-        slow=sources.pace.is_slow,
-        chains=agent.uses_chains,
-        holds=agent.holds,
-    )
     observer = sources.journal.face("peer", counters)
     app = create_registry(WithinLimits(served, agent.descriptors), observer)
     peer_api = create_local_api(
@@ -127,8 +120,17 @@ def create_peer_listener(agent: Agent, sources: Sources) -> HttpServer:
     # 2. `past_slots`, which sends a request for one of this node's pushed blobs straight to `app`.
     # 3. The uploader of pieces, if the setting `pieces` is on.
     # 4. The upload slots.
-    slots = UploadSlots(app, counters, settings.upload_slots, dependencies)
-    sources.pace.count_downloaders = slots.count_downloaders
+    slots = create_upload_slots(
+        app,
+        counters,
+        settings.upload_slots,
+        peers=sources.peers,
+        transfers=sources.transfers,
+        pace=sources.pace,
+        near=agent.cluster.near,
+        chains=agent.uses_chains,
+        holds=agent.holds,
+    )
     peer_app: ASGIApp = create_piece_uploader(agent, sources, served, slots) if settings.pieces else slots
     peer_app = past_slots(peer_app, app)
     mac, me = sources.mac, agent.cluster.me

@@ -1,8 +1,9 @@
 """Simulates a cluster whose nodes all pull the same image, in simulated time.
 
-The agent's real decision logic runs on a model of the network. These classes are the real ones: `Plan`, `Herd`,
-`Claims`, `Coordinator` with its `Leases`, `Roster`, `Peers` with `PeerRanking`, `ResumingBody` and `UploadSlots`. The
-clock, the bytes (`herd_flows`), HTTP, gossip's delays, the transfers, the runtimes and the registry are simulated.
+The agent's real decision logic runs on a model of the network. The functions in `mirror.app.sources` connect
+the real `Herd` with its plans and overtaking, `Claims`, `Coordinator`, `Peers` and `UploadSlots`. The clock, the bytes
+(`herd_flows`), HTTP, gossip's delays, the transfers, the runtimes and the registry are simulated. Every download is a
+transfer, so there are no relays. Runtimes request layers in order, and store them at once.
 
 Accuracy: thirty real agents, one of which had the image, took 1.6 to 2.0 F/u depending on the machine (`python -m
 tests.benchmark.herd --warm`, with eight layers, one of them half the image). This model gives 1.6 for eight equal
@@ -19,24 +20,26 @@ from functools import partial
 from typing import Any
 
 from gossip import UnansweredError
+from mirror.app.sources import DataPath, create_upload_slots
 from mirror.core.content.chunks import Chunk, PieceMapChunk, SocketChunk
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.content.trace import StepKind
+from mirror.core.cpu import POLL_INTERVAL_S, CpuWatch, Limits, Usage
 from mirror.core.errors import SourceError, UnavailableError
 from mirror.core.http_server.sendfile import STALL_S
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.cluster.rendezvous import LiveMember, Roster
-from mirror.p2p.coordination import Claims, Coordinator, Herd, Pace
+from mirror.p2p.peers.client import PeerResponse
 from mirror.p2p.peers.connection import CONNECT_S, SILENCE_S
 from mirror.p2p.peers.headers import LINEAGE_HEADER, SOURCE_HEADER, write_names
 from mirror.p2p.peers.health import Health
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
-from mirror.p2p.peers.upload_slots import SlotDependencies, UploadSlots, goes_in_chains
+from mirror.p2p.peers.upload_slots import goes_in_chains
 from mirror.p2p.transfers.single_flight import PENDING_S
-from tests.benchmark.herd_flows import Flow, FlowBody, Link, Network, Stock
+from tests.benchmark.herd_flows import REGISTRY, Flow, FlowBody, Link, Network, Sample, Stock
 
 REPOSITORY = Repository("registry.test", "lib/app")
 PARALLEL = 3
@@ -68,7 +71,17 @@ class Cpu:
     def __init__(self, share: float | None, health: Health) -> None:
         self._share = share
         self._health = health
+        self._queued_s = 0.0
         self._busy_until = {True: 0.0, False: 0.0}
+
+    async def report(self, watch: CpuWatch) -> None:
+        """Stand in for `CpuWatch.run`, with the share as the control group's quota."""
+        while self._share is not None:
+            began = asyncio.get_running_loop().time()
+            self._queued_s = max(0.0, max(self._busy_until.values()) - began)
+            await asyncio.sleep(POLL_INTERVAL_S)
+            used_s = self._share * min(self._queued_s, POLL_INTERVAL_S)
+            watch.record(Usage(began, 0.0), Usage(began + POLL_INTERVAL_S, used_s), Limits(self._share))
 
     def delay_s(self, cpu_s: float, *, is_question: bool = False) -> float:
         """Queue some work, and return how long it takes until that is done."""
@@ -77,6 +90,7 @@ class Cpu:
         now, until, seconds = asyncio.get_running_loop().time(), self._busy_until, cpu_s / self._share
         self._health.lagged(seconds + self._health.timing.lag_s_min * (max(until.values()) > now), now)
         until[is_question] = max(now, until[is_question]) + seconds * (2 if until[not is_question] > now else 1)
+        self._queued_s += seconds
         return until[is_question] - now
 
     def allowance_s(self) -> float:
@@ -89,7 +103,7 @@ class Registry:
 
     network: Network
     rate: float
-    link: Link = field(default_factory=lambda: Link("registry", "", float("inf"), 0.0))
+    link: Link = field(default_factory=lambda: Link(REGISTRY, "", float("inf"), 0.0))
     gets: int = 0
     escapes: int = 0
     fallbacks: int = 0
@@ -121,13 +135,18 @@ class Upstream:
     async def open(self, request: Request) -> Content:
         self._registry.escapes += bool(request.trace.steps) and request.trace.steps[-1].what is StepKind.ESCAPED
         start = request.range.first if request.range else 0
-        flow = await self._registry.give(self._node.link, self._node.stocks[request.digest], start)
+        last = request.range.last if request.range else None
+        taken = self._node.stocks[request.digest] if last is None else Sample(last + 1)
+        flow = await self._registry.give(self._node.link, taken, start)
         body = FlowBody(self._registry.network, flow)
         return Content(await self.resolve(request), range(start, flow.given.size), body, "upstream")
 
+    async def get_token(self, _registry: str, _challenge: object) -> str:
+        raise AssertionError("the simulated registry sends no challenge")
+
 
 @dataclass(eq=False)
-class Exchange:
+class Exchange(PeerResponse):
     """A request from one node to another, and its response. To `Peers` it looks like a peer's response."""
 
     network: Network
@@ -242,27 +261,39 @@ class Node:
         self.cpu = Cpu(cluster.cpu_share, ranking.health)
         self.peers = Peers(Index(self), None, ranking, self.name, members=lambda: cluster.members)
         self.peers._client = Wire(cluster, self)  # type: ignore[assignment]
-        paths = self.peers.paths
-        roster = partial(cluster.roster, link.zone)
-        self.claims = Claims(
-            Members(self), roster, paths.closed_s, paths.knock, paths.until_unreachable, deadlines=paths.deadlines
+        self.peers.received_bytes = lambda: int(link.from_peers)
+        roster, upstream = partial(cluster.roster, link.zone), Upstream(cluster.registry, self)
+        data_path = DataPath(
+            self.peers,
+            downloader=self.create_downloader(),
+            upstream=upstream,
+            index=Index(self),
+            transfers=self,
+            members=Members(self),
+            roster=roster,
+            alive=cluster.alive,
+            hands_over=lambda _registry: True,
+            get_token=upstream.get_token,
         )
-        self.upstream = Upstream(cluster.registry, self)
-        self.pace = Pace(self._ahead, loop.time, ranking.health)
-        self.herd = Herd(self.peers, self.upstream, Index(self), self.claims, out_of_reach=paths.is_dead)
+        self.claims, self.coordinator, self.herd = data_path.claims, data_path.coordinator, data_path.herd
         self.herd._rng = rng
-        self.coordinator = Coordinator(cluster.alive, self.pace, loop.time, ranking.health)
-        around = SlotDependencies(
-            self.peers.alternatives,
-            self._lineage,
-            self._near,
-            self.pace.is_slow,
-            lambda: goes_in_chains(roster().size),
-            self._holds,
+        self.slots = create_upload_slots(
+            self._upload,
+            Unobserved(),
+            cluster.slots,
+            peers=self.peers,
+            transfers=self,
+            pace=data_path.pace,
+            near=self._near,
+            chains=lambda: goes_in_chains(roster().size),
+            holds=self._holds,
         )
-        self.slots = UploadSlots(self._upload, Unobserved(), cluster.slots, around)
         self.slots._rng = rng
         self._tasks: set[asyncio.Task[Any]] = set()
+        self.spawn(self.cpu.report(data_path.pace.cpu))
+
+    def create_downloader(self) -> Any:
+        return self.peers
 
     def spawn(self, work: Awaitable[None]) -> asyncio.Task[None]:
         task = asyncio.ensure_future(work)
@@ -288,7 +319,7 @@ class Node:
                 pulls.create_task(pull(digest))
 
     def request(self, digest: Digest) -> Request:
-        return Request(REPOSITORY, Kind.BLOB, digest)
+        return Request(REPOSITORY, Kind.BLOB, digest, size=self.cluster.size)
 
     async def _pull(self, digest: Digest) -> None:
         """Download one layer, retrying as a runtime does, and fall back to the registry if that fails."""
@@ -336,19 +367,27 @@ class Node:
         finally:
             await content.body.aclose()
 
+    # The node's transfers.
+
+    def lineage(self, digest: Digest) -> tuple[str, ...]:
+        stock = self.stocks.get(digest)
+        return stock.lineage if stock and stock.have < stock.size else ()
+
+    def ahead(self, object_name: str, position: int) -> float:
+        stock = self.stocks[Digest.parse(object_name.partition(" ")[2])]
+        return stock.have - position if stock.have < stock.size else float("inf")
+
+    def waited_at(self, _request: Request) -> float:
+        return float("-inf")
+
+    async def replace_relay(self, _request: Request) -> bool:
+        return False
+
     # The node as an uploader.
 
     def _holds(self, digest: Digest) -> bool:
         """Return whether the store has committed the object, which happens some time after its last byte."""
         return (digest, self.name) in self.cluster.committed
-
-    def _lineage(self, digest: Digest) -> tuple[str, ...]:
-        stock = self.stocks.get(digest)
-        return stock.lineage if stock and stock.have < stock.size else ()
-
-    def _ahead(self, object_name: str, position: int) -> float:
-        stock = self.stocks[Digest.parse(object_name.partition(" ")[2])]
-        return stock.have - position if stock.have < stock.size else float("inf")
 
     def _near(self, name: str) -> bool:
         return self.cluster.nodes[name].link.zone == self.link.zone
@@ -378,7 +417,8 @@ class Node:
         """Serve an object that is complete or in flight on this node. The response lasts until its flow ends."""
         exchange: Exchange = scope["exchange"]
         digest = Digest.parse(scope["path"].rpartition("/")[2])
-        start = int(scope["range"].removeprefix("bytes=").rstrip("-"))
+        first, _, last = scope["range"].removeprefix("bytes=").partition("-")
+        start = int(first)
         stock = self.stocks.get(digest)
         if stock is None or (digest, self.name) not in self.cluster.wanted:
             await send(_head(404, {}))
@@ -392,16 +432,16 @@ class Node:
         except UnavailableError:
             await send(_head(404, {}))
             return
-        taken = exchange.taker.stocks[digest]
+        taken = Sample(int(last) + 1) if last else exchange.taker.stocks[digest]
         exchange.flow = self.cluster.network.begin(self.link, stock, exchange.taker.link, taken, start, float("inf"))
         headers = {
-            "Content-Length": str(stock.size - start),
+            "Content-Length": str(taken.size - start),
             "Content-Type": OCTET_STREAM,
-            "Content-Range": f"bytes {start}-{stock.size - 1}/{stock.size}",
+            "Content-Range": f"bytes {start}-{taken.size - 1}/{stock.size}",
             SOURCE_HEADER: "store" if stock.have >= stock.size else "upstream",
             LINEAGE_HEADER: write_names(stock.lineage),
         }
-        await send(_head(206 if start else 200, headers))
+        await send(_head(206 if start or last else 200, headers))
         try:
             await exchange.flow.over.wait()
         finally:

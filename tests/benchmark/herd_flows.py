@@ -21,6 +21,8 @@ from mirror.core.errors import UnavailableError
 from mirror.core.notifier import Notifier
 from mirror.p2p.peers.connection import BODY_SILENCE_S
 
+REGISTRY = "registry"
+"""The name of the registry's link."""
 END_BYTES = 1.0
 """Amounts below this count as zero, to absorb floating point rounding."""
 
@@ -39,6 +41,8 @@ class Link:
     flows: list[Flow] = field(default_factory=list)
     """The flows that this node uploads."""
     room: float = 0.0
+    from_peers: float = 0.0
+    """The bytes that this node has received from other nodes."""
 
 
 @dataclass(eq=False, slots=True)
@@ -64,6 +68,10 @@ class Stock:
         self.grown.notify()
 
 
+class Sample(Stock):
+    """The destination of a range that ends at `size`, and whose bytes are discarded."""
+
+
 @dataclass(eq=False, slots=True)
 class Flow:
     """A transfer of an object, or of its rest. `failure` is set if it ended early."""
@@ -87,11 +95,11 @@ class Flow:
 
     def usable(self) -> float:
         """Return how many bytes the uploader has that this flow has not moved yet."""
-        return min(self.given.have, self.given.size) - self.position - self.grant
+        return min(self.given.have, self.taken.size) - self.position - self.grant
 
     @property
     def whole(self) -> bool:
-        return self.position >= self.given.size
+        return self.position >= self.taken.size
 
 
 class Network:
@@ -164,8 +172,9 @@ class Network:
     def _move(self, flow: Flow, now: float) -> None:
         if flow.grant > 0:
             flow.position += flow.grant
-            if flow.given.size - flow.position < END_BYTES:
-                flow.position = float(flow.given.size)
+            flow.taker.from_peers += flow.grant * (flow.giver.name != REGISTRY)
+            if flow.taken.size - flow.position < END_BYTES:
+                flow.position = float(flow.taken.size)
             flow.progressed_at = now
             if flow.piece is not None:
                 flow.piece.sent = int(flow.position) - flow.begun_at
@@ -217,8 +226,11 @@ class FlowBody:
         """Yield the whole flow as one `SocketChunk`, as a peer's connection does."""
         flow = self._flow
         connection: Any = FlowSocket(self._network, flow)
-        piece = SocketChunk(connection, flow.given.size - flow.begun_at, BODY_SILENCE_S)
-        yield piece
+        piece = SocketChunk(connection, flow.taken.size - flow.begun_at, BODY_SILENCE_S)
+        if isinstance(flow.taken, Sample):  # its reader would need a real socket
+            await connection.take(piece)
+        else:
+            yield piece
         if piece.sent < piece.length:
             raise UnavailableError(flow.failure or "it was given up")
 

@@ -2,6 +2,7 @@
 
 The real `Herd`, `Claims` and `Coordinator` still decide which node leads, follows or falls back without a lease. Where
 they would open one stream from a member, this simulation starts a download of pieces from all participating nodes.
+The agent sends a stream to the first few followers, which is not simulated. So nothing is overtaken here.
 """
 
 from __future__ import annotations
@@ -151,7 +152,6 @@ class PieceNode(Node):
     def __init__(self, cluster: PieceCluster, link: Link, rng: random.Random) -> None:
         super().__init__(cluster, link, rng)
         self.rng = rng
-        self.herd._peers = Ways(self)  # type: ignore[assignment]
         self.pieces: dict[Digest, Pieces] = {}
         self.ways: dict[Digest, Way] = {}
         self.sought_in: dict[Digest, str] = {}
@@ -166,6 +166,9 @@ class PieceNode(Node):
         self._timer: asyncio.TimerHandle | None = None
         self._origins: dict[tuple[Digest, int], str] = {}
         self._lost: dict[str, float] = {}
+
+    def create_downloader(self) -> Ways:
+        return Ways(self)
 
     def _downloader(self, zone: str) -> Downloader:
         if zone not in self.downloaders:
@@ -184,7 +187,7 @@ class PieceNode(Node):
     def request(self, digest: Digest) -> Request:
         gaps: Any = PieceMap(None, self.cluster.size)  # type: ignore[arg-type] - nothing is written
         gaps.pieces = self.pieces[digest]
-        return replace(super().request(digest), gaps=gaps, size=self.cluster.size)
+        return replace(super().request(digest), gaps=gaps)
 
     def unreachable(self) -> set[str]:
         now = asyncio.get_running_loop().time()

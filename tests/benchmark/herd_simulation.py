@@ -50,7 +50,7 @@ from mirror.p2p.coordination.plan import Plan
 from mirror.p2p.peers.headers import SLOTS
 from tests.benchmark.figures import figure, quantile
 from tests.benchmark.herd_cluster import Cluster, Node
-from tests.benchmark.herd_flows import Link
+from tests.benchmark.herd_flows import Link, Sample
 from tests.benchmark.herd_pieces import PieceCluster
 from tests.benchmark.herd_plot import to_svg
 from tests.support.simulated_time import run
@@ -274,7 +274,8 @@ async def leader_at(cluster: Cluster, part: float) -> Node:
     while True:
         await asyncio.sleep(cluster.network.step_s)
         for flow in cluster.registry.flows:
-            if flow in cluster.network.flows and flow.position >= part * flow.given.size:
+            is_download = flow in cluster.network.flows and not isinstance(flow.taken, Sample)
+            if is_download and flow.position >= part * flow.given.size:
                 return cluster.nodes[flow.taker.name]
 
 

@@ -31,7 +31,8 @@ registry, and tries to switch to a peer once a peer has the whole blob.
 peer that has the bytes but sends them much more slowly than other peers do. A stream from a peer also moves to a source
 that proves to be several times as fast, even to the registry.
 
-An agent that is short of CPU may lose its lease to a follower, or leave a blob to its runtime.
+An agent that is short of CPU may lose its lease to a follower. It never sends its runtime to the registry in
+the middle of a blob: containerd asks one host for all of a layer's ranges, and may lack the agent's route.
 
 **Large zones.** A zone that is too large for a chain is called a *crowd*. Its leader cannot answer all followers, and a
 follower may wait long for its turn although nothing has failed. These rules keep such followers away from the registry:
@@ -73,7 +74,6 @@ itself.
 | `leading` | renews a lease with the blob's progress |
 | `pace` | answers a follower that asks whether this node is too slow |
 | `overtaking` | moves a download from a slow peer to a faster source |
-| `direct_download` | leaves a blob to the runtime when the agent is short of CPU |
 | `anonymous_token` | lets a client without a token move to the registry |
 | `read_ahead` | starts the transfers that a runtime will ask for next |
 | `layer_order` | makes neighbours in a chain fetch the same layers at the same time |

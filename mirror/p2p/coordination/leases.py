@@ -131,16 +131,10 @@ It exceeds `FIRST_S`, after which a new leader first renews at all coordinators.
 LIMITED_GRACE_S: Final = 0.25
 """How long a node with little CPU waits for the lease of a large blob, so that another node can claim it first."""
 TRIAL_S: Final = 30.0
-"""The minimum interval between two permissions to use the registry without the lease.
+"""The minimum interval between two permissions to take a *sample*, a short test download from the registry.
 
-There are two kinds of permission, and each has its own interval:
-
-- To take a *sample*, a short test download that measures the registry's speed (`_Object.allow_trial`). The member that
-  took the last sample need not wait.
-- To leave the download to the member's runtime (`_Object.allow_direct`).
+The member that took the last sample need not wait.
 """
-HANDOVER_S: Final = 2.0
-"""How long an overtaken leader has to try following its successor, before it may leave the object to its runtime."""
 REFUSED_S: Final = 5.0
 """How long a refusal by the registry makes other nodes without credentials check with a HEAD before they lead."""
 CLOSED_S_MAX: Final = 120.0
@@ -352,7 +346,6 @@ class _Object:
     - `unanswered`: the leaders that got no response from the registry.
     - `contest_since`, `contenders`: the start of the contest, and the offset of each member in it.
     - `tried_by`, `tried_at`: the member that was last allowed to sample the registry, and when.
-    - `direct_at`: when a member was last allowed to leave the object to its runtime.
     """
 
     known_since: float
@@ -372,8 +365,6 @@ class _Object:
     referrals: Referrals = field(default_factory=Referrals)
     tried_by: str = ""
     tried_at: float = float("-inf")
-    direct_at: float = float("-inf")
-    limited: set[str] = field(default_factory=set)  # two of the members with little CPU that have claimed it
 
     def lead(self, member: str, offset: int, now: float) -> None:
         """Grant the lease to a member."""
@@ -407,24 +398,6 @@ class _Object:
         if member != self.tried_by and now - self.tried_at < TRIAL_S:
             return Closed(TRIAL_S, registry=False)
         self.tried_by, self.tried_at = member, now
-        return Lead()
-
-    def allow_direct(self, member: str, lease: _Lease | None, now: float) -> Lead | Closed:
-        """Decide whether a member may leave the object to its runtime (`mirror.p2p.coordination.direct_download`).
-
-        The runtime would download it from the registry, so no other node could read it from this member. Permission is
-        refused in these cases:
-
-        - The member leads and has followers.
-        - The member that last sampled the registry took over the lease less than `HANDOVER_S` ago.
-        - Another member with little CPU has claimed the object.
-        - Permission was given less than `TRIAL_S` ago.
-        """
-        is_followed = lease is not None and lease.leader == member and bool(lease.followers)
-        is_handed_over = lease is not None and lease.leader == self.tried_by and now - lease.begun_at < HANDOVER_S
-        if is_followed or is_handed_over or self.limited - {member} or now - self.direct_at < TRIAL_S:
-            return Closed(TRIAL_S, registry=False)
-        self.direct_at = now
         return Lead()
 
     def overtake(self, member: str, claim: Claim, lease: _Lease | None, now: float) -> Lead | Wait:
@@ -512,10 +485,7 @@ class Leases:
             case Claim() if question.slow:
                 return self._slow_claim(member, question, self._object(question, now), now)
             case Claim():
-                state = self._object(question, now)
-                if question.limited and len(state.limited) < 2:
-                    state.limited.add(member)
-                return self._claim(member, question, state, now)
+                return self._claim(member, question, self._object(question, now), now)
             case Renewal():
                 state = self._object(question, now)
                 self._renew(member, question, state, now)
@@ -529,7 +499,8 @@ class Leases:
         """Answer a member whose download is already running, and too slow. The claim is one of three requests:
 
         - Without `trial`, the member wants to take the lease from the uploader that `slow` names.
-        - With `trial` and the member's own name in `slow`, it wants to leave the object to its runtime.
+        - With `trial` and the member's own name in `slow`, an agent of 0.5.0 wants to leave the object to its runtime.
+          That can fail its pull, so it is refused.
         - With `trial` and another name, it wants to sample the registry.
         """
         lease = state.lease
@@ -537,7 +508,7 @@ class Leases:
         if not claim.trial:
             return state.overtake(member, claim, running, now)
         if claim.slow == member:
-            return state.allow_direct(member, running, now)
+            return Closed(TRIAL_S, registry=False)
         return state.allow_trial(member, claim, running, now)
 
     def _claim(self, member: str, claim: Claim, state: _Object, now: float) -> Verdict:  # noqa: PLR0911 - a table

@@ -93,6 +93,7 @@ class Claim:
     - `slow` is the uploader, and `trial` is false: may the sender take the lease? If a leader is still downloading, it
       must be that uploader, and have fewer than `slow_below` bytes.
     - `slow` is the sender itself, and `trial` is true: may the sender's runtime download from the registry directly?
+      Only agents of 0.5.0 ask that.
     """
 
     scope: Scope

@@ -29,8 +29,7 @@ tells later nodes to sample the new leader instead.
 A holder may share its link among several downloaders. The registry's rate is compared with their total rate, and not
 with this node's share, because those downloaders will soon be holders themselves.
 
-If this agent's own CPU is the bottleneck, no other source would help. The agent may then end its response, so that the
-runtime downloads the rest from the registry itself (`mirror.p2p.coordination.direct_download`).
+If this agent's own CPU is the bottleneck, no other source would help.
 
 Downloads in pieces have their own rules (`mirror.p2p.pieces`).
 """
@@ -46,11 +45,10 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.source import read_chunks
 from mirror.core.content.trace import RequestTrace, StepKind
-from mirror.core.errors import NoSourceLeftError, SourceError
+from mirror.core.errors import SourceError
 from mirror.core.oci import ByteRange
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.coordination.anonymous_token import WithAnonymousToken
-from mirror.p2p.coordination.direct_download import REASON
 from mirror.p2p.coordination.messages import Claim, Closed, Follow, Lead, Look, Scope
 from mirror.p2p.peers.ranking import Search
 from mirror.p2p.peers.rates import FACTOR, MEASURED_BYTES_MIN
@@ -64,7 +62,6 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.members import Holder, Index
     from mirror.p2p.coordination.anonymous_token import GetToken
     from mirror.p2p.coordination.claims import Claims
-    from mirror.p2p.coordination.direct_download import DirectDownloads
     from mirror.p2p.coordination.messages import Seen
     from mirror.p2p.coordination.pace import Pace
 
@@ -141,12 +138,11 @@ class Routes:
     index: Index
     claims: Claims
     pace: Pace
-    direct: DirectDownloads
     waited_at: Callable[[Request], float]
     rate_limit_s: Callable[[Request], float]
     get_token: GetToken | None
-    received_bytes: Callable[[], int] = int
-    replace_relay: Callable[[Request], Awaitable[bool]] | None = None
+    received_bytes: Callable[[], int]
+    replace_relay: Callable[[Request], Awaitable[bool]] | None
 
 
 @dataclass(slots=True)
@@ -196,7 +192,6 @@ class Overtaking:
         self._peers_at, self._peer_pause_s = -inf, PEER_PAUSE_S
         self._registry_samples = 0
         self._faster: Open | None = None  # opens the rest of the blob, once the slow download has been left
-        self._is_left_to_runtime = False
 
     def watch(self, content: Content) -> Content:
         """Return `content`, and have its rates reported to `compare` if the download can be moved.
@@ -234,12 +229,9 @@ class Overtaking:
             return
         node_rate = self._measure_node_rate(now)
         is_due = now >= self._compare_at or rate < self._compared_rate / 2
-        is_short_of_cpu = routes.pace.cpu.is_short
-        # Compare if this agent is short of CPU, or if the peer may be the bottleneck. The peer is not blamed if the
-        # download recently waited for this node's runtime, because no other source helps a slow runtime.
-        if not (
-            is_due and (is_short_of_cpu or (waits_for_peer and now - routes.waited_at(self._request) >= KEPT_UP_S))
-        ):
+        # No other source helps if this agent is short of CPU, or if the download recently waited for the runtime.
+        keeps_up = waits_for_peer and now - routes.waited_at(self._request) >= KEPT_UP_S
+        if not (is_due and keeps_up) or routes.pace.cpu.is_short:
             return
         self._compared_rate, self._compare_at = rate, now + self._pause_s
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
@@ -247,7 +239,7 @@ class Overtaking:
         if seen := await routes.claims.ask_uploader(content.holder, Look(self._name, position, rate, 0.0)):
             download = _Comparison(content, content.stream, position, rate, node_rate, came, now, seen)
             with suppress(SourceError, OSError):  # a timeout is an OSError too
-                await (self._try_runtime(download) if is_short_of_cpu else self._try_alternatives(download))
+                await self._try_alternatives(download)
 
     def _measure_node_rate(self, now: float) -> float:
         """Return the rate from all peers since the last call, or 0 at the first call."""
@@ -371,22 +363,6 @@ class Overtaking:
         if routes.replace_relay is None or not await routes.replace_relay(self._request):
             self._leave(download, routes.open_planned)
 
-    async def _try_runtime(self, download: _Comparison) -> None:
-        """Leave the rest to the runtime, if the registry was much faster before and serves the blob right now."""
-        routes, left_s = self._routes, (self._size - download.position) / download.rate
-        is_possible = routes.direct.is_possible(self._request, left_s) and self._may_sample_registry()
-        if not (is_possible and self._was_registry_faster(download)):
-            return
-        self._registry_samples += 1
-        # Request one byte, to check that the registry would serve the runtime.
-        probe = replace(self._request, range=ByteRange(0, 0), gaps=None, missed=set(), trace=RequestTrace())
-        async with asyncio.timeout(REGISTRY_S):
-            response = await WithAnonymousToken(routes.upstream, routes.get_token).open(probe)
-        await response.body.aclose()
-        if response.origin == "upstream" and await routes.direct.leave_if_allowed(self._request):
-            self._is_left_to_runtime = True
-            download.stream.leave()
-
     async def _is_registry_faster(self, download: _Comparison, factor: float) -> bool:
         """Sample the registry, and remember its rate. A failed sample counts as no faster than the uploader."""
         self._registry_samples += 1
@@ -430,11 +406,8 @@ class Overtaking:
     async def _successor(self, position: int) -> Content | None:
         """Return the content that continues the download at `position`; see `Content.successor`.
 
-        If the faster source fails now, return None, so that `mirror.core.content.resuming` finds another source. Raises
-        `NoSourceLeftError` if the runtime is to download the rest itself.
+        If the faster source fails now, return None, so that `mirror.core.content.resuming` finds another source.
         """
-        if self._is_left_to_runtime:
-            raise NoSourceLeftError(REASON)
         faster, self._faster = self._faster, None
         if faster is None:
             original = self._content and self._content.successor

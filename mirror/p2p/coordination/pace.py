@@ -56,10 +56,6 @@ class Pace:
         """Estimate how long a request and its response wait for this agent's event loop. It is 3 s at most."""
         return LAG_SHARE * self.health.allowance_s(self._clock())
 
-    def is_overloaded(self) -> bool:
-        """Whether this agent is short of CPU, or its event loop lags badly for any other reason."""
-        return self.cpu.is_short or self.health.is_lagging(self._clock())
-
     def answer(self, look: Look) -> Seen:
         """Answer a downloader's question."""
         ahead = int(max(0, min(self._ahead(look.object, look.position), AHEAD_BYTES_MAX)))

@@ -1,11 +1,8 @@
 """The source that downloads a blob together with the other nodes that want it.
 
 A `Plan` is a state machine without I/O that decides where a blob's bytes come from. This module carries out its
-actions, such as asking a coordinator or opening the blob at a peer. It also connects the download to two other rules:
-
-- `overtaking` replaces a slow peer with a faster source.
-- `direct_download` *leaves a blob to the runtime* if the agent is short of CPU. The agent stops serving the blob, and
-  the runtime downloads it from the registry itself.
+actions, such as asking a coordinator or opening the blob at a peer. It also connects the download to `overtaking`,
+which replaces a slow peer with a faster source.
 
 A *rival* is a second leader of the same blob. A leader that is told of one can follow it instead of the registry.
 """
@@ -24,13 +21,12 @@ from typing import TYPE_CHECKING, Final, Protocol, assert_never
 from mirror.compat import released
 from mirror.core.content.source import Content, FirstOf, part_in_memory
 from mirror.core.content.verification import VERIFY_FIRST_BYTES_MAX
-from mirror.core.errors import NoSourceLeftError, NotFoundError, SourceError, UnavailableError
+from mirror.core.errors import NotFoundError, SourceError, UnavailableError
 from mirror.core.oci import SMALL_BYTES_MAX, ByteRange, Descriptor, Kind
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.cluster.members import Index
-from mirror.p2p.coordination import direct_download, plan
+from mirror.p2p.coordination import plan
 from mirror.p2p.coordination.anonymous_token import WithAnonymousToken
-from mirror.p2p.coordination.direct_download import DirectDownloads
 from mirror.p2p.coordination.leading import led
 from mirror.p2p.coordination.messages import End, Release, Scope
 from mirror.p2p.coordination.overtaking import REGISTRY_BYTES_MIN, Overtaking, Routes
@@ -52,12 +48,6 @@ if TYPE_CHECKING:
 
 PROGRESS_S: Final = 0.1
 """The minimum interval between `plan.Progress` events during a download from the registry."""
-CPU_CHECK_S: Final = 1.0
-"""How often a leader that is short of CPU considers leaving the download to its runtime."""
-OVERLOADED_S: Final = 10.0
-"""How long an overloaded agent must have waited for peers before it leaves a blob to its runtime, instead of going to
-the registry itself without a lease.
-"""
 AVOIDING_S: Final = 5.0
 """How long a request looks for another source before it uses a holder that is known to be slow."""
 
@@ -84,7 +74,8 @@ class Herd:
     - `hands_over` says whether coordinators may serve the small objects of a registry to any member.
     - `out_of_reach` says whether a member cannot serve this node (`mirror.p2p.peers.probes`).
     - `waited_at`, `get_token`, `received_bytes` and `replace_relay` are described at `Routes`.
-    - `has_registry` is described at `DirectDownloads`.
+
+    The defaults are for programs written for earlier releases. `mirror.app.sources.DataPath` passes every collaborator.
     """
 
     def __init__(
@@ -98,15 +89,13 @@ class Herd:
         hands_over: Callable[[str], bool] = lambda _: True,
         out_of_reach: Callable[[str], bool] = lambda _: False,
         timing: Timing = plan.TIMING,
-        waited_at: Callable[[Request], float] = lambda _: float("inf"),
+        waited_at: Callable[[Request], float] = lambda _: float("-inf"),
         get_token: GetToken | None = None,
         received_bytes: Callable[[], int] = int,
         replace_relay: Callable[[Request], Awaitable[bool]] | None = None,
-        has_registry: Callable[[str], bool] = lambda _: True,
     ) -> None:
         self._pace = pace or Pace(lambda _object, _position: 0.0, time.monotonic)
         self._rates = self._pace.health.rates
-        self._direct = DirectDownloads(claims, has_registry)
         self._peers = peers
         self._upstream = upstream
         self._index = index
@@ -124,7 +113,6 @@ class Herd:
             index,
             claims,
             self._pace,
-            self._direct,
             waited_at,
             self._rate_limits.left_s,
             get_token,
@@ -159,9 +147,8 @@ class Herd:
         Any other range needs no lease, and comes from a holder or the registry.
 
         If some holders are known to be much slower than the registry, a first plan leaves them out. If that plan fails
-        or takes `AVOIDING_S`, a second one may use them. Raises `NotFoundError` for a blob that is left to the runtime.
+        or takes `AVOIDING_S`, a second one may use them.
         """
-        self._direct.check(request)
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
             return await self._alone.open(request)
         if slow := self._slow_holders(request):
@@ -175,10 +162,8 @@ class Herd:
     async def open_at_holder(self, holders: Source, request: Request) -> Content:
         """Open the object at one of the `holders`, without a coordinator. Switch to another source if that one is slow.
 
-        Raises `NotFoundError` if the registry is known to be much faster than all of them, or for a blob that is left
-        to the runtime (`direct_download`).
+        Raises `NotFoundError` if the registry is known to be much faster than all of them.
         """
-        self._direct.check(request)
         if (slow := self._slow_holders(request)) and len(slow) == len(self._index.holders(request.digest)):
             raise NotFoundError(f"all holders of {request.digest} are slow")
         overtaking = Overtaking(request, self._routes)
@@ -232,7 +217,6 @@ class Herd:
             rate_limits=self._rate_limits,
             ask_uploader=overtaking.ask_uploader,
             pace=self._pace,
-            direct=self._direct,
         )
         content = await driver.run(plan.Tick())
         assert content is not None, "a plan finds a source or fails"
@@ -315,13 +299,8 @@ class _Driver:
         rate_limits: _RateLimits,
         ask_uploader: AskUploader,
         pace: Pace,
-        direct: DirectDownloads,
     ) -> None:
         self._pace = pace
-        self._began_at = _now()
-        self._is_from_registry = False
-        self._direct = direct
-        self._checked: tuple[float, int] | None = None  # the time and the position of the last CPU check
         self._ask_uploader = ask_uploader
         self.leases: dict[Scope, Lease] = {}
         self._plan = blob_plan
@@ -356,45 +335,14 @@ class _Driver:
         """Return a peer's response that replaces the registry's from `position` to `stop`, or None to stay with the
         registry.
 
-        `follows_rival` allows a rival leader to be that peer. Raises `NoSourceLeftError` if the rest is left to the
-        runtime.
+        `follows_rival` allows a rival leader to be that peer.
         """
         now = asyncio.get_running_loop().time()
         if now < self._progress_at or self._plan.state is not State.FETCHING:
             return None
         self._progress_at, self._rest = now + PROGRESS_S, range(position, stop)
         lease = self.leases.get(Scope.CLUSTER)
-        rest = await self.run(plan.Progress(stop - position, lease.rival if lease and follows_rival else ""))
-        if rest is None and self._is_from_registry:  # following a peer takes less CPU, so that is tried first
-            await self._check_cpu(position, stop, now)
-        return rest
-
-    async def _check_cpu(self, position: int, stop: int, now: float) -> None:
-        """If this agent is short of CPU, try to leave the rest to the runtime. Raises `NoSourceLeftError` if it did.
-
-        A node that holds a lease needs the coordinators' permission, because other nodes may follow it.
-        """
-        checked_at, checked_position = self._checked = self._checked or (now, position)
-        if now - checked_at >= CPU_CHECK_S and self._pace.cpu.is_short and position > checked_position:
-            self._checked = now, position
-            left_s = (stop - position) * (now - checked_at) / (position - checked_position)
-            if not self._direct.is_possible(self._request, left_s):
-                return
-            if not self.leases:
-                self._direct.leave(self._request)
-            elif not await self._direct.leave_if_allowed(self._request):
-                return
-            raise NoSourceLeftError(direct_download.REASON)
-
-    def _check_overload(self) -> None:
-        """Before the registry is asked, leave the blob to the runtime if this agent is overloaded (`OVERLOADED_S`).
-
-        Raises `NotFoundError` if it did.
-        """
-        is_late = self._plan.state is State.FALLBACK and not self.leases and _now() - self._began_at >= OVERLOADED_S
-        if is_late and self._pace.is_overloaded() and self._direct.is_possible(self._request):
-            self._direct.leave(self._request)
-            raise NotFoundError(direct_download.REASON)
+        return await self.run(plan.Progress(stop - position, lease.rival if lease and follows_rival else ""))
 
     async def _carry_out(self, action: plan.Action) -> plan.Event | None:
         request = self._request
@@ -407,7 +355,6 @@ class _Driver:
             case plan.AskCoordinator():
                 return await self._ask_coordinator(action)
             case plan.OpenRegistry() | plan.ProbeRegistry():
-                self._check_overload()
                 return await self._ask_registry(action)
             case plan.Hold(scope):
                 self.leases[scope] = self._claims.hold(scope, self._name, self._have())
@@ -477,7 +424,6 @@ class _Driver:
                 await self._upstream.resolve(self._request)
             else:
                 self._opened = await self._upstream.open(self._request.behind_pieces())
-                self._is_from_registry = self._opened.origin == "upstream"  # not a peer that is the last resort
         except SourceError as error:
             return plan.RegistryAnswered(error)
         return plan.RegistryAnswered()

@@ -1,4 +1,4 @@
-"""A slow holder and a starved agent do not hold up a pull. `tests.benchmark.never_slower` measures the times."""
+"""Pulls with a slow holder or a starved agent. `tests.benchmark.never_slower` measures the times."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ async def test_two_nodes_leave_the_only_holder_and_share_one_copy_from_the_regis
 
 
 @pytest.mark.release
-async def test_an_agent_that_is_short_of_cpu_leaves_a_layer_to_containerd_and_says_so(lab):
+async def test_an_agent_that_is_short_of_cpu_serves_the_whole_layer_and_says_so(lab):
     registry, nodes = await lab.add_registry(), await lab.add_nodes(1)
     [agent] = await start_agents(nodes, registry, extra=("--registries-dir", nodes[0].certs_d))
-    image = await registry.publish("lib/app:v1", [300 * MB])
+    image = await registry.publish("lib/app:v1", [100 * MB])
     with cpu_share(agent.process.pid, 0.03):
         await agent.node.pull(image.name, timeout_s=PULL_S_MAX)
-    assert sum(each.body_bytes for each in registry.exchanges if each.client.startswith("containerd")) > 100 * MB
+    assert not sum(each.body_bytes for each in registry.exchanges if each.client.startswith("containerd"))
     assert "the agent is short of CPU: it gets" in agent.process.log()
     assert "cpu" in [each["check"] for each in (await agent.ask("status"))["problems"]]

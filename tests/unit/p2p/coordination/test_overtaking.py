@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
-from mirror.core.content.source import read_chunks
+from mirror.core.content.resuming import resuming
+from mirror.core.content.source import read_all
 from mirror.core.cpu import CpuWatch, Limits, Usage
-from mirror.core.errors import NoSourceLeftError, NotFoundError, RefusedError, UnavailableError
+from mirror.core.errors import NotFoundError, RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.coordination import Claims, Herd, Holders, overtaking
-from mirror.p2p.coordination.direct_download import REFUSED_S
-from mirror.p2p.coordination.leases import HANDOVER_S, TRIAL_S, Leases
+from mirror.p2p.coordination.leases import TRIAL_S, Leases
 from mirror.p2p.coordination.messages import Claim, Closed, End, Follow, Lead, Release, Renewal, Scope, Wait
 from mirror.p2p.peers.rates import RECENT_S
 from tests.support.fakes import BLOB, CHUNK_BYTES, DATA, FakeCluster, FakePeer, FakeRegistry
@@ -54,7 +53,7 @@ class Scene:
         self.lineage, self.registry, self.other = lineage, registry, other
         self.slow = FakePeer(name=lineage[0] if lineage else "a-1")
         self.uploader, self.pace = cluster.paces[self.slow.name], cluster.paces[name]
-        self.node_rate, self.has_registry = 0, True
+        self.node_rate = 0
         self.herd = Herd(
             self,
             registry,
@@ -63,7 +62,6 @@ class Scene:
             self.pace,
             waited_at=lambda _: waited_at,
             get_token=self.get_token,
-            has_registry=lambda _: self.has_registry,
             received_bytes=lambda: self.node_rate * now(),
         )
 
@@ -176,17 +174,14 @@ async def test_the_registry_is_not_asked_during_its_rate_limit():
     assert not scene.registry.opened
 
 
-@pytest.mark.parametrize("is_short", [False, True])
 @simulated
-async def test_a_download_stays_when_no_coordinator_answers(is_short, monkeypatch):
+async def test_a_download_stays_when_no_coordinator_answers(monkeypatch):
     async def unanswered(_claims, _claim):
         return Lead(escape=True)
 
     monkeypatch.setattr(Claims, "claim", unanswered)
     scene = Scene(FakeRegistry())
     scene.uploader.health.rates.record_registry(REGISTRY, 4 * BRISK, 0)
-    if is_short:
-        starve(scene.pace.cpu)
     assert not await scene.moves(BRISK)
 
 
@@ -251,60 +246,19 @@ async def test_a_leader_that_is_short_of_cpu_loses_its_lease_only_to_a_node_with
 
 
 @simulated
-async def test_a_follower_that_is_short_of_cpu_leaves_the_blob_to_its_runtime_once():
+async def test_a_follower_that_is_short_of_cpu_stays_with_its_peer():
     scene = Scene(FakeRegistry())
-    scene.uploader.health.rates.record_registry(REGISTRY, 4 * BRISK, 0)
     starve(scene.pace.cpu)
-    with pytest.raises(NoSourceLeftError, match="short of CPU"):
-        await scene.moves(BRISK)
-    with pytest.raises(NotFoundError, match="short of CPU"):
-        await scene.herd.open(REQUEST)
-    await asyncio.sleep(REFUSED_S + TRIAL_S)
-    assert (await scene.herd.open(REQUEST)).origin == "peer"
-    assert not await scene.moves(BRISK)
+    assert not await scene.moves()
+    assert not scene.registry.opened
 
 
 @simulated
-async def test_a_follower_that_is_short_of_cpu_stays_while_the_registry_is_down():
-    scene = Scene(FakeRegistry(failure=UnavailableError("down")))
-    scene.uploader.health.rates.record_registry(REGISTRY, 4 * BRISK, 0)
-    starve(scene.pace.cpu)
-    assert not await scene.moves(BRISK)
-
-
-@pytest.mark.parametrize(
-    ("client", "is_followed", "stays"),
-    [("containerd/2.1.0", False, False), ("containerd/2.1.0", True, True), ("containers/5.30", False, True)],
-)
-@simulated
-async def test_a_leader_that_is_short_of_cpu_leaves_a_blob_to_containerd_unless_it_is_followed(
-    client, is_followed, stays
-):
+async def test_a_leader_that_is_short_of_cpu_serves_the_whole_blob():
     scene = Scene(sending(BRISK), holders=())
     starve(scene.pace.cpu)
-    await asyncio.sleep(10)
-    content, size = await scene.herd.open(replace(REQUEST, user_agent=client)), 0
-    if is_followed:
-        assert await scene.cluster.claims_of("a-2").claim(Claim(*IT)) == Follow("a-3")
-    try:
-        async for chunk in read_chunks(content.body):
-            size += len(chunk)
-            assert await content.successor(size) is None
-    except NoSourceLeftError:
-        assert size < len(DATA) / 4
-    await content.body.aclose()
-    assert (size == len(DATA)) == stays
-
-
-@pytest.mark.parametrize(("lag_s", "has_registry", "leaves"), [(0, True, False), (5, True, True), (5, False, False)])
-@simulated
-async def test_an_overloaded_agent_lets_the_runtime_fall_back_in_its_place(lag_s, has_registry, leaves):
-    scene = Scene(FakeRegistry())
-    scene.slow.first_byte_s, scene.has_registry = 1000, has_registry
-    asyncio.get_running_loop().call_later(10, lambda: scene.pace.health.lagged(lag_s, now()))
-    with pytest.raises(NotFoundError, match="short of CPU") if leaves else nullcontext():
-        assert (await scene.herd.open(REQUEST)).origin == "upstream"
-    assert len(scene.registry.opened) == (0 if leaves else 1)
+    content = resuming(scene.herd, REQUEST, await scene.herd.open(REQUEST))
+    assert await read_all(content.body, len(DATA)) == DATA
 
 
 def coordinator():
@@ -332,26 +286,11 @@ def test_one_node_at_a_time_samples_the_registry_and_the_others_are_referred_to_
     assert leases.answer("bob", trial, TRIAL_S + 2) == Follow("cyd")
 
 
-def test_an_overtaken_leader_may_leave_the_blob_to_its_runtime_only_after_it_could_follow():
-    leases, direct = coordinator(), Claim(*IT, slow="ann", trial=True, limited=True)
-    leases.answer("ann", Renewal(*IT, 100), 0)
-    assert leases.answer("bob", Claim(*IT, slow="ann", trial=True), 1) == Lead()
-    assert leases.answer("bob", Claim(*IT, slow="ann", slow_below=130), 1) == Lead()
-    assert isinstance(leases.answer("ann", direct, 1 + HANDOVER_S / 2), Closed)
-    assert leases.answer("ann", direct, 1 + HANDOVER_S) == Lead()
-
-
 def test_an_idle_node_gets_the_lease_although_a_limited_one_asked_first():
     leases = coordinator()
     assert isinstance(leases.answer("busy", Claim(*IT, limited=True), 0), Wait)
     assert leases.answer("idle", Claim(*IT), 0.1) == Lead()
 
 
-@pytest.mark.parametrize(("limited", "allowed"), [(["ann"], ["ann"]), (["ann", "bob"], []), ([], ["ann"])])
-def test_at_most_one_node_leaves_a_blob_to_its_runtime_and_none_if_several_are_limited(limited, allowed):
-    leases = coordinator()
-    leases.answer("idle", Renewal(*IT, 100), 0)
-    for name in limited:
-        leases.answer(name, Claim(*IT, limited=True), 0)
-    answers = {name: leases.answer(name, Claim(*IT, slow=name, trial=True), 1) for name in ("ann", "bob")}
-    assert [name for name, answer in answers.items() if answer == Lead()] == allowed
+def test_a_released_agent_may_not_leave_a_blob_to_its_runtime():
+    assert isinstance(coordinator().answer("ann", Claim(*IT, slow="ann", trial=True, limited=True), 0), Closed)
