@@ -226,6 +226,8 @@ class Explainer:
             if deletion is None:
                 return digest, f"a pull fails: the registry does not have this tag, and no node can serve {digest}"
             return digest, deletion.reason if deletion.kept else f"a pull fails: {deletion.reason}"
+        if known.is_withheld:
+            return digest, f"{description}. The tag was invalidated, so a pull fails until the registry resolves it"
         if is_refused or isinstance(error, TokenServerError):
             description += self._who_is_served(repository.registry, is_refused=is_refused)
         if not self.copies(digest):

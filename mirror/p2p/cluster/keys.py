@@ -218,6 +218,11 @@ class TagStatus:
         return self.meaning.digest if self.meaning else self.verified or self.stored
 
     @property
+    def is_withheld(self) -> bool:
+        """Whether `last` is from before an invalidation. It is then not served without the registry's answer."""
+        return self.recalled and (self.meaning is None or self.meaning.at_ms // 1000 <= self.invalidated_at)
+
+    @property
     def shown(self) -> Digest | None:
         """The digest to display: `last`, or the newest one for any platform if no image suits this node."""
         if self.meaning or self.last:
