@@ -34,7 +34,9 @@ def source_text(source: str, holder: str) -> str:
     """Where content came from. `source` and `holder` are those of a `mirror.core.content.source.Content`."""
     if source == "store":
         return "the local store"
-    return holder or ("another node" if source.startswith("peer") else "the registry")
+    if source == "peer_in_flight":  # such a peer can send no faster than its own source does
+        return f"{holder or 'another node'} (itself still downloading)"
+    return holder or ("another node" if source == "peer" else "the registry")
 
 
 def route_text(source: str, holder: str, reader: str | None) -> str:

@@ -158,7 +158,7 @@ async def test_the_journal_drops_its_oldest_entries_at_the_limit(monkeypatch: py
         ),
         (
             {"source": "peer_in_flight", "holder": "n2", "steps": (str(Step(StepKind.FOLLOWED, "peer", "n2")),)},
-            "8.0 MB from n2 in 2.00 s, 4.0 MB/s",
+            "8.0 MB from n2 (itself still downloading) in 2.00 s, 4.0 MB/s",
         ),
         ({"source": "store", "face": "peer", "reader": "n3"}, "8.0 MB sent to n3 in 2.00 s, 4.0 MB/s"),
         (
