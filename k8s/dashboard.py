@@ -151,6 +151,12 @@ def health() -> Iterator[Stat | Table]:
     yield problems(
         "Kill switch", "The number of nodes on which mirroring is turned off.", f"{gauge('skvaller_mirroring')} == 0"
     ).mappings(words({"0": ("Not set", "green")}))
+    yield problems(
+        "Nodes at risk",
+        "Nodes that run an image which no node can serve. In a registry outage, those pods cannot move. "
+        "`skvaller images --at-risk` lists the images and the remedies.",
+        f"{gauge('skvaller_unservable_running_images')} > 0",
+    )
     states = {
         "up": ("up", "green"),
         "rate_limited": ("rate limited", "orange"),
@@ -169,7 +175,7 @@ def health() -> Iterator[Stat | Table]:
             Column("Since", since, unit="dateTimeFromNow"),
             order="State",
         )
-        .span(10)
+        .span(9)
         .no_value("No pulls yet")
     )
     # An alert for the whole cluster has no instance.
@@ -183,7 +189,7 @@ def health() -> Iterator[Stat | Table]:
             Column("Count", f"count by (alertname, severity) ({alerts})"),
             order="Severity",
         )
-        .span(8)
+        .span(7)
         .no_value("None")
     )
 
@@ -209,6 +215,7 @@ def node_table() -> Table:
             Column(
                 "Keeps layers", gauge("skvaller_keeps_layers"), texts={"1": ("yes", "green"), "0": ("no", "orange")}
             ),
+            Column("Unservable images", gauge("skvaller_unservable_running_images")),
             order="Agent",
         )
         .span(24)

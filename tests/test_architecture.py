@@ -14,7 +14,7 @@ ORDER = {
     "mirror": """
         __main__ cli commands app admin ci push prefetch config pull p2p stores upstream core version compat
     """,
-    "mirror.admin": "doctor page api",
+    "mirror.admin": "doctor page api coverage",
     "mirror.config": "reload installation runtimes settings",
     "mirror.pull": """
         admission private_images tag_resolution offline_listings authorization docker_referrers provenance

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from mirror.admin.api.prefetch import Prefetching
 from mirror.admin.page.token import read_token
+from mirror.app.coverage import create_coverage
 from mirror.app.jobs import create_job_listeners
 from mirror.app.listeners import create_client_listeners, create_page_server, create_peer_listener
 from mirror.app.prefetch import create_automatic, create_prefetching
@@ -41,11 +42,12 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
     prefetching = Prefetching(
         agent.node, sources.wishes, sources.rollouts, lambda: automatic.joined, push.digest_of_tag
     )
+    coverage = create_coverage(agent, sources)
     status = status_routes(agent, sources, prefetching)
     listeners = [*create_client_listeners(agent, sources, status, prefetching), create_peer_listener(agent, sources)]
     if settings.job_registries:
         listeners += create_job_listeners(agent, sources)
     if settings.page_token_file is not None:
         listeners.append(create_page_server(settings, read_token(settings.page_token_file), status, agent.metrics))
-    tasks = [*tasks, *push.tasks, sources.pace.cpu.run]
+    tasks = [*tasks, *push.tasks, sources.pace.cpu.run, coverage.run]
     return Services(sources, listeners, tasks=tasks, before_leaving=[*push.before_leaving])

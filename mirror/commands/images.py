@@ -1,4 +1,4 @@
-"""`skvaller images`: list the images that nodes have pulled or, if push is on, the pushed images and their copies."""
+"""`skvaller images`: list the running images, and the other pulled images or, if push is on, the pushed ones."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.admin.api.client import add_agent_option, ask_agent
+from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands.cluster_images import cluster_image_lines
 from mirror.commands.push_agent import declare
+from mirror.commands.running_images import ask_running, exit_code, risk_lines, running_lines
 from mirror.commands.tables import duration_text, printable, size_text, table_lines
 from mirror.core.oci import Digest, parse_image_name
 
@@ -28,11 +29,19 @@ REASONS_MAX: Final = 3
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     more = (
-        "It shows the size of each image that nodes have pulled, and how many nodes have it. If push is on, it lists "
-        "the pushed images instead, with their copies, age, platforms and expiry, and why an image has too few copies."
+        "The first table has the images that nodes have pulled and do not run. If push is on, it has the pushed images "
+        "instead, with their copies and expiry. The second has the running images, with the nodes that run them and "
+        "the nodes that can serve them. Exit code with --at-risk: 0 if all running images can be pulled without their "
+        "registry, even from a single node; 1 if one cannot, or on an error; 3 if some nodes or images are unchecked."
     )
     images = declare(commands, "images", _images, "list the images in the cluster", more)
-    images.add_argument(
+    which = images.add_mutually_exclusive_group()
+    which.add_argument(
+        "--at-risk",
+        action="store_true",
+        help="list only the running images that may not survive a registry outage, with reasons and remedies",
+    )
+    which.add_argument(
         "--all", "-a", action="store_true", help="list the images that nodes have pulled, even if push is on"
     )
     images.add_argument("--json", action="store_true", help="print JSON, which also names the holders of pushed images")
@@ -40,14 +49,31 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 
 def _images(options: argparse.Namespace) -> int:
+    if options.at_risk:
+        return _at_risk(options)
     view = None if options.all else ask_agent(options.agent, "pushed")
+    running: dict[str, Any] = {"images": []}
+    with suppress(AgentError):  # agents of earlier releases have no such report
+        running = ask_running(options.agent)
     if view is None or not view["registries"]:
         view = ask_agent(options.agent, "images")
-        print(json.dumps(view, indent=2) if options.json else "\n".join(cluster_image_lines(view)))
-        return 0
-    _add_platforms(options.agent, view["images"])
-    print(json.dumps(view, indent=2) if options.json else "\n".join(image_lines(view)))
+        listed = {(each["name"], each["digest"]) for each in running["images"]}
+        others = [each for each in view["images"] if (each["name"], each["digest"]) not in listed]
+        tables = [cluster_image_lines(view | {"images": others})] if others or not listed else []
+    else:
+        _add_platforms(options.agent, view["images"])
+        tables = [image_lines(view)]
+    if running["images"]:
+        tables.append(running_lines(running))
+    print(json.dumps(view | {"running": running}, indent=2) if options.json else "\n\n".join(map("\n".join, tables)))
     return 0
+
+
+def _at_risk(options: argparse.Namespace) -> int:
+    report = ask_running(options.agent)
+    report["images"] = [each for each in report["images"] if each["risk"]]
+    print(json.dumps(report, indent=2) if options.json else "\n".join(risk_lines(report)))
+    return exit_code(report)
 
 
 def _add_platforms(agent: str, images: Sequence[dict[str, Any]]) -> None:

@@ -43,6 +43,9 @@ def _run(options: argparse.Namespace) -> int:
     except AgentError as error:
         complain(error)
         return 1
+    with suppress(AgentError):  # agents of earlier releases have no such report
+        running = ask_agent(options.agent, "running", summary="")
+        status["running"] = {key: value for key, value in running.items() if key != "images"}
     if options.json:
         print(json.dumps(status, indent=2))
     else:
@@ -83,9 +86,15 @@ def _cluster_rows(status: Mapping[str, Any], images: Mapping[str, int] | None) -
     yield "nodes", nodes
     if images is not None:
         yield "images", f"{images['cluster']:,} pulled in the cluster, {images['here']:,} on this node"
+    if (running := status.get("running")) and running["total"]:
+        hint = "; see `skvaller images --at-risk`" * (running["covered"] < running["total"])
+        yield "coverage", printable(running["summary"]) + hint
     new = status.get("new_containers", {})
     if any(new.values()):  # the keys say whether a container's image was already `here` or was `pulled`
-        yield "containers", f"{new['here']:,} of {sum(new.values()):,} new ones did not have to wait for a pull"
+        yield (
+            "containers",
+            f"{sum(new.values()):,} started on this node, of which {new['pulled']:,} waited for an image pull",
+        )
 
 
 def _traffic_rows(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -262,6 +262,20 @@ tests:
                 has the reason. Check that the agent can resolve and reach the registry, and whether it needs a proxy
                 (HTTPS_PROXY) or a custom CA.
 
+  - name: running images without layers raise one alert, unless they are restored soon
+    interval: 1m
+    input_series:
+      - {series: 'skvaller_unservable_running_images{instance="a"}', values: 3x20 0x19 3x60}
+      - {series: 'skvaller_unservable_running_images{instance="b"}', values: 0x40 1x60}
+      - {series: 'skvaller_unservable_running_images{instance="c"}', values: 0x100}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[70m])
+        eval_time: 70m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="SkvallerRunningImagesAtRisk", alertstate="firing"})
+        eval_time: 75m
+        exp_samples: [{labels: '{}', value: 1}]
+
   - name: pushed names run out while there is space
     interval: 1m
     input_series:

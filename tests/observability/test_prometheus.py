@@ -101,6 +101,7 @@ async def test_the_first_screen_agrees_with_the_registry_and_the_clients(tmp_pat
                 "Members seen": 4,
                 "Errors": 0,
                 "Keeps layers": 1,
+                "Unservable images": 0,
             }.items():
                 assert column(screen, title, agents) == [value] * 4
             rules = [rule for group in (await server.get("rules"))["groups"] for rule in group["rules"]]

@@ -241,6 +241,17 @@ groups:
             Further requests go to other nodes. If only this node is affected, it may be the only one with a popular
             image. If all nodes are, and their network is not saturated, raise upload_slots.
 
+      - alert: SkvallerRunningImagesAtRisk
+        expr: count(skvaller_unservable_running_images > 0)
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} nodes run images that no node can serve."
+          description: >-
+            During a registry outage, pods with these images cannot start on another node. `skvaller images --at-risk`
+            lists the images, with the commands that restore their layers. See docs/guides/outages.md.
+
       - alert: SkvallerPushedImagesAtRisk
         expr: max(skvaller_pushed_images_under_replicated) > 0
         for: 10m

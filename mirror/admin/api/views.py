@@ -1,7 +1,7 @@
 """Builds the local API's responses about the agent: its status, members, transfers, recent pulls and settings.
 
-Each response (a *view*) is computed on request from the agent's memory. No view contacts another node or reveals a
-secret.
+Each response (a *view*) is computed on request from the agent's memory. No view reveals a secret. Only `find`
+may contact another node, for the manifest of a running image.
 
 A member's `state` is `alive`, `suspect` (unresponsive, or reported as failing), `down` (reported as failed) or `left`
 (shut down cleanly).
@@ -33,10 +33,12 @@ if TYPE_CHECKING:
 
     from gossip import Member, Node
     from mirror.admin.api.handler import Answer
+    from mirror.admin.coverage.report import CoverageReport
     from mirror.config.settings.settings import Settings
     from mirror.core.observability.journal import Journal
     from mirror.core.observability.metrics import Metrics
     from mirror.p2p.cluster.index import Cluster
+    from mirror.p2p.cluster.keys import Use
     from mirror.p2p.transfers.single_flight import Transfers
 
 IMAGES_FOUND_MAX: Final = 50
@@ -76,6 +78,8 @@ class Views:
     """The problems that the agent finds in itself (`mirror.admin.doctor.own_problems`)."""
     reloaded: Callable[[], Mapping[str, object]] = dict
     """The current values of the settings that can change without a restart. They override those in `settings`."""
+    coverage: CoverageReport | None = None
+    """Finds the holders of running images without a tag, for which no node advertises that it lacks layers."""
 
     def answers(self) -> dict[str, Answer]:
         """The request handlers, by the last part of their path, such as `status`."""
@@ -88,7 +92,8 @@ class Views:
 
         async def find(query: QueryParams) -> object:
             known = KnownObjects(self.node, self.journal, self.transfers_here)
-            return self.find(await known.complete(query.get("what", "")))
+            what = await known.complete(query.get("what", ""))
+            return self.find(what, await self.coverage.holders(self._untagged(what.strip())) if self.coverage else None)
 
         async def pulls(query: QueryParams) -> object:
             return self.pulls(_number(query, "after", 0), _number(query, "limit", PULLS_SHOWN))
@@ -157,10 +162,11 @@ class Views:
             counts["keys"] += member["keys"]
         return [{"zone": zone, **counts} for zone, counts in sorted(zones.items())]
 
-    def find(self, what: str) -> dict[str, Any]:
+    def find(self, what: str, complete: Mapping[Digest, set[str]] | None = None) -> dict[str, Any]:
         """Find the nodes that hold a digest or an image. `what` can also be part of an image's name.
 
-        The main keys of the result:
+        `complete` has the nodes with all layers, for images of which the index does not tell. The main keys of the
+        result:
 
         - `images` lists the matching images, each with its number of `holders`.
         - `digest` is the given digest, or that of the image if exactly one matches. Otherwise it is None.
@@ -174,10 +180,14 @@ class Views:
             raise ApiRequestError(400, "what: an image, a part of its name, or a digest")
         digest, images = self._search(what.strip())
         lacking = self.cluster.without_layers(digest) if digest and images else set()
+        complete = complete or {}
+        if digest and digest in complete:
+            lacking = {each["name"] for each in self._holders(digest)} - complete[digest]
+        counts = {each: len(complete[each]) if each in complete else self._count(each) for _, each in images}
         holders = [each for each in self._holders(digest) if each["name"] not in lacking] if digest else []
         return {
             "what": what,
-            "images": [{"name": name, "digest": str(each), "holders": self._count(each)} for name, each in images],
+            "images": [{"name": name, "digest": str(each), "holders": counts[each]} for name, each in images],
             "digest": str(digest) if digest else None,
             "holders": holders,
             "without_layers": sorted(lacking)[:HOLDERS_SHOWN_MAX],
@@ -243,7 +253,14 @@ class Views:
                 return known, [(f"{repository}:{reference}", known)]
         names = sorted(group for group in self.node.groups() if what.encode() in group)[:IMAGES_FOUND_MAX]
         images = [(name.decode(), known) for name in names if (known := self._last_known(name))]
-        return (images[0][1] if len(images) == 1 else None), images
+        tagged = {digest for _, digest in images}
+        images += [(use.image, use.digest) for use in self._untagged(what) if use.digest not in tagged]
+        return (images[0][1] if len(images) == 1 else None), images[:IMAGES_FOUND_MAX]
+
+    def _untagged(self, what: str) -> list[Use]:
+        """Return the running images that pods name by digest, and whose name contains `what`."""
+        uses = self.cluster.uses.named(what.partition("@")[0]) if what else []
+        return sorted(use for use in uses if "@" in use.image and what in use.image)[:IMAGES_FOUND_MAX]
 
     def _elsewhere(self, what: str) -> list[str]:
         try:

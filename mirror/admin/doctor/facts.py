@@ -141,6 +141,7 @@ class NodeFacts:
     | `unknown_images` | images that this node's registry does not know (`mirror.admin.api.same_registries`) |
     | `old_layout` | a directory with images that the agent does not use |
     | `pushed` | the local API's list of pushed images |
+    | `running` | the summary of the report on running images (`mirror.admin.coverage.report`) |
     | `full_directories` | the agent's directories that are short of free space (`mirror.admin.api.disks`) |
     | `unprotected` | one private repository for each registry whose images are shared without protection |
     """
@@ -174,3 +175,4 @@ class NodeFacts:
     full_directories: tuple[Mapping[str, str], ...] = ()
     config_path_advice: str = ""
     unprotected: Mapping[str, str] = field(default_factory=dict)
+    running: Mapping[str, Any] = field(default_factory=dict)

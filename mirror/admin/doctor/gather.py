@@ -111,9 +111,9 @@ async def gather(places: DoctorPaths) -> NodeFacts:
     hosts = _read_hosts(certs_dir)
     runtime, probe = await _ask_runtime(socket, None if agent is None else places.agent_url, hosts)
     connectivity = await _ask_reach(places.agent_url) if agent is not None else {}
-    questions = ("same-registries", "pushed", "disks", "private-images")
+    questions = ("same-registries", "pushed", "disks", "private-images", "running?summary")
     answers = await asyncio.gather(*(_ask_more(places.agent_url, agent, each) for each in questions))
-    same_registries, pushed, disks, private_images = answers
+    same_registries, pushed, disks, private_images, running = answers
     return NodeFacts(
         agent_url=places.agent_url,
         agent=agent,
@@ -134,6 +134,7 @@ async def gather(places: DoctorPaths) -> NodeFacts:
         old_layout=_old_layout(agent or {}),
         unknown_images=tuple(same_registries.get("unknown", ())),
         pushed=pushed,
+        running=running,
         unprotected=private_images.get("unprotected", {}),
         full_directories=tuple(disks.get("full", ())),
         **(connectivity or await _probe_members(agent or {})),

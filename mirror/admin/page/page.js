@@ -9,6 +9,7 @@ import { showExplained, showFound, showHerd, showMember, showPulls, showSettings
 import { showPrefetching } from "./prefetch.js";
 import { showPushed } from "./pushed.js";
 import { Rates } from "./rates.js";
+import { showRunning } from "./running.js";
 
 const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
 const THEMES = ["system", "light", "dark"];
@@ -26,7 +27,7 @@ const OBJECT_S = 8; // the window for rates: a slow client's progress stalls for
 const rates = new Rates(OBJECT_S);
 const served = new Rates();
 let herdRates = new Rates(OBJECT_S);
-const state = { status: null, savings: null, members: [], transfers: { answers: [], fetching: [] }, pulls: [], holders: null, watched: null, view: "cluster" };
+const state = { status: null, savings: null, running: null, members: [], transfers: { answers: [], fetching: [] }, pulls: [], holders: null, watched: null, view: "cluster" };
 const map = new ClusterMap(byId("map"), (member) => showMember(byId("node-detail"), member), showTip);
 
 const images = new ImageList((name) => {
@@ -129,7 +130,7 @@ function showTiles(status) {
     ["Objects known", numberText(status.index.keys), status.index.owners_behind ? `${status.index.lag_seconds.toFixed(1)} s behind` : "up to date"],
   ];
   const { here: found = 0, pulled = 0 } = status.new_containers ?? {};
-  if (found + pulled) tiles.push(["New containers", `${numberText(found)} of ${numberText(found + pulled)}`, "did not wait for a pull"]);
+  if (found + pulled) tiles.push(["Containers started", numberText(found + pulled), `${numberText(pulled)} waited for an image pull`]);
   byId("tiles").replaceChildren(...tiles.map(([name, value, more]) => element("div", {}, element("dt", {}, name), element("dd", {}, value, " ", element("small", {}, more)))));
 }
 
@@ -157,6 +158,13 @@ async function pollImages() {
   images.take(list);
   show();
   return 100;
+}
+
+async function pollRunning() {
+  if (state.view !== "images") return 100;
+  state.running = await ask("running");
+  showRunning(byId("running"), state.running);
+  return IMAGES_MS;
 }
 
 async function pollPrefetching() {
@@ -273,6 +281,7 @@ byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
   find(byId("what").value.trim());
 });
+byId("image-text").addEventListener("input", () => state.running && showRunning(byId("running"), state.running));
 byId("clear").addEventListener("click", () => find(""));
 byId("pull-filter").addEventListener("submit", (event) => event.preventDefault());
 byId("pull-filter").addEventListener("input", show);
@@ -284,4 +293,4 @@ theme(THEMES.includes(localStorage.getItem("theme")) ? localStorage.getItem("the
 choose(VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "cluster");
 showLatestPulls(byId("latest-pulls"), []);
 listen();
-for (const poll of [pollHerd, pollSavings, pollImages, pollPrefetching, pollPushed]) keepPolling(poll);
+for (const poll of [pollHerd, pollSavings, pollImages, pollRunning, pollPrefetching, pollPushed]) keepPolling(poll);

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from mirror.core.content.manifest import Described, descriptors
-from mirror.core.content.platforms import best_first
+from mirror.core.content.platforms import HERE, best_first
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import SourceError
 from mirror.core.oci import MANIFEST_BYTES_MAX, Digest, Kind, Repository
@@ -68,8 +68,8 @@ def walk_all_images(
             yield entry, manifests[entry.digest]
 
 
-async def walk_to_image(read: Callable[[Digest], Awaitable[bytes]], root: Digest) -> list[Step]:
-    """Return the indexes from `root` on, followed by the manifest for this machine, or [] if there is no such manifest.
+async def walk_to_image(read: Callable[[Digest], Awaitable[bytes]], root: Digest, machine: str = HERE) -> list[Step]:
+    """Return the indexes from `root` on, followed by the manifest for the platform `machine`, or [] if there is none.
 
     Raises what `read` raises, and ValueError for an invalid manifest.
     """
@@ -79,7 +79,7 @@ async def walk_to_image(read: Callable[[Digest], Awaitable[bytes]], root: Digest
         steps.append(step := Step(digest, data, descriptors(data)))
         if not step.children:
             return steps
-        if not (suitable := best_first(step.children)):
+        if not (suitable := best_first(step.children, machine)):
             return []
         digest = suitable[0].digest
     raise ValueError("its indexes are nested too deeply")

@@ -114,6 +114,9 @@ class Metrics:
         self.store_events = self._counter("store_events", "Changes in the node's store.", "event")
         self._store_event = cache(self.store_events.labels)
         self.keeps_layers = self._gauge("keeps_layers", "1 if this node keeps the layers that it pulls, for its peers.")
+        self.unservable_running_images = self._gauge(
+            "unservable_running_images", "Images of this node's containers that no node can serve."
+        )
         self.store_answers = self._gauge("store_answers", "Whether containerd responds to the agent.")
         self.loop_lag = self._histogram("event_loop_lag_seconds", "Event loop lag, sampled twice a second.", _LAG_S)
         self._gauge("build_info", "Always 1; the version is in the label.", "version").labels(version).set(1)

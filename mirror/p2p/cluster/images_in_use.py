@@ -1,8 +1,7 @@
 """Shares through gossip which images each node's containers use.
 
-Nodes advertise their images only while some member sets the flag `UseFlag.WANTED`, so clusters that do not need this
-information have no extra keys. A node that advertises its images also sets the flag `UseFlag.TOLD`. That flag
-distinguishes a node without containers from a node that does not advertise, such as an agent of an earlier release.
+Every node advertises its images, and sets the flag `UseFlag.WANTED`, without which agents before 0.6.0 do not advertise
+theirs. The flag `UseFlag.TOLD` distinguishes a node without containers from a node whose agent cannot see them.
 """
 
 from __future__ import annotations
@@ -33,6 +32,8 @@ class ClusterUses:
         self._node = node
         self._advertised: frozenset[bytes] = frozenset()
         self._flags: frozenset[UseFlag] = frozenset()
+        self.here: list[Use] = []
+        """The images that this node advertises."""
 
     @property
     def wanted(self) -> bool:
@@ -51,9 +52,8 @@ class ClusterUses:
 
     def tell(self, uses: Collection[Use] | None) -> None:
         """Advertise the images that this node uses, with the flag `UseFlag.TOLD`. If `uses` is None, withdraw both."""
-        keys = frozenset(
-            [UseFlag.TOLD.value, *(use.key for use in sorted(uses)[:USES_MAX])] if uses is not None else []
-        )
+        self.here = sorted(uses or ())[:USES_MAX]
+        keys = frozenset([UseFlag.TOLD.value, *(use.key for use in self.here)] if uses is not None else [])
         for key in sorted(self._advertised - keys):
             self._node.remove(key)
         self._node.add_all(sorted(keys - self._advertised))
@@ -66,6 +66,17 @@ class ClusterUses:
             if (use := Use.parse(key)) and (users := self._node.holders(key, MEMBERS_MAX)):
                 found[use] = users
         return found
+
+    def named(self, part: str = "") -> list[Use]:
+        """Return the images that this node or a visible member uses, and whose name contains `part`."""
+        node, wanted = self._node, part.encode()
+        keys = (key for key in node.keys_in_group(USE_GROUP) if wanted in key)
+        uses = (Use.parse(key) for key in keys if node.holds(key) or node.holders(key, 1))
+        return [use for use in uses if use and part in use.image]
+
+    def advertisers(self, key: bytes) -> list[Member]:
+        """Return the visible members, including this node, that advertise the key of an image or a flag."""
+        return [self._node.me] * self._node.holds(key) + self._node.holders(key, MEMBERS_MAX)
 
     def count_users(self, repository: Repository) -> dict[Use, int]:
         """Return, for each image of a repository, how many other members of this node's platform use it."""

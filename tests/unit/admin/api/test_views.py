@@ -125,7 +125,7 @@ async def test_the_status_counts_containers_whose_image_was_present(tmp_path: Pa
             agent.metrics.container_started(was_here)
         after = await agent.ask("status")
     assert not [line for line in status_lines(before) if "containers" in line]
-    assert "containers: 2 of 3 new ones did not have to wait for a pull" in status_lines(after)
+    assert "containers: 3 started on this node, of which 1 waited for an image pull" in status_lines(after)
 
 
 @pytest.mark.parametrize("what", ["nginx:1.27", f"{NGINX}:1.27", f"{NGINX}@{DIGEST}", str(DIGEST), "nginx:1.2"])

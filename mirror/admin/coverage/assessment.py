@@ -1,0 +1,160 @@
+"""Decides whether a node that lacks a running image could pull it without the registry.
+
+The decision follows the steps of such a pull. The rules must admit it, a tag resolves to its last known image, and each
+object of that image for the node's platform needs a holder. The objects may come from different nodes, so an image can
+be covered although no node has all of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cachetools import FIFOCache
+
+from mirror.admin.coverage.risks import Risk, risk_from_rules
+from mirror.core.content.image_objects import read_manifest, walk_to_image
+from mirror.core.errors import NotFoundError, SourceError
+from mirror.core.oci import Digest, parse_image_name
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
+from mirror.p2p.cluster.keys import content_key
+from mirror.p2p.cluster.tags import ClusterTags
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Sequence
+
+    from gossip import Node
+    from mirror.core.content.source import Source
+    from mirror.core.oci import Reference, Repository
+    from mirror.p2p.cluster.keys import Use
+    from mirror.pull.policy import Policy
+
+IMAGES_MAX: Final = 20_000
+"""The maximum number of images whose objects are cached. Each takes about 1 kB."""
+SIZE_BYTES_MAX: Final = 2**53 - 1
+"""The largest size that JSON represents exactly. A manifest can claim any size."""
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    """The result for one image on one platform.
+
+    `digest` is the image that a pull would get, `holders` names the nodes that have all of it, and `size` is the
+    number of bytes in its layers and configuration.
+    """
+
+    risk: Risk | None
+    digest: Digest | None = None
+    holders: frozenset[str] = frozenset()
+    size: int | None = None
+
+    @property
+    def covered(self) -> bool:
+        """Whether the pull would succeed."""
+        return self.risk in {None, Risk.SINGLE_HOLDER}
+
+
+class _Objects(NamedTuple):
+    keys: Sequence[bytes]
+    size: int | None
+
+
+class Assessor:
+    """Assesses running images from the index of `node`.
+
+    - `manifests` serves manifests from this node's store and from peers.
+    - `pushed_keys` returns None unless an image is a pushed one. It then returns the keys that a holder advertises,
+      of which there are none if the image was removed.
+
+    A `deadline` is the time on the event loop's clock after which no more manifests are read.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        manifests: Source,
+        policy: Callable[[], Policy],
+        pushed_keys: Callable[[Use], Sequence[bytes] | None],
+    ) -> None:
+        self._node = node
+        self._manifests = manifests
+        self._policy = policy
+        self._pushed_keys = pushed_keys
+        self._objects: FIFOCache[tuple[Repository, Digest, str], _Objects] = FIFOCache(IMAGES_MAX)
+
+    async def assess(self, use: Use, platform: str, bypassed: Container[str], deadline: float) -> Assessment:
+        """Assess a pull of an image by its name. The runtime does not ask the agent for the `bypassed` registries."""
+        if (keys := self._pushed_keys(use)) is not None:
+            return self._find_holders(use.digest, _Objects(keys, None), Risk.PUSH_LOST)
+        repository, reference = parse_image_name(use.image)
+        if risk := risk_from_rules(self._policy(), repository, reference):
+            return Assessment(risk)
+        if repository.registry in bypassed:
+            return Assessment(Risk.BYPASSED)
+        if (digest := self._resolve(repository, reference, platform)) is None:
+            return Assessment(Risk.TAG_UNKNOWN)
+        if (objects := await self._list(repository, digest, platform, deadline)) is None:
+            return Assessment(Risk.UNCHECKED, digest)
+        return self._find_holders(digest, objects, Risk.MISSING_LAYERS if digest == use.digest else Risk.TAG_MOVED)
+
+    async def is_held(self, use: Use, platform: str, deadline: float) -> bool:
+        """Whether each object of the running image is known to have a holder.
+
+        Unlike `assess`, this takes no longer in a large cluster, because it reads no tags and lists no holders.
+        """
+        objects = await self._list(parse_image_name(use.image)[0], use.digest, platform, deadline)
+        keys = objects.keys if objects else ()
+        return bool(keys) and all(self._node.holds(key) or self._node.holders(key, 1) for key in keys)
+
+    async def holders(self, use: Use, platform: str, deadline: float) -> frozenset[str]:
+        """Return the nodes that are known to have all objects of the running image, regardless of the rules."""
+        objects = await self._list(parse_image_name(use.image)[0], use.digest, platform, deadline)
+        return self._find_holders(use.digest, objects, Risk.MISSING_LAYERS).holders if objects else frozenset()
+
+    def forget_except(self, digests: Container[Digest]) -> None:
+        """Free the cached objects of all other images."""
+        for key in [key for key in self._objects if key[1] not in digests]:
+            del self._objects[key]
+
+    def _resolve(self, repository: Repository, reference: Reference, platform: str) -> Digest | None:
+        if isinstance(reference, Digest):
+            return reference
+        known = ClusterTags(self._node, platform).known(repository, reference, time.time())
+        return None if known.is_withheld else known.last
+
+    async def _list(self, repository: Repository, root: Digest, platform: str, deadline: float) -> _Objects | None:
+        """Return the objects that a pull requests: none if no node has the manifests, and None if that is unknown."""
+        if objects := self._objects.get((repository, root, platform)):
+            return objects
+        if asyncio.get_running_loop().time() >= deadline:
+            return None
+        try:
+            async with asyncio.timeout_at(deadline):
+                steps = await walk_to_image(partial(read_manifest, self._manifests, repository), root, platform)
+        except (NotFoundError, ValueError):
+            return _Objects((), None)
+        except (SourceError, TimeoutError):
+            return None
+        # A layer with URLs of its own does not come from the registry.
+        blobs = {
+            each.digest: each.size or 0
+            for step in steps[-1:]
+            for each in step.objects
+            if not each.descriptor.get("urls")
+        }
+        keys = tuple(map(content_key, (*(step.digest for step in steps), *blobs)))
+        objects = self._objects[repository, root, platform] = _Objects(keys, min(sum(blobs.values()), SIZE_BYTES_MAX))
+        return objects
+
+    def _find_holders(self, digest: Digest, objects: _Objects, missing: Risk) -> Assessment:
+        """Assess an image by the holders of its objects. The risk is `missing` if an object has no holder."""
+        node, holders = self._node, []
+        for key in objects.keys:
+            names = {member.name for member in node.holders(key, MEMBERS_MAX)}
+            holders.append(names | {node.me.name} if node.holds(key) else names)
+        fewest = min(holders, key=len, default=set())
+        risk = {0: missing, 1: Risk.SINGLE_HOLDER}.get(len(fewest))
+        return Assessment(risk, digest, frozenset(fewest.intersection(*holders)), objects.size)

@@ -1,0 +1,84 @@
+"""The reasons why a running image may not survive an outage of its registry, each with its remedy."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.oci import Tag
+from mirror.pull.policy import Tags
+
+if TYPE_CHECKING:
+    from mirror.core.oci import Reference, Repository
+    from mirror.pull.policy import Policy
+
+
+class Risk(StrEnum):
+    """A risk, by its name in JSON. Reports list the risks in this order."""
+
+    MISSING_LAYERS = "missing_layers"
+    TAG_MOVED = "tag_moved"
+    TAG_UNKNOWN = "tag_unknown"
+    PUSH_LOST = "push_lost"
+    SWITCHED_OFF = "switched_off"
+    BYPASSED = "bypassed"
+    NOT_MIRRORED = "not_mirrored"
+    PROTECTED = "protected"
+    UNCHECKED = "unchecked"
+    SINGLE_HOLDER = "single_holder"
+    """The only risk of an image that is covered."""
+
+
+_PREFETCH: Final = (
+    "Prefetch the image while the registry is up. A private image needs prefetch_auth_file, and a node that discards "
+    "layers needs space for pins (containerd_pin_bytes_max)."
+)
+_TEXTS: Final = {
+    Risk.MISSING_LAYERS: ("No node has all layers.", _PREFETCH),
+    Risk.TAG_MOVED: ("The tag now points to another image, of which no node has all layers.", _PREFETCH),
+    Risk.TAG_UNKNOWN: (
+        "The tag was invalidated, or no node knows which image it points to.",
+        "Pull the tag on any node while the registry is up, or name the image by its digest.",
+    ),
+    Risk.PUSH_LOST: ("The pushed image was removed, or no running node has a copy.", "Push or load the image again."),
+    Risk.SWITCHED_OFF: ("Mirroring is switched off.", "Switch it on with `skvaller mirroring`."),
+    Risk.BYPASSED: (
+        "This node's runtime does not use the mirror for {registry}.",
+        "Add the registry with `skvaller configure` (in the chart: hosts.registries), and run `skvaller doctor`.",
+    ),
+    Risk.NOT_MIRRORED: (
+        "The rules for {registry} exclude the image or its tag from mirroring.",
+        'Change mirror, include, exclude or tags in [registries."{registry}"].',
+    ),
+    Risk.PROTECTED: (
+        "{registry} is protected, so it has to authorize each pull.",
+        'If every client may pull its images in an outage, set unreachable = "open" in [registries."{registry}"].',
+    ),
+    Risk.UNCHECKED: (
+        "No node has sent the image's manifest in time, so its layers were not checked.",
+        "Try again. `skvaller doctor` tests the connections between nodes.",
+    ),
+    Risk.SINGLE_HOLDER: (
+        "The image can be pulled, but only one node has some or all of its layers.",
+        "Prefetch it on a second node, or set prefetch_copies = 2 (in the chart: prefetch.copies).",
+    ),
+}
+
+
+def describe(risk: Risk, registry: str) -> tuple[str, str]:
+    """Return the reason and the remedy for a risk of an image from `registry`."""
+    reason, remedy = _TEXTS[risk]
+    return reason.format(registry=registry), remedy.format(registry=registry)
+
+
+def risk_from_rules(policy: Policy, repository: Repository, reference: Reference) -> Risk | None:
+    """Return the risk if the operator's rules prevent a pull in an outage, whichever nodes hold the image."""
+    registry = repository.registry
+    if not policy.mirroring:
+        return Risk.SWITCHED_OFF
+    skips_tag = isinstance(reference, Tag) and policy.of(registry).tag_rule(repository.name, reference) is Tags.NEVER
+    if skips_tag or not policy.mirrors(repository, reference):
+        return Risk.NOT_MIRRORED
+    if policy.is_protected(registry) and not policy.opens_unasked(registry):
+        return Risk.PROTECTED
+    return None

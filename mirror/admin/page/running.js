@@ -1,0 +1,45 @@
+// The images that containers use, and whether another node could pull each of them without its registry.
+
+import { byId, countText, element, numberText, redraw, shortDigest } from "./dom.js";
+import { table } from "./table.js";
+
+const ROWS = 100;
+const NAMES = 3; // the number of nodes that a cell names
+const HEADS = [{ text: "Image", kind: "name" }, { text: "Platform", kind: "key" }, "Runs on", "Served by", { text: "Without the registry", kind: "why" }];
+
+function nodesText({ count, names }) {
+  return names.slice(0, NAMES).join(", ") + (count > NAMES ? ` and ${numberText(count - NAMES)} more` : "");
+}
+
+function verdict(image) {
+  if (image.covered) {
+    const newer = image.resolves_to !== image.digest ? " A pull gets the tag's newer image." : "";
+    return `Can be pulled${image.risk ? ", but depends on one node" : ""}.${newer}`;
+  }
+  const command = image.command && element("p", {}, element("code", {}, image.command));
+  return [element("b", { class: "error" }, image.reason), ` ${image.remedy}`, command];
+}
+
+let drawn = "";
+
+/** `report` is the local API's list of running images, those at risk first. Draws nothing if there are none. */
+export function showRunning(place, report) {
+  const wanted = byId("image-text").value.trim().toLowerCase().split(/\s+/);
+  const found = report.images.filter((image) => wanted.every((word) => image.name.includes(word) || image.digest.startsWith(word)));
+  const shown = found.slice(0, ROWS);
+  // Redrawing would clear the selection of a user who is copying a command.
+  const content = JSON.stringify([report.summary, found.length, shown]);
+  if (content === drawn || place.matches(":active")) return;
+  drawn = content;
+  if (!report.total) return redraw(place);
+  const rows = shown.map((image) => [
+    element("span", { title: image.digest }, image.name.replace(image.digest, shortDigest(image.digest))),
+    image.platform.replace("linux/", ""),
+    nodesText(image.running_on),
+    nodesText(image.holders) || (image.covered ? "several nodes together" : "no node"),
+    verdict(image),
+  ]);
+  const more = found.length > ROWS ? element("p", { class: "empty" }, `The filter searches ${countText(found.length - ROWS, "more image")}.`) : "";
+  redraw(place, element("h2", {}, "Running images"), element("p", { class: "about" }, `${report.summary}.`),
+    rows.length ? table("Running images", HEADS, rows) : "", more, element("h2", {}, "Pulled tags"));
+}

@@ -1,0 +1,91 @@
+"""A gossip node with simulated members that run and hold images, and the report on them."""
+
+import json
+from typing import NamedTuple
+
+from starlette.datastructures import QueryParams
+
+from gossip import Config, Member, Node
+from gossip.state.or_set import Epoch, Snapshot
+from mirror.admin.coverage.assessment import Assessor
+from mirror.admin.coverage.report import CoverageReport
+from mirror.core.content.source import Content, part_in_memory
+from mirror.core.errors import NotFoundError
+from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest
+from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
+from mirror.p2p.cluster.keys import TagFact, TagKey, Use, UseFlag, content_key, group_of
+from mirror.pull.policy import Policy
+
+AMD, ARM = "linux/amd64", "linux/arm64"
+EPOCH = Epoch(1, 1)
+
+
+class Built(NamedTuple):
+    """An index. `objects` has the keys of each platform's objects, which end with its layers."""
+
+    use: Use
+    objects: dict[str, list[bytes]]
+
+    def tag(self, at=1):
+        return TagKey(TagFact.STORED, at, self.use.digest, self.use.image.encode()).key
+
+    def running(self, platform=AMD):
+        """The keys of a node that runs the image and has all of it."""
+        return [self.use.key, *([] if "@" in self.use.image else [self.tag()]), *self.objects[platform]]
+
+
+class Manifests:
+    """A source of the manifests of the images that it has built. It raises `failure` if that is set."""
+
+    def __init__(self):
+        self.failure, self.reads, self._data = None, 0, {}
+
+    def build(self, name, layers=2):
+        """Build a new image. A `name` without a tag gets the digest."""
+        entries, objects = [], {}
+        for platform in (AMD, ARM):
+            blobs = [Digest.of(f"{len(self._data)} {number}".encode()) for number in range(1 + layers)]
+            config, *rest = ({"digest": str(each), "size": 1000} for each in blobs)
+            manifest = self._put({"config": config, "layers": rest})
+            entries.append({"digest": str(manifest), "platform": {"architecture": platform.split("/")[1]}})
+            objects[platform] = [manifest, *blobs]
+        root = self._put({"manifests": entries})
+        keys = {platform: list(map(content_key, (root, *each))) for platform, each in objects.items()}
+        return Built(Use(name if ":" in name else f"{name}@{root}", root), keys)
+
+    async def open(self, request):
+        self.reads += 1
+        if self.failure or request.digest not in self._data:
+            raise self.failure or NotFoundError("unknown")
+        data = self._data[request.digest]
+        return Content(Descriptor(OCI_MANIFEST, request.digest, len(data)), *part_in_memory(data, request), "store")
+
+    def _put(self, document):
+        data = json.dumps(document).encode()
+        self._data[Digest.of(data)] = data
+        return Digest.of(data)
+
+
+class Scene:
+    """The view of the node `me`. A test may set `policy`, `bypassed` and `pushed`. `exported` is the metric."""
+
+    def __init__(self):
+        self.node = Node(Config(name="me", attributes={PLATFORM: AMD}), group_of=group_of)
+        self.manifests, self.uses = Manifests(), ClusterUses(self.node)
+        self.policy, self.bypassed, self.pushed, self.exported = Policy(), set(), {}, []
+        self.build = self.manifests.build
+        self.uses.tell([])
+        assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get)
+        self.coverage = CoverageReport(
+            self.node, self.uses, assessor, bypassing=self.bypassed.intersection, export=self.exported.append
+        )
+
+    def add(self, name, keys, platform=AMD, *, reports=True):
+        keys = list(dict.fromkeys([*keys, *[UseFlag.TOLD.value] * reports]))
+        replica = self.node._replica
+        replica.membership.learn(Member(name, EPOCH, "127.0.0.1", 9, 9, attributes={PLATFORM: platform}), 0.0)
+        replica.set.apply(Snapshot(name, EPOCH, len(keys), tuple(enumerate(keys, 1))))
+        replica.lookup.outdated(name)
+
+    async def report(self):
+        return await self.coverage.answer(QueryParams())
