@@ -34,6 +34,7 @@ from mirror.prefetch.pods import Lookups
 from mirror.pull.admission import Switched
 from mirror.pull.complete_images import AllOrNothing
 from mirror.pull.docker_referrers import DockerReferrersMiddleware
+from mirror.pull.node_logins import NodeLogins
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.oci_api.middleware import LoopbackMiddleware, PeerMacMiddleware
 
@@ -58,7 +59,8 @@ def create_client_listeners(
     """
     settings, counters = agent.settings, agent.metrics.face("client")
     observer = sources.pods.face(sources.journal.face("client", counters))
-    push, mirror = sources.push, AllOrNothing(sources.admission, sources.upstream, sources.upstream.condition.is_down)
+    admitted = NodeLogins(sources.admission, sources.upstream.bypasses, agent.policy)
+    push, mirror = sources.push, AllOrNothing(admitted, sources.upstream, sources.upstream.condition.is_down)
     # `mirror` serves real registries, subject to the rules. Pushed images use `sources.pull`, which applies none.
     source, lists = push.for_clients(sources.pull or mirror, mirror, sources.admission)
     loopback = [
@@ -68,7 +70,8 @@ def create_client_listeners(
     ]
     served = Lookups(WithinLimits(source, agent.descriptors), sources.pods)
     create = partial(create_registry, served, observer, lists=lists, lag_s=sources.pace.lag_s)
-    main_app = create([*loopback, *push.middleware, *push.guard_token(sources.upstream)])
+    relay_tokens = push.token_relay()(agent.secret, sources.upstream).in_front_of
+    main_app = create([*loopback, *push.middleware, Middleware(relay_tokens)])
     command_routes = control_routes(
         agent.live,
         agent.cluster.cluster_tags,
@@ -83,7 +86,7 @@ def create_client_listeners(
     # On a registry's own port, requests name no registry (`itself`), and `/v2/` is checked at that registry (`greet`).
     apps = {settings.client_port: main_app} | {
         each.port: create(
-            [*loopback, *push.guard_token(sources.upstream, each.registry)],
+            [*loopback, Middleware(relay_tokens, itself=each.registry)],
             itself=each.registry,
             greet=partial((sources.token_servers or sources.upstream).greet, each.registry),
         )

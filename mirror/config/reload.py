@@ -1,6 +1,6 @@
 """Reloads the settings while the agent runs, without interrupting any pull.
 
-The settings file, containerd's hosts.toml files and the certificates that they name are checked every `POLL_S`, and
+The settings file, the runtimes' registry files and the certificates that they name are checked every `POLL_S`, and
 read again if they changed. SIGHUP reloads them at once.
 
 The files are polled because inotify would miss some changes: Kubernetes updates a ConfigMap's files by switching a link
@@ -23,6 +23,7 @@ from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.runtimes.existing_hosts import host_files, read_existing_hosts
+from mirror.config.runtimes.podman_mirrors import conf_files, read_podman_mirrors
 from mirror.config.settings.settings import Settings
 from mirror.config.settings.spelling import docker_hub_warnings
 from mirror.core.options import SettingsError
@@ -37,7 +38,10 @@ if TYPE_CHECKING:
 
     from mirror.core.observability.metrics import LiveObserver
     from mirror.p2p.cluster.protection import Protection
-    from mirror.upstream.endpoints import ExistingHosts
+    from mirror.upstream.endpoints import Endpoint, ExistingHosts
+
+    RuntimeHosts = tuple[Mapping[str, ExistingHosts], Mapping[str, tuple[Endpoint, ...]]]
+    """What the hosts.toml files configure, and the mirrors in registries.conf."""
 
 POLL_S: Final = 2.0
 """How often the files are checked. A smaller value detects changes sooner, and costs more system calls."""
@@ -47,6 +51,7 @@ RELOADED: Final = frozenset(
         "mirroring",
         "registries",
         "registries_dir",
+        "registries_conf",
         "log_level",
         "prefetch_images",
         "prefetch_disk_percent_max",
@@ -183,14 +188,15 @@ class LiveSettings:
         names = (setting.name for setting in fields(Settings) if setting.name not in RELOADED)
         return [name for name in names if getattr(self._settings, name) != getattr(self._at_start, name)]
 
-    def _apply(self, settings: Settings, existing: Mapping[str, ExistingHosts]) -> None:
+    def _apply(self, settings: Settings, existing: RuntimeHosts) -> None:
         self._settings, self._existing_hosts = settings, existing
         for warning in docker_hub_warnings(settings.registries):
             log.warning("%s", warning)
         rules = {name: each.policy for name, each in settings.registries.items()}
         self._policy = Policy(rules, others=self._policy.others)
         endpoints_by_name = {name: each.endpoints for name, each in settings.registries.items() if each.endpoints}
-        self.registries.replace(endpoints_by_name, existing, self._is_protected)
+        hosts, podman = existing
+        self.registries.replace(endpoints_by_name, hosts, self._is_protected, podman)
         logging.getLogger().setLevel(settings.log_level.upper())
         self.switch(on=self._mirroring)
 
@@ -202,6 +208,7 @@ class LiveSettings:
         """Return the modification time and inode of each watched file. Blocks."""
         files = [self._file] if self._file else []
         files += [*host_files(self._settings.registries_dir), *self.registries.files]
+        files += conf_files(self._settings.registries_conf)
         states = set()
         for file in files:
             with suppress(OSError):
@@ -210,5 +217,7 @@ class LiveSettings:
         return frozenset(states)
 
 
-def _existing_hosts(settings: Settings) -> Mapping[str, ExistingHosts]:
-    return read_existing_hosts(settings.registries_dir, settings.client_port)
+def _existing_hosts(settings: Settings) -> RuntimeHosts:
+    ports = [settings.client_port, *(each.port for each in settings.registry_ports)]
+    hosts = read_existing_hosts(settings.registries_dir, settings.client_port)
+    return hosts, read_podman_mirrors(settings.registries_conf, ports)

@@ -136,6 +136,11 @@ class Limits(Protocol):
         """The Docker `config.json` with credentials for private images."""
         ...
 
+    @property
+    def registry_auth_file(self) -> Path | None:
+        """The file that applies if `prefetch_auth_file` is not set."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class WorkerDependencies:
@@ -394,8 +399,10 @@ class Worker:
         self._unfinished.add(name)
 
         async def pull() -> None:
-            file = self._dependencies.limits().prefetch_auth_file if status.with_credentials else None
-            await puller.pull(name, await in_thread(find_login, file, repository))
+            limits = self._dependencies.limits()
+            file = (limits.prefetch_auth_file or limits.registry_auth_file) if status.with_credentials else None
+            setting = "prefetch_auth_file" if limits.prefetch_auth_file else "registry_auth_file"
+            await puller.pull(name, await in_thread(find_login, file, repository, setting))
 
         pulling = asyncio.create_task(pull())
         guards = [

@@ -3,7 +3,8 @@
 A registry has a list of endpoints: first its *mirrors* other than this agent, such as a company's pull-through cache,
 and then the registry itself. They come from the agent's *rules* in the configuration file
 (`mirror.config.settings.registry_table`), or else from the runtime's existing hosts.toml
-(`mirror.config.runtimes.existing_hosts`).
+(`mirror.config.runtimes.existing_hosts`). A rule without a `url` adds to that file instead of replacing it. Requests of
+podman and CRI-O also go to the mirrors in their registries.conf (`mirror.config.runtimes.podman_mirrors`).
 
 A protected registry authorizes each client (`mirror.pull.authorization`). So an Authorization header in its hosts.toml
 is not sent to it, because that header would give every client the operator's permissions.
@@ -16,6 +17,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from cachetools import FIFOCache
+
 from mirror.core.tls import tls_context
 
 if TYPE_CHECKING:
@@ -23,8 +26,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
     from pathlib import Path
 
+    from mirror.core.content.source import Request
+
 FOR_ALL: Final = "_default"
 """The name of the hosts.toml that applies to every registry without its own."""
+TOKEN_SERVERS_MAX: Final = 1024
+"""The maximum number of token servers for which the agent remembers the endpoint that named them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +69,17 @@ class Endpoint:
     """
     tls_first: bool = False
     """Whether an http URL is tried with TLS first, as containerd does for a host that has TLS settings."""
-    lacks_files: bool = field(default=False, compare=False)
-    """Whether the endpoint's hosts.toml names a certificate file that the agent cannot see."""
+    missing_files: tuple[Path, ...] = field(default=(), compare=False)
+    """The certificate files that the endpoint's hosts.toml names and the agent cannot see."""
+    is_implied: bool = field(default=False, compare=False)
+    """Whether the endpoint comes from a rule that has no `url`."""
     takes_login: bool = field(default=True, compare=False)
-    """Whether the agent may use its own login at this endpoint (`mirror.upstream.cache_logins`)."""
+    """Whether the agent may use its own login at this endpoint (`mirror.upstream.agent_logins`)."""
+
+    @property
+    def has_tls_settings(self) -> bool:
+        """Whether a client with only the system's CAs may be unable to connect."""
+        return bool(self.ca_files or self.client_certificates or self.skip_verify or self.missing_files)
 
     @staticmethod
     def read_url(text: object) -> str:
@@ -79,7 +93,7 @@ class Endpoint:
         if parts.scheme not in {"http", "https"} or not parts.hostname or port == 0 or parts.query or parts.fragment:
             raise ValueError(allowed)
         if parts.username is not None or parts.password is not None:
-            raise ValueError("a URL without credentials; put a login for a cache in cache_auth_file")
+            raise ValueError("a URL without credentials; put the login in registry_auth_file")
         return str(text).rstrip("/")
 
     def address(self, path: str) -> str:
@@ -130,11 +144,13 @@ class ExistingHosts:
     - `mirrors` are the registry's mirrors other than this agent, in order.
     - `itself` has the settings for the registry, if there are any. An empty `url` means the default address.
     - `replaces_registry` means that the last mirror is asked instead of the registry, with the client's credentials.
+    - `problem` says why the agent cannot use a file that the runtime may be using, or is "".
     """
 
     mirrors: tuple[Endpoint, ...] = ()
     itself: Endpoint | None = None
     replaces_registry: bool = False
+    problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +198,7 @@ class Registries:
         self, configured: Mapping[str, tuple[Endpoint, ...]], taken: Mapping[str, ExistingHosts] | None = None
     ) -> None:
         self._contexts: dict[Hashable, tuple[ssl.SSLContext, ...]] = {}
+        self._named_by: FIFOCache[tuple[str, str], str] = FIFOCache(TOKEN_SERVERS_MAX)
         self.replace(configured, taken or {})
 
     def replace(
@@ -189,8 +206,13 @@ class Registries:
         configured: Mapping[str, tuple[Endpoint, ...]],
         taken: Mapping[str, ExistingHosts],
         is_protected: Callable[[str], bool] = lambda _: False,
+        podman: Mapping[str, tuple[Endpoint, ...]] | None = None,
     ) -> None:
-        """Replace all settings. Running requests keep the old ones, and certificates are read again."""
+        """Replace all settings. Running requests keep the old ones, and certificates are read again.
+
+        `podman` has the mirrors of registries.conf, by registry or by the start of a repository's full name.
+        """
+        self._podman = podman or {}
         self._configured = configured
         self._existing_hosts = taken
         self._is_protected = is_protected
@@ -201,9 +223,38 @@ class Registries:
 
         The last one is the registry itself, or the host that is used in its place (`Endpoint.is_proxy`).
         """
-        if configured := self._configured.get(name):
+        configured = self._configured.get(name)
+        if not configured:
+            return self._runtimes_endpoints(name)
+        *added, rule = configured
+        if not rule.is_implied:
             return configured
-        taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
+        *caches, itself = (
+            replace(each, ca_files=(*each.ca_files, *rule.ca_files)) for each in self._runtimes_endpoints(name)
+        )
+        itself = replace(itself, client_certificates=rule.client_certificates or itself.client_certificates)
+        return (*added, *(each for each in caches if _host(each) not in map(_host, added)), itself)
+
+    def route(self, request: Request) -> tuple[Endpoint, ...]:
+        """The `endpoints` for a request, after the mirrors of registries.conf if the client may have read that file."""
+        name = request.repository.registry
+        endpoints = self.endpoints(name)
+        if not (self._podman and request.all_or_nothing) or self._is_protected(name):
+            return endpoints
+        matches = [each for each in self._podman if f"{request.repository}/".startswith(f"{each}/")]
+        mirrors = self._podman[max(matches, key=len)] if matches else ()
+        return (*(each for each in mirrors if _host(each) not in map(_host, endpoints[:-1])), *endpoints)
+
+    def problem(self, name: str) -> str:
+        """Why the agent cannot tell which hosts the runtime uses for a registry; "" if it can, or need not."""
+        configured = self._configured.get(name)
+        return "" if configured and not configured[-1].is_implied else self._taken(name).problem
+
+    def _taken(self, name: str) -> ExistingHosts:
+        return self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
+
+    def _runtimes_endpoints(self, name: str) -> tuple[Endpoint, ...]:
+        taken = self._taken(name)
         mirrors, itself = taken.mirrors, taken.itself or usual_endpoint(name)
         if taken.replaces_registry:
             mirrors, itself = taken.mirrors[:-1], taken.mirrors[-1]
@@ -215,34 +266,27 @@ class Registries:
         if (itself.headers or mirrors) and self._is_protected(name):
             itself = itself.without_credentials()
             # A protected registry must see the client's credentials, so the client must not log in at a mirror instead.
-            mirrors = tuple(replace(mirror, lets_log_in=False) for mirror in mirrors)
+            mirrors = tuple(replace(mirror, lets_log_in=False) for mirror in mirrors if mirror.url != itself.url)
         return (*mirrors, itself)
 
     def is_runtimes(self, name: str, mirror: Endpoint) -> bool:
-        """Whether the runtime's own hosts.toml names this mirror too, even if a rule of the agent overrides that file.
+        """Whether the runtime's own files name this mirror too, even if a rule of the agent overrides them.
 
         Always false for a protected registry.
         """
-        taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
-        return not self._is_protected(name) and _host(mirror) in {_host(each) for each in taken.mirrors}
-
-    def runtime_has_route(self, name: str) -> bool:
-        """Whether the runtime, without the agent, would download from the same hosts with the same settings.
-
-        This is false if a rule of the agent adds a host, headers or TLS settings, because the runtime may lack them.
-        """
-        taken = self._existing_hosts.get(name) or self._existing_hosts.get(FOR_ALL, ExistingHosts())
-        known = {_host(each) for each in (*taken.mirrors, taken.itself or usual_endpoint(name))}
-        return all(
-            _host(each) in known and not (each.headers or each.client_certificates or each.ca_files or each.skip_verify)
-            for each in self._configured.get(name, ())
-        )
+        is_listed = mirror.lets_log_in or _host(mirror) in map(_host, self._taken(name).mirrors)
+        return is_listed and not self._is_protected(name)
 
     def is_cache(self, name: str, endpoint: Endpoint) -> bool:
-        """Whether an endpoint is a cache: a host other than the registry's. False if either of them is protected."""
-        host = _host(endpoint)
-        is_other = host not in {name, _host(usual_endpoint(name))}
-        return is_other and not (self._is_protected(name) or self._is_protected(host))
+        """Whether an endpoint is a cache: a host other than the registry's."""
+        return _host(endpoint) not in {name, _host(usual_endpoint(name))}
+
+    def login_host(self, name: str, endpoint: Endpoint) -> str | None:
+        """The name under which an auth file has an endpoint's login; None if the agent must not log in there."""
+        host = _host(endpoint) if self.is_cache(name, endpoint) else name
+        if not endpoint.takes_login or any(map(self._is_protected, (name, host, f"{host}:443"))):
+            return None
+        return host
 
     def runtime_tls(self, name: str) -> RuntimeTls:
         """Return what the registry's hosts.toml says about TLS.
@@ -251,7 +295,11 @@ class Registries:
         overrides it, or the agent cannot see the certificates that it names.
         """
         itself = self.endpoints(name)[-1]
-        if self._configured.get(name) or itself.lacks_files or self._existing_hosts.keys().isdisjoint({name, FOR_ALL}):
+        if (
+            self._configured.get(name)
+            or itself.missing_files
+            or self._existing_hosts.keys().isdisjoint({name, FOR_ALL})
+        ):
             return RuntimeTls()
         is_custom = itself.ca_files or itself.client_certificates or itself.skip_verify or itself.tls_first
         return RuntimeTls(bool(is_custom), is_shared=True)
@@ -269,7 +317,7 @@ class Registries:
         """
         found: dict[str, list[str]] = {}
         existing = {name: (*each.mirrors, *filter(None, [each.itself])) for name, each in self._existing_hosts.items()}
-        for name, endpoints in {**existing, **self._configured}.items():
+        for name, endpoints in (existing | {name: self.endpoints(name) for name in self._configured}).items():
             names = [header for endpoint in endpoints for header, _ in endpoint.headers]
             names += [f"the certificate {pair[0]}" for endpoint in endpoints for pair in endpoint.client_certificates]
             if names:
@@ -278,26 +326,33 @@ class Registries:
 
     @property
     def files(self) -> list[Path]:
-        """The certificates and keys in use."""
+        """The certificates and keys in use, and those that would be used if they appeared."""
         files: list[Path] = []
         for endpoint in self._all():
-            files += endpoint.ca_files
+            files += [*endpoint.ca_files, *endpoint.missing_files]
             files += [file for pair in endpoint.client_certificates for file in pair if file]
         return files
+
+    def challenged(self, name: str, endpoint: Endpoint, realm: str) -> None:
+        """Record that one of a registry's endpoints has named the token server at the URL `realm`."""
+        self._named_by[name, read_host(realm)] = _host(endpoint)
 
     def token_server(self, name: str, url: str) -> Endpoint:
         """Return the endpoint for a token server's URL.
 
-        It has the TLS settings of the registry's endpoint on the same host, or else those of the registry itself.
+        It has the TLS settings of the registry's endpoint on the same host, or else of the endpoint that named it, or
+        else of the registry itself.
         """
-        *mirrors, itself = self.endpoints(name)
-        host = urlsplit(url).netloc.lower()
-        named_by = next((each for each in (itself, *mirrors) if urlsplit(each.url).netloc.lower() == host), itself)
+        podman = (each for key, mirrors in self._podman.items() if key.partition("/")[0] == name for each in mirrors)
+        endpoints, host = self.endpoints(name), read_host(url)
+        by_host = {_host(each): each for each in (*podman, *endpoints)}
+        named_by = by_host.get(host) or by_host.get(self._named_by.get((name, host), ""), endpoints[-1])
         return Endpoint(
             url,
             ca_files=named_by.ca_files,
             client_certificates=named_by.client_certificates,
             skip_verify=named_by.skip_verify,
+            missing_files=named_by.missing_files,
         )
 
     def contexts(self, endpoint: Endpoint) -> tuple[ssl.SSLContext | bool, ...]:
@@ -326,7 +381,7 @@ class Registries:
         return self.contexts(endpoint)[0]
 
     def _all(self) -> Iterator[Endpoint]:
-        for endpoints in self._configured.values():
+        for endpoints in (*self._configured.values(), *self._podman.values()):
             yield from endpoints
         for taken in self._existing_hosts.values():
             yield from taken.mirrors

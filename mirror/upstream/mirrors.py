@@ -1,41 +1,41 @@
 """Asks a registry's other mirrors, such as a company's cache, and then the registry.
 
-A mirror that fails is normally skipped. In this module, a *cache* is a mirror that the runtime's own files name
-(`Endpoint.lets_log_in`). Without the agent, the runtime would use that cache, perhaps with a login that the agent never
-sees. So the agent treats a cache much as the runtime would:
+A *cache* is a mirror that the runtime's own files name. It may have another image for a tag than the registry, and the
+runtime may have a certificate or a login for it that the agent lacks. So **the agent goes on to the next host only
+where the runtime would too.** Otherwise it answers 404, and the runtime asks the cache itself.
 
 | the cache | the agent |
 |---|---|
+| lacks the object, answers with an error, or cannot be reached | goes on |
+| answers 429 | repeats the request a few times, and goes on |
+| is late, but answers `/v2/` | keeps waiting, because the cache may be copying the image |
 | challenges an anonymous client | relays the challenge, so that the runtime logs in there (`mirror.upstream.logins`) |
-| still answers 401 or 403 | stops, and normally leaves the request to the runtime (`Mirrors._skip_or_raise`) |
-| answers 429 | repeats the request a few times |
-| is late with a tag, but answers `/v2/` | keeps waiting, because the cache may be copying the image |
+| still answers 401 or 403, or TLS fails | leaves the request to the runtime |
 
-The first two rows do not apply to podman and other clients that take a whole image from one server
-(`Request.all_or_nothing`). For them, a cache that answers 401 or 403 is skipped.
+A mirror that only a rule of the agent names is skipped after any failure.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
-from urllib.parse import urlsplit
 
 from mirror.core.content.http_response import reason
 from mirror.core.content.signature_lookups import is_signature_lookup
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest
+from mirror.upstream.bypasses import Cause
 from mirror.upstream.endpoints import read_host
-from mirror.upstream.error_responses import LoginMissingError, is_caused_by, lacks_ca, not_allowed
-from mirror.upstream.health import Contact, Server
+from mirror.upstream.error_responses import LoginMissingError, causes, is_caused_by, lacks_ca, not_allowed
 from mirror.upstream.logins import Logins
 
 if TYPE_CHECKING:
     from mirror.core.content.source import Request
-    from mirror.upstream.cache_logins import CacheLogins
+    from mirror.upstream.bypasses import Bypasses
     from mirror.upstream.endpoints import Endpoint, Registries
     from mirror.upstream.health import RegistryHealth
 
@@ -45,22 +45,17 @@ Ask = Callable[["Endpoint", "Request"], Awaitable[T]]
 MIRROR_S_MAX: Final = 4.0
 """The timeout for a mirror's response. A higher value leaves less time for asking the registry afterwards."""
 PING_AFTER_S: Final = 1.0
-"""The delay after which the agent checks whether a cache that has not yet resolved a tag is up.
-
-It is less than the shortest time that a pull waits for a tag (`mirror.upstream.health.SHORT_WAIT_S`).
-"""
+"""The delay after which the agent checks whether a cache that has not yet responded is up."""
 PAUSES_S: Final = (0.05,) * 5
 """The pauses before each repetition of a request that a cache answered with 429. containerd uses the same."""
 
 
 class _LateError(UnavailableError):
-    """A cache that is up did not resolve a tag in the time that a client waits."""
+    """A cache that is up did not respond in the time that a client waits."""
 
 
 class Mirrors:
     """Tries the endpoints of a registry in order.
-
-    `caches` records which caches serve or refuse the agent.
 
     `ping` requests `/v2/` from a registry's mirror, and raises `UnavailableError` if there is no answer.
     """
@@ -69,12 +64,13 @@ class Mirrors:
         self,
         registries: Registries,
         health: RegistryHealth,
-        caches: CacheLogins,
+        bypasses: Bypasses,
         ping: Callable[[str, Endpoint], Awaitable[None]],
     ) -> None:
         self._registries = registries
         self._health = health
-        self._caches = caches
+        self._bypasses = bypasses
+        self._have_served: set[str] = set()  # the URLs of mirrors
         self._ping = ping
         self._logins = Logins()
 
@@ -85,7 +81,11 @@ class Mirrors:
         caller found wrong bytes, it would be too late to try the next mirror.
         """
         registry = request.repository.registry
-        *mirrors, itself = self._registries.endpoints(registry)
+        if problem := self._registries.problem(registry):
+            self._bypasses.report(Cause.HOSTS_FILE, registry, problem)
+            raise NotFoundError(problem)
+        self._bypasses.clear(Cause.HOSTS_FILE, registry)
+        *mirrors, itself = self._registries.route(request)
         for mirror in [] if request.past_mirrors else mirrors:
             if mirror.resolves or isinstance(request.reference, Digest):
                 try:
@@ -93,9 +93,8 @@ class Mirrors:
                 except (SourceError, TimeoutError) as error:
                     self._skip_or_raise(mirror, request, error)
                 else:
-                    self._reached(registry)
                     self._health.answered(registry)
-                    self._caches.served(mirror)
+                    self._served(mirror)
                     return answer
         if not (itself.resolves or isinstance(request.reference, Digest)):
             raise not_allowed(registry)
@@ -128,79 +127,69 @@ class Mirrors:
             answer = await ask(itself, request)
         except RefusedError as error:
             wants_login = itself.lets_log_in and error.status in {401, 403} and not request.all_or_nothing
-            if wants_login and not self._caches.refused(request.repository.registry, itself, is_final=False):
+            if wants_login and not self._refused(itself, is_final=False):
                 raise LoginMissingError(error.status, error.headers, error.body) from error
             raise
         if itself.lets_log_in:
-            self._caches.served(itself)
+            self._served(itself)
         return answer
 
     def _skip_or_raise(self, mirror: Endpoint, request: Request, error: Exception) -> None:
         """Record a mirror's failure. Return if the next endpoint may be asked, and otherwise raise."""
         registry = request.repository.registry
-        if not isinstance(error, RefusedError):
-            if mirror.resolves and lacks_ca(error):
-                health = self._health.mirror_failed(registry)
-                health.untrusted = f"mirror {urlsplit(mirror.url).hostname}: {reason(error.__cause__ or error)}"
-                health.untrusted_url = mirror.url
-            if isinstance(error, _LateError):
-                raise error
-            return
-        self._health.mirror_failed(registry).status = error.status
-        self._reached(registry, mirror.url)
-        if error.status == 404 and is_signature_lookup(request):
-            raise error  # Docker without the agent would also stop at this 404
-        # The rest is about logins, so it applies only to a 401 or 403, and not to clients such as podman.
-        if error.status not in {401, 403} or request.all_or_nothing:
-            return
-        may_log_in = request.authorization is None and _offers_login(mirror, request, error)
-        has_served = self._caches.refused(registry, mirror, is_final=not may_log_in)
-        # Relay the challenge, so that the runtime logs in at the cache. If the cache has never served the agent,
-        # `LoginMissingError` keeps the refusal from being taken for an outage.
-        if may_log_in:
-            raise error if has_served else LoginMissingError(error.status, error.headers, error.body)
-        if self._registries.is_runtimes(registry, mirror):
-            # A login through the agent has failed or is impossible, but the runtime itself would use this mirror.
-            #
-            # - If the mirror has never served the agent, answer "not found". The runtime then goes there with its own
-            #   login.
-            # - If it has, it may be broken now. Pass its refusal on, so that the rule `refused = "keep"` can serve the
-            #   last known image.
-            lacks_login = NotFoundError(f"the agent has no login for {read_host(mirror.url)}")
-            raise error.without_challenge() if has_served else lacks_login
+        host, refusal = read_host(mirror.url), error if isinstance(error, RefusedError) else None
+        if refusal:
+            self._health.mirror_failed(registry).status = refusal.status
+        # Without the agent, the runtime would still be waiting, and Docker would stop at this 404.
+        if isinstance(error, _LateError) or (refusal and refusal.status == 404 and is_signature_lookup(request)):
+            raise error
+        is_cache = self._registries.is_runtimes(registry, mirror)
+        if why := _tls_problem(mirror, error):
+            self._bypasses.report(Cause.CACHE_TLS, host, why)
+            if is_cache:
+                raise NotFoundError(f"the agent cannot use the cache {host}: {why}")
+        elif refusal and refusal.status in {401, 403}:
+            may_log_in = request.authorization is None and _offers_login(mirror, request, refusal)
+            # Only a cache that has served the agent may be broken now, so that the rule `refused = "keep"` applies.
+            has_served = self._refused(mirror, is_final=not may_log_in)
+            if may_log_in:
+                raise refusal if has_served else LoginMissingError(refusal.status, refusal.headers, refusal.body)
+            if is_cache:
+                raise refusal.without_challenge() if has_served else NotFoundError(f"the agent has no login for {host}")
 
-    def _reached(self, registry: str, url: str | None = None) -> None:
-        """Clear the record that a mirror's certificate is not trusted, once that no longer matters.
+    def _served(self, mirror: Endpoint) -> None:
+        self._have_served.add(mirror.url)
+        self._bypasses.stop_expecting(mirror.url)
+        for cause in (Cause.CACHE_LOGIN, Cause.CACHE_TLS):
+            self._bypasses.clear(cause, read_host(mirror.url))
 
-        `url` is a mirror that has answered, which clears only its own record. None means that some mirror has served
-        the request, which clears the record of any mirror.
+    def _refused(self, mirror: Endpoint, *, is_final: bool) -> bool:
+        """Record a mirror's 401 or 403, and return whether it has ever served a request.
+
+        `is_final` is true if the runtime will not retry with a login of its own.
         """
-        health = self._health.mirrors(registry)
-        if health.untrusted and url in {None, health.untrusted_url}:
-            health.untrusted = ""
-            self._health.reached(registry)
+        has_served = mirror.url in self._have_served
+        if is_final and not has_served:
+            self._bypasses.report(Cause.CACHE_LOGIN, read_host(mirror.url))
+        else:
+            self._bypasses.expect_login(mirror.url, Cause.CACHE_LOGIN, read_host(mirror.url))
+        return has_served
 
     async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
-        """Ask a mirror, and give one of the runtime's caches more time for a tag if it is up.
+        """Ask a mirror, and give one of the runtime's caches more time if it is up.
 
         Such a request starts with the timeout `MIRROR_S_MAX`. After `PING_AFTER_S` without a response, the cache is
-        pinged. If it answers the ping, the timeout is lifted, and only the timeouts of `ask` remain. The exception is a
-        cache that has been slow for a long time (`RegistryHealth.hangs`), which keeps the timeout.
+        pinged. If it answers the ping, the timeout is lifted, and only the timeouts of `ask` remain.
         """
-        registry = request.repository.registry
-        if not may_be_slow(mirror, request):
+        if not mirror.lets_log_in:
             return await self._ask(mirror, request, ask)
-
-        health = self._health.mirrors(registry)
 
         async def lift_limit() -> None:
             await asyncio.sleep(PING_AFTER_S)
             with suppress(UnavailableError):
-                await self._ping(registry, mirror)
-                self._health.timed_out(registry, Server.MIRRORS, Contact.SLOW, PING_AFTER_S)
-                if not (limit.expired() or self._health.hangs(registry, Server.MIRRORS)):
+                await self._ping(request.repository.registry, mirror)
+                if not limit.expired():
                     limit.reschedule(None)
-                    health.slow_requests += 1
 
         async with asyncio.timeout(MIRROR_S_MAX) as limit:
             lifting = asyncio.create_task(lift_limit())
@@ -212,8 +201,6 @@ class Mirrors:
                 raise
             finally:
                 lifting.cancel()
-                # `limit.when()` is None if the timeout was lifted. In that case, undo the increment in `lift_limit`.
-                health.slow_requests -= limit.when() is None
 
     async def _ask(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
         for pause_s in PAUSES_S if mirror.lets_log_in else ():
@@ -237,9 +224,14 @@ class Mirrors:
         return await ask(mirror, request)
 
 
-def may_be_slow(mirror: Endpoint, request: Request) -> bool:
-    """Whether this is a tag request to one of the runtime's caches. `Mirrors` then manages the timeout itself."""
-    return mirror.lets_log_in and not isinstance(request.reference, Digest)
+def _tls_problem(mirror: Endpoint, error: Exception) -> str:
+    """Describe a failure that the runtime may avoid with a CA or a client certificate. Return "" for any other."""
+    # A server rejects a missing client certificate with a TLS alert, a reset, or one of nginx's statuses.
+    is_alert = any(type(each) is ssl.SSLError for each in causes(error))
+    is_rejected = is_caused_by(error, ConnectionResetError) or getattr(error, "status", 0) in {400, 495, 496}
+    if not (lacks_ca(error) or is_alert or (mirror.missing_files and is_rejected)):
+        return ""
+    return f"it cannot see {mirror.missing_files[0]}" if mirror.missing_files else reason(error.__cause__ or error)
 
 
 def _offers_login(mirror: Endpoint, request: Request, refusal: RefusedError) -> bool:

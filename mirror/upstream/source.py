@@ -4,8 +4,8 @@ A challenge (401 with WWW-Authenticate) goes back to the client. The client then
 server, and repeats its request with an Authorization header, which the agent passes on. `mirror.upstream.redirects`
 decides whether that header follows a redirect.
 
-A registry's other mirrors are asked first (`mirror.upstream.mirrors`), and the agent may have a login of its own for
-them (`mirror.upstream.cache_logins`). `mirror.upstream.address_guard` keeps names and redirects from leading to
+A registry's other mirrors are asked first (`mirror.upstream.mirrors`), and the agent may have a login of its own
+(`mirror.upstream.agent_logins`). `mirror.upstream.address_guard` keeps names and redirects from leading to
 addresses that are private to this node.
 
 The response decides what happens next (`mirror.upstream.error_responses`):
@@ -58,8 +58,9 @@ from mirror.core.oci import (
     check_json_size,
 )
 from mirror.upstream.address_guard import AddressGuard
+from mirror.upstream.agent_logins import AgentLogins
 from mirror.upstream.blob_url import BlobUrl
-from mirror.upstream.cache_logins import CacheLogins
+from mirror.upstream.bypasses import Bypasses
 from mirror.upstream.challenge import Challenge, is_basic, read_token
 from mirror.upstream.client import Client, RedirectError, without
 from mirror.upstream.endpoints import Endpoint
@@ -74,7 +75,7 @@ from mirror.upstream.error_responses import (
     read_failure,
 )
 from mirror.upstream.health import SILENT_S, RegistryHealth, Server
-from mirror.upstream.mirrors import MIRROR_S_MAX, Mirrors, may_be_slow
+from mirror.upstream.mirrors import MIRROR_S_MAX, Mirrors
 from mirror.upstream.proxies import Proxies
 from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
 
@@ -84,7 +85,7 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Body, Content, Request
     from mirror.core.http_client.response import Response
     from mirror.core.oci import Reference, Repository, Tag
-    from mirror.upstream.cache_logins import FindLogin
+    from mirror.upstream.agent_logins import FindLogin
     from mirror.upstream.endpoints import Registries, RuntimeTls
 else:
     __getattr__ = released.names_of(__name__)
@@ -151,7 +152,7 @@ class Upstream:
 
     - `fetched` is called with a registry's name and a number of bytes that came from it.
     - `connections_max`, `peer_bytes` and `ranges_rule` are the arguments of `mirror.upstream.ranges.Downloads`.
-    - `find_login` looks up the agent's login for a cache in `cache_auth_file`.
+    - `find_login` looks up the agent's login in `cache_auth_file`, and `find_registry_login` in `registry_auth_file`.
     """
 
     def __init__(
@@ -163,6 +164,7 @@ class Upstream:
         ranges_rule: Callable[[str], bool | None] = lambda _registry: None,
         *,
         find_login: FindLogin | None = None,
+        find_registry_login: FindLogin | None = None,
     ) -> None:
         self._registries = registries
         self._fetched = fetched
@@ -170,8 +172,11 @@ class Upstream:
         self._proxies = Proxies()
         self._guard = AddressGuard(lambda: (*registries.configured_urls, *self._proxies.urls))
         self._client: Client | None = None
-        self.caches = CacheLogins(registries, find_login, self._cache_token)
-        self._mirrors = Mirrors(registries, self.condition, self.caches, self._ping)
+        self.bypasses = Bypasses()
+        self._logins = AgentLogins(
+            registries, self.bypasses, self._own_token, for_caches=find_login, for_all=find_registry_login
+        )
+        self._mirrors = Mirrors(registries, self.condition, self.bypasses, self._ping)
         self._downloads = Downloads(connections_max, peer_bytes, ranges_rule)
 
     async def __aenter__(self) -> Upstream:
@@ -243,8 +248,12 @@ class Upstream:
         except UnavailableError:
             return None
 
-    async def _cache_token(self, registry: str, challenge: Challenge, password: str) -> str:
-        """Fetch a token with the agent's own login for a cache. A redirect to another server does not get the login."""
+    def needs_tls_settings(self, registry: str, realm: str) -> bool:
+        """Whether a client with only the system's CAs may be unable to reach the token server at the URL `realm`."""
+        return realm.startswith("https:") and self._registries.token_server(registry, realm).has_tls_settings
+
+    async def _own_token(self, registry: str, challenge: Challenge, password: str | None) -> str:
+        """Fetch a token with the agent's own login. A redirect to another server does not get the login."""
         return await self._token(registry, challenge, {}, password)
 
     async def _token(
@@ -497,11 +506,11 @@ class Upstream:
     def _answer_s_max(self, endpoint: Endpoint, request: Request) -> float | None:
         """Return the timeout for a mirror's response.
 
-        It is None for the registry itself, which has only `READ_TIMEOUT_S`. It is also None for a mirror that
-        `may_be_slow`, whose timeout `Mirrors` sets.
+        It is None for the registry itself, which has only `READ_TIMEOUT_S`. It is also None for one of the
+        runtime's caches, whose timeout `Mirrors` sets.
         """
         is_itself = endpoint == self._itself(request.repository.registry)
-        return None if is_itself or may_be_slow(endpoint, request) else MIRROR_S_MAX
+        return None if is_itself or endpoint.lets_log_in else MIRROR_S_MAX
 
     async def _ask(self, method: str, endpoint: Endpoint, request: Request) -> Response:
         """Request an object from one endpoint, and return a response whose status is in `OPENED`.
@@ -511,11 +520,15 @@ class Upstream:
         registry = request.repository.registry
         itself = endpoint == self._itself(registry)
         path = _path(endpoint, request.repository, request.kind, request.reference, is_mirror=not itself)
-        send = partial(self._send, method, registry, endpoint, path, _headers(method, request))
-        if request.authorization is None and endpoint.takes_login:
-            response = await self.caches.send(request.repository, endpoint, lambda login: send(login=login))
-        else:
-            response = await send()
+
+        async def send(login: str | None) -> Response:
+            headers = _headers(method, replace(request, authorization=None) if login else request)
+            response = await self._send(method, registry, endpoint, path, headers, login=login)
+            if response.status == 401 and (challenge := Challenge.find(response.headers.items())):
+                self._registries.challenged(registry, endpoint, challenge.realm)
+            return response
+
+        response = await self._logins.send(request, endpoint, send)
         # Docker Hub's pull limit counts only downloads of manifests.
         is_counted = itself and method == "GET" and request.kind is Kind.MANIFEST
         if response.status in OPENED:

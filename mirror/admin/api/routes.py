@@ -112,6 +112,7 @@ def describe_node(
     not_prefetched: Callable[[], list[dict[str, str]]] = list,
     settings_state: Callable[[], dict[str, Any]] = dict,
     refusing_caches: Callable[[], list[str]] = list,
+    bypasses: Callable[[], list[dict[str, str]]] = list,
     cpu_shortage: Callable[[], Mapping[str, float] | None] = lambda: None,
 ) -> Callable[[], dict[str, Any]]:
     """Return a function that describes this agent and what it knows of other members. The description has no secrets.
@@ -126,6 +127,7 @@ def describe_node(
     | `not_prefetched` | the configured images that could not be prefetched, each with its `reason` |
     | `settings_state` | `mirror.config.reload.LiveSettings.state` |
     | `refusing_caches` | the pull-through caches that refuse the agent because it has no login |
+    | `bypasses` | why the runtime downloads from some servers itself (`mirror.upstream.bypasses`) |
     | `cpu_shortage` | the agent's most recent shortage of CPU time, or None |
     """
 
@@ -168,6 +170,7 @@ def describe_node(
             "silent_registries": condition.silences(),
             "cut_off_registries": dict(condition.cut_off),
             "refusing_caches": refusing_caches(),
+            "bypasses": bypasses(),
             "slow_registries": condition.slow(),
             "dropped_messages": dict(counters.dropped),
             "conflicts": counters.conflicts,

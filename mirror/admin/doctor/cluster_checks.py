@@ -277,7 +277,7 @@ def _tls_remedy(reason: str) -> str:
 
 
 def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
-    """Warn about registries that only the runtime can reach, and about caches that refuse the agent without a login."""
+    """Warn about registries and caches that only the runtime can use."""
     for name, why in (facts.agent or {}).get("cut_off_registries", {}).items():
         yield Finding(
             "registries",
@@ -291,14 +291,13 @@ def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
             else "If the runtime has a proxy, run `skvaller install` again (in the chart: HTTPS_PROXY in extraEnv). "
             "Otherwise check the agent's name servers, and firewall rules for its service or pod.",
         )
-    for host in (facts.agent or {}).get("refusing_caches", ()):
+    for bypass in (facts.agent or {}).get("bypasses", ()):
         yield Finding(
             "registries",
             Level.WARNING,
-            f"The cache {host} refuses the agent for lack of a login.",
+            bypass["what"],
             "The runtime resolves its tags and fetches what no node has, so a rollout can cost a copy for each node.",
-            "Give the agent a login that may pull these images: set cache_auth_file to a Docker config.json (in the "
-            "chart: cachePullSecret). Every client on the node then gets what that login may pull.",
+            bypass["remedy"],
         )
 
 

@@ -12,8 +12,8 @@ none of the roots, but the *combined directory* (`mirror.config.runtimes.combine
 
 containerd may use the certificates (`*.crt`, `*.cert`) in a registry's directory *implicitly*, that is, although no
 hosts.toml names them. It would stop doing so once the block added a `host` table. So a directory is skipped if it has
-certificates but no `host` table yet. The exception is a registry of pushed images (`Mirror.is_registry`), because the
-agent is its only host.
+no `host` table yet, and certificates that its hosts.toml does not name. The exception is a registry of pushed images
+(`Mirror.is_registry`), because the agent is its only host.
 
 Invariants:
 
@@ -54,7 +54,9 @@ from mirror.config.runtimes.atomic_files import (
 )
 from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, registries_in, split
 from mirror.config.runtimes.combined_dir import combined_path, is_operator_made, link, unlink
+from mirror.config.runtimes.existing_hosts import certificate_files
 from mirror.config.runtimes.hosts_toml import Created, Mirror, has_referrers, hosts_of, with_block, without_block
+from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.core.oci import InvalidReferenceError, parse_registry
 from mirror.core.options import SettingsError
 from mirror.upstream.endpoints import Endpoint
@@ -272,7 +274,7 @@ def _why_skip(file: Path, text: str, mode: Mode) -> str:
     hosts = hosts_of(text)
     if hosts:
         return "it has hosts of its own, which are kept" if mode is Mode.KEEP else ""
-    if hosts is not None or not _has_certificates(file.parent):
+    if hosts is not None or not _has_implicit_certificates(file.parent, text):
         return ""
     return (
         "the certificates beside it would no longer be used; name them in a hosts.toml with a [host] table, "
@@ -337,8 +339,14 @@ def _directories_created(file: Path) -> int:
     return created.directories if created is not None else 0
 
 
-def _has_certificates(directory: Path) -> bool:
-    return directory.exists() and any(entry.suffix in {".crt", ".cert"} for entry in directory.iterdir())
+def _has_implicit_certificates(directory: Path, text: str) -> bool:
+    """Whether a directory has certificates that `text`, its hosts.toml, does not name for the registry."""
+    try:
+        named = {os.path.realpath(file) for file in certificate_files(parse_toml(text), directory)}
+    except TOML_ERRORS:
+        named = set()
+    entries = directory.iterdir() if directory.exists() else ()
+    return any(entry.suffix in {".crt", ".cert"} and os.path.realpath(entry) not in named for entry in entries)
 
 
 def _check_url(name: str, url: str) -> None:

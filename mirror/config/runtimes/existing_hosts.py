@@ -6,8 +6,9 @@ them as its own upstream.
 
 A host that has the registry's own address is treated as the registry itself, with that host's settings. The other hosts
 are treated as mirrors. If such a mirror requires a login, the runtime provides it (`mirror.upstream.source`). The lines
-that `skvaller configure` added are ignored, and so is a mirror at the agent's own client port. A file that cannot be
-used is logged and ignored.
+that `skvaller configure` added are ignored, and so is a mirror at the agent's own client port. A file that is not valid
+TOML is ignored, as containerd ignores it. If the agent cannot use a file for another reason, it leaves that registry's
+requests to the runtime (`ExistingHosts.problem`).
 
 On K3s and RKE2, a file that lists hosts and has no `server` key forbids pulls from the registry itself
 (`--disable-default-registry-endpoint`). The agent then asks only the listed hosts, as containerd does there.
@@ -18,7 +19,10 @@ Source: containerd docs/hosts.md; core/remotes/docker/config/hosts.go, also in k
 from __future__ import annotations
 
 import logging
+import os
 import re
+import tomllib
+from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -29,6 +33,7 @@ from mirror.config.runtimes.certs_dirs import FILE_NAME, in_force, split
 from mirror.config.runtimes.hosts_toml import HostsTextError, without_block
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.upstream.endpoints import FOR_ALL, Endpoint, ExistingHosts, usual_endpoint
+from mirror.upstream.error_responses import is_caused_by
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -54,7 +59,7 @@ def host_files(config_path: Path) -> list[Path]:
     except OSError as error:
         log.warning("%s cannot be read: %s", config_path, error)
         return []
-    return sorted(file for file in files if file.exists())
+    return sorted(file for file in files if not os.access(file.parent, os.X_OK) or file.exists())
 
 
 def read_existing_hosts(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
@@ -63,6 +68,10 @@ def read_existing_hosts(config_path: Path, own_port: int) -> Mapping[str, Existi
     `own_port` is the agent's client port, by which hosts that point back to the agent are recognized.
     """
     by_registry = {}
+    for root in split(config_path):
+        with suppress(OSError):
+            if root.stat().st_nlink == 0:  # a container's mount still shows the deleted directory, which is empty
+                by_registry[FOR_ALL] = ExistingHosts(problem=f"{root} was replaced after it was mounted")
     files = host_files(config_path)
     if len(files) > DIRECTORIES_MAX:
         log.warning("%s has %d registries; only the first %d are used", config_path, len(files), DIRECTORIES_MAX)
@@ -74,6 +83,8 @@ def read_existing_hosts(config_path: Path, own_port: int) -> Mapping[str, Existi
             by_registry[name] = read_hosts(name, text, file.parent, own_port)
         except (OSError, *TOML_ERRORS) as error:
             log.warning("ignoring %s: %s", file, error)
+            if not is_caused_by(error, FileNotFoundError, UnicodeDecodeError, tomllib.TOMLDecodeError):
+                by_registry[name] = ExistingHosts(problem=f"it cannot use {file} ({error})")
     return by_registry
 
 
@@ -108,17 +119,20 @@ def read_hosts(name: str, text: str, directory: Path, own_port: int) -> Existing
     # On K3s and RKE2, a file without `server` forbids the registry as soon as it lists a host other than the agent.
     if server is None and _is_for_k3s(text, directory):
         may_use_registry = may_use_registry and all(
-            _is_this_agent(_endpoint(url, {}, directory), own_port) for url in hosts
+            is_this_agent(_endpoint(url, {}, directory), own_port) for url in hosts
         )
-    mirrors = []
+    mirrors: list[Endpoint] = []
+    listed_first = []  # the registry, while no mirror has followed it
     for url, table in hosts.items():
         if not isinstance(table, dict) or "pull" not in read_capabilities(table):
             continue
         endpoint = _endpoint(url, table, directory)
         if _address(endpoint) == registry_address or _host(endpoint) == name:  # this host is the registry itself
             registry_endpoint, may_use_registry = endpoint, True
-        elif not _is_this_agent(endpoint, own_port):
-            mirrors.append(replace(endpoint, lets_log_in=True))
+            listed_first = [endpoint]
+        elif not is_this_agent(endpoint, own_port):
+            mirrors += [replace(each, lets_log_in=True) for each in (*listed_first, endpoint)]
+            listed_first = []
     if mirrors and not may_use_registry:
         return ExistingHosts(tuple(mirrors), replaces_registry=True)
     if not may_use_registry:
@@ -135,6 +149,12 @@ def read_capabilities(table: Mapping[str, Any]) -> list[str]:
     if not isinstance(words, list) or not all(isinstance(word, str) for word in words):
         raise HostsTextError("capabilities are not a list of words")
     return [word.lower() for word in words] or ["pull", "resolve"]
+
+
+def certificate_files(table: Mapping[str, Any], directory: Path) -> list[Path]:
+    """The files that the keys `ca` and `client` name, in a table of the hosts.toml in `directory`."""
+    names = (name for key in ("ca", "client") for each in _list(table.get(key)) for name in _list(each))
+    return [directory / str(name) for name in names if name]
 
 
 def _is_for_k3s(text: str, directory: Path) -> bool:
@@ -168,7 +188,6 @@ def _endpoint(url: str, table: Mapping[str, Any], directory: Path) -> Endpoint:
     ]
     url = Endpoint.read_url(url)
     is_plain = urlsplit(url).scheme == "http" and urlsplit(url).port != 80
-    file_names = [name for key in ("ca", "client") for each in _list(table.get(key)) for name in _list(each) if name]
     return Endpoint(
         url,
         override_path=table.get("override_path") is True,
@@ -180,7 +199,7 @@ def _endpoint(url: str, table: Mapping[str, Any], directory: Path) -> Endpoint:
         rewrites=_rewrites(table),
         # containerd tries TLS first for an http:// host that has TLS settings, unless its port is 80.
         tls_first=is_plain and not table.keys().isdisjoint({"ca", "client", "skip_verify"}),
-        lacks_files=not all((directory / str(name)).is_file() for name in file_names),
+        missing_files=tuple(file for file in certificate_files(table, directory) if not _is_readable(file)),
     )
 
 
@@ -208,10 +227,14 @@ def _certificates(value: object, directory: Path) -> tuple[tuple[Path, Path | No
 
 def _file(value: object, directory: Path) -> Path | None:
     path = directory / str(value)
-    if path.is_file():
+    if _is_readable(path):
         return path
     log.warning("the agent cannot find %s, which a %s names", path, FILE_NAME)
     return None
+
+
+def _is_readable(file: Path) -> bool:
+    return os.access(file, os.R_OK) and file.is_file()
 
 
 def _list(value: object) -> list[Any]:
@@ -234,7 +257,8 @@ def _host(endpoint: Endpoint) -> str:
     return urlsplit(endpoint.url).netloc.lower()
 
 
-def _is_this_agent(endpoint: Endpoint, own_port: int) -> bool:
+def is_this_agent(endpoint: Endpoint, own_port: int) -> bool:
+    """Whether an endpoint is the port `own_port` on this machine's loopback interface."""
     host, port = _address(endpoint)
     try:
         return port == own_port and (host == "localhost" or ip_address(host).is_loopback)

@@ -311,7 +311,8 @@ def _settings(name: str, values: Mapping[str, Any]) -> RegistrySettings:
         registry_endpoint = _endpoint({"url": usual_endpoint(name).url, **location})
     except TableError as error:
         raise TableError((name, *error.keys), str(error)) from error
-    return RegistrySettings(policy, (*mirrors, registry_endpoint))
+    is_implied = location.keys().isdisjoint({"url", "override_path"})
+    return RegistrySettings(policy, (*mirrors, replace(registry_endpoint, is_implied=is_implied)))
 
 
 def _endpoint(values: Mapping[str, Any]) -> Endpoint:

@@ -21,7 +21,7 @@ def exposed_files(settings: Settings) -> list[Path]:
 
 
 def _secret_files(settings: Settings) -> Iterator[Path]:
-    logins = settings.prefetch_auth_file, settings.job_auth_file, settings.cache_auth_file
+    logins = settings.registry_auth_file, settings.prefetch_auth_file, settings.job_auth_file, settings.cache_auth_file
     for file in (settings.secret_file, settings.page_token_file, settings.peer_key, *logins):
         if file is not None:
             yield file

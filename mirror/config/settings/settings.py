@@ -369,11 +369,23 @@ class Settings:
         "containerd has another config_path.",
         default=Path("/etc/containerd/certs.d:/etc/docker/certs.d"),
     )
+    registries_conf: Path = option(
+        read_path,
+        "The registries.conf of podman and CRI-O. For these clients, the agent uses the mirrors that follow it in this "
+        "file or its drop-ins. Change it if they read another file.",
+        default=Path("/etc/containers/registries.conf"),
+    )
+    registry_auth_file: Path | None = option(
+        read_path,
+        "A Docker config.json with the agent's logins for registries and caches. Set it if the node has the login "
+        "instead of a pull secret, so that a rollout costs one copy. Every client on the node then gets what the login "
+        "may pull. It serves no client of a protected registry or of a job agent.",
+        default=None,
+    )
     cache_auth_file: Path | None = option(
         read_path,
-        "A Docker config.json with logins for the caches in front of your registries, such as Harbor. Set it if such a "
-        "cache requires a login, so that a rollout costs it one copy. Every client on the node then gets what the "
-        "login may pull. It is not used for protected registries, or by job agents.",
+        "Like registry_auth_file, but only for caches, where it takes precedence. Use it for a login that must not "
+        "apply to images that are named after the cache's own host.",
         default=None,
     )
 
@@ -403,8 +415,8 @@ class Settings:
     )
     prefetch_auth_file: Path | None = option(
         read_path,
-        "A Docker config.json with credentials for prefetch_images and `skvaller prefetch`. Set it to prefetch "
-        "private images. Every pod on the node can use a private image that was prefetched this way.",
+        "A Docker config.json with credentials for prefetch_images and `skvaller prefetch`. Set it if they need "
+        "other logins than those in registry_auth_file. Every pod on the node can use a prefetched image.",
         default=None,
     )
 

@@ -130,8 +130,8 @@ async def test_credentials_in_a_hosts_file_are_not_sent_to_a_protected_registry(
     both = (("authorization", "Basic secret"), ("X-Key", "1"))
     async with stage.watching():
         stage.live.reload()
-        await until(lambda: len(stage.live.registries.endpoints("registry.corp")) == 2)
-        assert [each.headers for each in stage.live.registries.endpoints("registry.corp")] == [both, both]
+        await until(lambda: len(stage.live.registries.endpoints("registry.corp")) == 3)
+        assert [each.headers for each in stage.live.registries.endpoints("registry.corp")] == [both] * 3
         stage.write('[registries."*.corp"]\nauthorize = "upstream"\n')
         await until(lambda: stage.live.policy.is_protected("registry.corp"))
         mirror, itself = stage.live.registries.endpoints("registry.corp")

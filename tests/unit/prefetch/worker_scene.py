@@ -69,6 +69,7 @@ class Staged(Images):
 @dataclass
 class Limits:
     prefetch_disk_percent_max: int = 100
+    registry_auth_file: Path | None = None
     prefetch_auth_file: Path | None = None
 
 

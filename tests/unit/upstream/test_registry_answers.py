@@ -312,14 +312,10 @@ async def test_a_token_of_the_registry_is_not_shown_to_a_cache() -> None:
     assert [heard.headers.get("Authorization") for heard in first.heard] == [None, None]
 
 
-@pytest.mark.parametrize(("all_or_nothing", "is_protected"), [(True, False), (False, True)])
-async def test_a_closed_cache_is_skipped_for_a_client_that_logs_in_at_the_registry(
-    all_or_nothing: bool, is_protected: bool
-) -> None:
-    """podman reads challenges only at `/v2/`, and a protected registry authorizes its clients itself."""
-    request = blob(LAYER, authorization="Bearer b", all_or_nothing=all_or_nothing)
+async def test_a_closed_cache_is_skipped_for_a_protected_registry() -> None:
+    request = blob(LAYER, authorization="Bearer b")
     async with scripted(wanting("Bearer a", PAGE)) as cache, scripted(wanting("Bearer b", giving(LAYER))) as registry:
-        async with behind(cache.url, registry.url, is_protected=is_protected) as upstream:
+        async with behind(cache.url, registry.url, is_protected=True) as upstream:
             assert await read(upstream, request) == LAYER
     assert [heard.headers.get("Authorization") for heard in cache.heard] == [None]
 

@@ -9,6 +9,7 @@ import pytest
 
 from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.own_problems import OwnProblems, find
+from mirror.upstream.bypasses import Cause
 from tests.unit.admin.doctor.test_doctor import agent
 
 ALONE = "10.0.0.2:29993 does not answer"
@@ -44,7 +45,10 @@ def test_a_joining_agent_is_not_yet_reported_as_alone() -> None:
         ({"members": [], "seeds": []}, "has no seeds"),
         ({"members": [], "alone": ALONE}, ALONE),
         ({"refused_by_peers": 3}, "refused 3 requests"),
-        ({"refusing_caches": ["harbor.test"]}, "The cache harbor.test refuses the agent for lack of a login"),
+        (
+            {"bypasses": [Cause.CACHE_LOGIN.describe("harbor.test", "")]},
+            "The cache harbor.test refuses the agent for lack of a login",
+        ),
         ({"settings": {"refused": "line 2"}}, "settings file is refused: line 2"),
         ({"unseen_images": ["reg.example/a:1"]}, "content directory: reg.example/a:1"),
         (registry("down"), "r.test has been down since 1970-01-02 00:00 UTC: an error."),

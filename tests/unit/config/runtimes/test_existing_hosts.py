@@ -280,13 +280,14 @@ def test_after_configure_the_agent_asks_the_hosts_that_were_there_before(tmp_pat
         f'[host."{CACHE}"]\ncapabilities = [1]',
     ],
 )
-def test_unreadable_files_are_logged_and_ignored(
+def test_unreadable_files_are_logged_and_left_to_a_runtime_that_may_read_them(
     text: str | bytes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "registry.corp" / "hosts.toml"
     file.parent.mkdir()
     file.write_bytes(text if isinstance(text, bytes) else text.encode())
-    assert read_existing_hosts(tmp_path, PORT) == {}
+    problem = Registries({}, read_existing_hosts(tmp_path, PORT)).problem("registry.corp")
+    assert (str(file) in problem) == (text not in ("[", b"\xff"))
     assert str(file) in caplog.text
 
 

@@ -21,7 +21,8 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize(
-    "setting", ["secret_file", "page_token_file", "prefetch_auth_file", "job_auth_file", "cache_auth_file"]
+    "setting",
+    ["secret_file", "page_token_file", "prefetch_auth_file", "job_auth_file", "cache_auth_file", "registry_auth_file"],
 )
 def test_a_secret_is_exposed_when_others_can_read_or_change_it(directory: Path, setting: str) -> None:
     file = directory / "secret"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from mirror.core.errors import NotFoundError, RefusedError
-from mirror.upstream import cache_logins
+from mirror.core.oci import Repository
+from mirror.upstream import bypasses
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries, read_host
 from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
@@ -62,6 +64,10 @@ async def company(scheme="Bearer", *, password=PASSWORD, protected="", is_alone=
                 yield scene
 
 
+def layer_of(name: str):
+    return replace(blob(LAYER), repository=Repository(REGISTRY, name))
+
+
 def logins_at(server) -> list[str]:
     return [heard.headers["Authorization"] for heard in server.heard if "Authorization" in heard.headers]
 
@@ -71,7 +77,11 @@ def logins_at(server) -> list[str]:
 async def test_the_agent_logs_in_once_and_does_not_ask_the_registry(scheme, logins, is_alone) -> None:
     async with company(scheme, is_alone=is_alone) as scene:
         assert [await read(scene.upstream, blob(LAYER)) for _ in range(2)] == [LAYER] * 2
-    assert (logins_at(scene.cache), scene.registry.heard, scene.upstream.caches.refusing) == (logins, [], [])
+    assert (
+        logins_at(scene.cache),
+        scene.registry.heard,
+        scene.upstream.bypasses.hosts(bypasses.Cause.CACHE_LOGIN),
+    ) == (logins, [], [])
 
 
 async def test_without_a_login_the_runtime_takes_over_and_the_log_says_so_once(caplog) -> None:
@@ -79,20 +89,20 @@ async def test_without_a_login_the_runtime_takes_over_and_the_log_says_so_once(c
         for _ in range(3):
             with pytest.raises(NotFoundError, match="no login"):
                 await scene.upstream.open(blob(LAYER, authorization="Bearer anonymous"))
-        assert (scene.registry.heard, scene.upstream.caches.refusing) == ([], [scene.host])
-        assert caplog.text.count("cache_auth_file") == 1
+        assert (scene.registry.heard, scene.upstream.bypasses.hosts(bypasses.Cause.CACHE_LOGIN)) == ([], [scene.host])
+        assert caplog.text.count("registry_auth_file") == 1
         scene.logins[scene.host] = PASSWORD
         assert await read(scene.upstream, blob(LAYER)) == LAYER
-        assert scene.upstream.caches.refusing == []
+        assert scene.upstream.bypasses.hosts(bypasses.Cause.CACHE_LOGIN) == []
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
 async def test_a_challenge_that_the_runtime_does_not_answer_is_reported(is_alone, monkeypatch) -> None:
-    monkeypatch.setattr(cache_logins, "LOGIN_S", 0.01)
+    monkeypatch.setattr(bypasses, "LOGIN_S", 0.01)
     async with company("Basic", password=None, is_alone=is_alone) as scene:
         with pytest.raises(RefusedError):
             await scene.upstream.open(blob(LAYER))
-        await until(lambda: scene.upstream.caches.refusing == [scene.host])
+        await until(lambda: scene.upstream.bypasses.hosts(bypasses.Cause.CACHE_LOGIN) == [scene.host])
 
 
 @pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
@@ -125,7 +135,7 @@ async def test_a_token_that_is_denied_for_one_repository_does_not_pause_the_logi
         with pytest.raises(RefusedError):
             await scene.upstream.open(blob(LAYER))
         scene.issue = None
-        assert await read(scene.upstream, blob(LAYER)) == LAYER
+        assert await read(scene.upstream, layer_of("other")) == LAYER
 
 
 async def test_the_password_follows_no_redirect_of_the_token_server() -> None:
