@@ -117,8 +117,11 @@ trustNodeCas: true
 # /etc/skvaller/ca.
 caConfigMap: ""
 
-# A pull secret in the release's namespace, with logins for the caches in front of your registries. Read the warning in
-# docs/guides/company-cache.md first.
+# A pull secret in the release's namespace, with the agent's logins for registries and caches. Read the warning in
+# docs/guides/private-registries.md first.
+registryPullSecret: ""
+
+# Like registryPullSecret, but only for caches.
 cachePullSecret: ""
 
 # Enables TLS between nodes: a Secret in the release's namespace with tls.crt, tls.key and ca.crt, as cert-manager

@@ -318,13 +318,14 @@ def test_images_to_prefetch_are_in_the_reloaded_file_and_their_pull_secret_is_op
     assert str(settings.prefetch_auth_file) == f"{mount}/.dockerconfigjson"
 
 
-def test_the_login_for_caches_reaches_the_agents_of_nodes_and_no_job_agent() -> None:
-    pod = objects("--set=cachePullSecret=harbor")["DaemonSet"]["spec"]["template"]["spec"]
+@pytest.mark.parametrize("kind", ["registry", "cache"])
+def test_a_login_reaches_the_agents_of_nodes_and_no_job_agent(kind: str) -> None:
+    pod = objects(f"--set={kind}PullSecret=harbor")["DaemonSet"]["spec"]["template"]["spec"]
     [volume] = [each["name"] for each in pod["volumes"] if each.get("secret", {}).get("secretName") == "harbor"]
     [agent] = [each for each in pod["containers"] if each["name"] == "agent"]
     [mount] = [each["mountPath"] for each in agent["volumeMounts"] if each["name"] == volume]
-    assert {"name": "SKVALLER_CACHE_AUTH_FILE", "value": f"{mount}/.dockerconfigjson"} in agent["env"]
-    rendered = yaml.safe_load_all(render("--set=cachePullSecret=harbor,jobs.enabled=true"))
+    assert {"name": f"SKVALLER_{kind.upper()}_AUTH_FILE", "value": f"{mount}/.dockerconfigjson"} in agent["env"]
+    rendered = yaml.safe_load_all(render(f"--set={kind}PullSecret=harbor,jobs.enabled=true"))
     [jobs] = [each for each in rendered if each and each["kind"] == "Deployment"]
     assert "harbor" not in str(jobs)
 

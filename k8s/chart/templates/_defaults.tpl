@@ -15,6 +15,7 @@ hosts: {mountDir: ""}
 trustNodeCas: true
 layoutBytesMax: 20G
 diskFreeMin: ""
+registryPullSecret: ""
 cachePullSecret: ""
 prefetch: {images: [], diskPercentMax: 75, pullSecret: "", rollouts: false, joinPercent: 0, joinTimeoutSeconds: 300, copies: 0}
 push: {enabled: false, bytesMax: 10G, nodes: [], expiryDays: 0, registries: [], mirrorSets: false}

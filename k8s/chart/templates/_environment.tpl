@@ -109,6 +109,10 @@
 {{- end }}
 - name: SKVALLER_CONFIG
   value: /etc/skvaller/config/skvaller.toml
+{{- if .Values.registryPullSecret }}
+- name: SKVALLER_REGISTRY_AUTH_FILE
+  value: /etc/skvaller/registry/.dockerconfigjson
+{{- end }}
 {{- if .Values.cachePullSecret }}
 - name: SKVALLER_CACHE_AUTH_FILE
   value: /etc/skvaller/cache/.dockerconfigjson

@@ -135,6 +135,11 @@ spec:
               readOnly: true
             {{- end }}
             {{- with include "skvaller.settingsMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
+            {{- if .Values.registryPullSecret }}
+            - name: registry-login
+              mountPath: /etc/skvaller/registry
+              readOnly: true
+            {{- end }}
             {{- if .Values.cachePullSecret }}
             - name: cache-login
               mountPath: /etc/skvaller/cache
@@ -215,6 +220,14 @@ spec:
         - name: tmp
           emptyDir: {}
         {{- include "skvaller.settingsVolumes" . | nindent 8 }}
+        {{- with .Values.registryPullSecret }}
+        - name: registry-login
+          secret:
+            secretName: {{ . }}
+            defaultMode: 0400
+            # Without this Secret the agent still starts, and leaves private images to the runtime.
+            optional: true
+        {{- end }}
         {{- with .Values.cachePullSecret }}
         - name: cache-login
           secret:
