@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import shutil
 import subprocess
 import sys
 from contextlib import suppress
@@ -100,8 +101,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     configure.add_argument(
         "--enable",
         action="store_true",
-        help="if containerd does not read hosts.toml files, enable that in a drop-in file; you must then restart "
-        "containerd",
+        help="if containerd does not read hosts.toml files, set its config_path; you must then restart containerd",
     )
     configure.add_argument(
         "--containerd-socket",
@@ -115,8 +115,8 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     cleanup = commands.add_parser(
         "cleanup",
         help="undo configure",
-        description="Remove the mirror from the hosts.toml files of containerd and Docker, and remove the drop-ins for "
-        "containerd and podman. Everything else stays byte for byte.",
+        description="Remove the mirror from the hosts.toml files of containerd and Docker, undo --enable, and remove "
+        "the drop-in for podman. Everything else stays byte for byte.",
     )
     _add_path_flags(cleanup)
     cleanup.add_argument(
@@ -164,7 +164,10 @@ def _configure(options: argparse.Namespace) -> int:
         names = [*registries, *(each.registry for each in ports)]
         if not names:
             raise SettingsError("podman has no mirror for every registry: name some, such as --registry docker.io")
-        changes += podman.configure(podman.RegistriesConf(options.registries_conf, options.mirror, names, mode, ports))
+        written = podman.configure(podman.RegistriesConf(options.registries_conf, options.mirror, names, mode, ports))
+        changes += written
+        if shutil.which("crio") and any(each.action in {Action.CREATED, Action.CHANGED} for each in written):
+            print("Run `systemctl reload crio` now: CRI-O does not notice the change by itself.", file=sys.stderr)
     return _report(changes)
 
 
@@ -232,18 +235,19 @@ def enable_containerd_mirror(
     caller restarts containerd, so the user is not told to.
     """
     from mirror.config.runtimes.containerd import Mode
-    from mirror.config.runtimes.containerd_drop_in import NAME
+    from mirror.config.runtimes.containerd_drop_in import written_files
 
     options = argparse.Namespace(
         certs_dir=None, containerd_config=CONFIG, containerd_socket=socket, mirror=mirror, only_named=False, enable=True
     )
     changes = _configure_containerd(options, registries or {}, Mode.PREPEND, will_restart=will_restart)
-    # containerd creates its socket when it starts, so it has not read a drop-in file that is newer than the socket.
-    # This also detects an earlier run that wrote the drop-in file but did not restart containerd.
-    drop_in = CONFIG.parent / NAME
-    if is_rehearsed() and any(each.path == drop_in and each.action is not Action.UNCHANGED for each in changes):
+    settings = [each for each in changes if each.path.suffix == ".toml" and each.path.name != "hosts.toml"]
+    if is_rehearsed() and any(each.action is not Action.UNCHANGED for each in settings):
         return changes, True
-    return changes, drop_in.exists() and socket.exists() and drop_in.stat().st_mtime > socket.stat().st_mtime
+    # containerd creates its socket when it starts, so it has not read a file that is newer than the socket.
+    # This also detects an earlier run that wrote the file but did not restart containerd.
+    written = written_files(CONFIG) if socket.exists() else []
+    return changes, any(each.stat().st_mtime > socket.stat().st_mtime for each in written)
 
 
 def unconfigure_runtimes() -> list[Change]:
@@ -262,8 +266,8 @@ def _configure_containerd(
     first case that applies decides what else happens:
 
     - The configuration cannot be read, or the CRI plugin is disabled: a warning is printed.
-    - Our drop-in file, which tells containerd where the hosts.toml files are, already exists: it is updated.
-    - `--enable` is given, and containerd does not read that directory: the drop-in file is written.
+    - Our drop-in file, which tells containerd where the hosts.toml files are, exists: it is updated or replaced.
+    - `--enable` is given, and containerd does not read that directory: `config_path` is set.
     - containerd reads no hosts.toml files at all: instructions are printed.
     """
     from mirror.config.runtimes.containerd import ConfigureOptions, configure

@@ -166,6 +166,49 @@ def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effe
     )
 
 
+def file_version(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
+    """Return the format `version` of the main file, or 0 if it declares none.
+
+    If the file does not exist, return the version that a new file should declare.
+    """
+    if not documents:
+        return 3 if version >= (2, 0) else 2
+    return int(documents[0][1].get("version") or 0)
+
+
+def registry_table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
+    """Return the name of the plugin whose `registry` table this containerd reads in these files."""
+    format_version = file_version(documents, version)
+    if version >= (2, 0):
+        return OLDER if format_version == 2 else IMAGES
+    return OLDER if format_version >= 2 else OLDEST
+
+
+def conflict(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
+    """Return a message about settings that the operator must remove before `config_path` can be set, or ""."""
+    registries = whole_plugin(documents, version, Path())["registry"].get("configs") or {}
+    if effective(documents, version).has_mirrors or any((each or {}).get("tls") for each in registries.values()):
+        return (
+            "containerd's configuration has `mirrors` or `configs` with `tls` for registries, and does not serve pods "
+            "when config_path is set as well: move them to hosts.toml files first"
+        )
+    return ""
+
+
+def whole_plugin(documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> dict[str, Any]:
+    """Return the CRI plugin's table that a further import needs to set `config_path` and change nothing else.
+
+    For containerd 2, which merges tables, the result has only that setting.
+    """
+    table = registry_table(documents, version)
+    plugin: dict[str, Any] = {"registry": {}}
+    if version < (2, 0):
+        # The last file that has the plugin's table wins.
+        for _, document in documents:
+            plugin = {"registry": {}} | ((document.get("plugins") or {}).get(table) or plugin)
+    return plugin | {"registry": plugin["registry"] | {"config_path": str(config_path)}}
+
+
 def _read(path: Path) -> Table:
     try:
         with path.open("rb") as file:

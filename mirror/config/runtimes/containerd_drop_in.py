@@ -1,15 +1,13 @@
-"""Makes containerd read hosts.toml files, by adding a *drop-in*: a small imported file that sets `config_path`.
+"""Makes containerd read hosts.toml files by setting `config_path`, and undoes that byte for byte.
 
-The drop-in is in `conf.d` beside containerd's main configuration file. The main file gets an `imports` line between two
-marker comments, unless it already imports the drop-in. `disable` undoes that edit byte for byte. containerd reads both
-files only when it starts.
+containerd 2 merges the tables of its files, so it gets a *drop-in*: a small file in `conf.d` beside the main file. The
+main file gets an `imports` line between two marker comments, unless it already imports the drop-in. containerd 2 reads
+all files as if they had the newest format `version` among them, so the drop-in declares that of the main file.
 
-The drop-in must not change any other setting, which takes two precautions:
-
-- containerd 2 reads all files as if they had the newest format `version` among them. So the drop-in declares the same
-  version as the main file.
-- containerd 1 takes a plugin's whole table from the last file that has that table. So for containerd 1, the drop-in
-  repeats the operator's settings for the CRI plugin. Calling `enable` again updates the repeated settings.
+containerd 1 takes a plugin's whole table from the last file that has it. A drop-in must then repeat the operator's
+settings, and hides later changes to them. So the setting goes into the operator's own file
+(`mirror.config.runtimes.containerd_edit`), and replaces an existing drop-in. The drop-in remains the fallback for a
+layout that allows no such edit.
 
 Three parameters recur:
 
@@ -22,6 +20,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -39,14 +38,17 @@ from mirror.config.runtimes.atomic_files import (
     replace,
 )
 from mirror.config.runtimes.containerd_config import (
-    IMAGES,
-    OLDER,
-    OLDEST,
+    NEWEST,
     ConfigFileError,
+    conflict,
     effective,
+    file_version,
     is_imported,
     load,
+    registry_table,
+    whole_plugin,
 )
+from mirror.config.runtimes.containerd_edit import BEGIN, find_edit, without_edit
 from mirror.config.runtimes.toml_text import key_text, value_text
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.core.plain_text import BYTE_ORDER_MARK
@@ -78,13 +80,17 @@ def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, conf
 
 
 def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
-    """Write the drop-in, make the main `file` import it, and return the changes.
+    """Set `config_path` for the containerd whose main file is `file`, and return the changes.
 
-    Afterwards the files are read again, to check that the drop-in has an effect. It has none if a later import
+    After a drop-in is written, the files are read again to check its effect. It has none if a later import
     overrides it, for example. The result is then a failure, and a drop-in that this call created is removed again.
     """
     drop_in = file.parent / NAME
     others = [(path, document) for path, document in documents if path != drop_in]
+    if version < (2, 0) and not conflict(others, version):
+        edited = guarded(file, partial(_edit, file, others, version, config_path))
+        if edited.action is not Action.SKIPPED:
+            return [edited] if edited.failed or not is_enabled(file) else [edited, *_retire(file, others, version)]
     written = guarded(drop_in, partial(_write, drop_in, others, version, config_path))
     if written.failed:
         return [written]
@@ -101,18 +107,69 @@ def is_enabled(file: Path) -> bool:
     return (file.parent / NAME).exists()
 
 
+def written_files(file: Path) -> list[Path]:
+    """The files in which `enable` has set `config_path`: the drop-in, and the operator's files with a marked edit."""
+    found = [file.parent / NAME] if is_enabled(file) else []
+    with suppress(ConfigFileError, OSError, ValueError, TypeError):
+        found += [path for path, _ in load(file, NEWEST) if BEGIN in (read(path) or "")]
+    return found
+
+
 def disable(file: Path) -> list[Change]:
     """Undo `enable`, and return the changes and failures.
 
     The drop-in stays if its import cannot be removed, because containerd does not start without a file that it imports.
     """
     drop_in = file.parent / NAME
-    changes = [guarded(file, partial(_remove_import, file))]
+    edited_imports = [path for path in written_files(file) if path not in {file, drop_in}]
+    changes = [guarded(path, partial(_restore, path)) for path in (file, *edited_imports)]
     if not changes[0].failed:
         changes.append(guarded(drop_in, partial(_remove, drop_in)))
     elif os.path.lexists(drop_in):
         changes.append(Change(drop_in, Action.LEFT, f"run `skvaller cleanup` once {file} does not import it"))
     return [change for change in changes if change.action is not Action.UNCHANGED]
+
+
+def _edit(file: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
+    """Set `config_path` in one of the operator's files. The result is `SKIPPED` if no edit fits."""
+    if ":".join(map(str, effective(others, version).config_path)) == str(config_path):
+        return Change(file, Action.UNCHANGED)
+    texts = {path: without_edit(read(path) or "") for path, _ in others}
+    edit = find_edit(texts or {file: f"{_BEGIN}version = {file_version((), version)}\n{_END}"}, version, config_path)
+    if edit is None:
+        return Change(file, Action.SKIPPED)
+    if edit.marked() == (old := read(edit.file)):
+        return Change(edit.file, Action.UNCHANGED)
+    (create if old is None else replace)(edit.file.resolve(), edit.marked())
+    return Change(edit.file, Action.CREATED if old is None else Action.CHANGED)
+
+
+def _retire(file: Path, others: Sequence[tuple[Path, Table]], version: Version) -> list[Change]:
+    """Remove a drop-in that an edit has replaced. If its import cannot be removed, only remove its settings."""
+    drop_in = file.parent / NAME
+
+    def remove_import() -> Change:
+        text = read(file) or ""
+        return _rewrite(file, text, _without_import(text), "it no longer imports the drop-in")
+
+    def remove_settings() -> Change:
+        text = read(drop_in) or ""
+        if not text.startswith(_MADE):
+            raise FileTextError("the file exists and Skvaller did not write it; move it away")
+        empty = f"{text.splitlines()[0]}\nversion = {file_version(others, version) or 1}\n"
+        return _rewrite(drop_in, text, empty, "it has no settings now")
+
+    removed = guarded(file, remove_import)
+    if removed.failed:
+        return [guarded(drop_in, remove_settings)]
+    return [removed, guarded(drop_in, partial(_remove, drop_in))]
+
+
+def _rewrite(file: Path, old: str, new: str, detail: str) -> Change:
+    if new == old:
+        return Change(file, Action.UNCHANGED)
+    replace(file.resolve(), new)
+    return Change(file, Action.CHANGED, detail)
 
 
 def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
@@ -133,49 +190,6 @@ def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
     )
 
 
-def file_version(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
-    """Return the format `version` of the main file, or 0 if it declares none.
-
-    If the file does not exist, return the version that a new file should declare.
-    """
-    if not documents:
-        return 3 if version >= (2, 0) else 2
-    return int(documents[0][1].get("version") or 0)
-
-
-def registry_table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
-    """Return the name of the plugin whose `registry` table this containerd reads in these files."""
-    format_version = file_version(documents, version)
-    if version >= (2, 0):
-        return OLDER if format_version == 2 else IMAGES
-    return OLDER if format_version >= 2 else OLDEST
-
-
-def conflict(documents: Sequence[tuple[Path, Table]], version: Version) -> str:
-    """Return a message about settings that the operator must remove before `config_path` can be set, or ""."""
-    registries = _whole_plugin(documents, version)["registry"].get("configs") or {}
-    if effective(documents, version).has_mirrors or any((each or {}).get("tls") for each in registries.values()):
-        return (
-            "containerd's configuration has `mirrors` or `configs` with `tls` for registries, and does not serve pods "
-            "when config_path is set as well: move them to hosts.toml files first"
-        )
-    return ""
-
-
-def _whole_plugin(documents: Sequence[tuple[Path, Table]], version: Version) -> dict[str, Any]:
-    """Return the CRI plugin's table that the drop-in must repeat.
-
-    For containerd 2, which merges tables, the result has only an empty `registry`.
-    """
-    table = registry_table(documents, version)
-    plugin: dict[str, Any] = {"registry": {}}
-    if version < (2, 0):
-        # The last file that has the plugin's table wins.
-        for _, document in documents:
-            plugin = {"registry": {}} | ((document.get("plugins") or {}).get(table) or plugin)
-    return plugin
-
-
 def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
     """Create or update the drop-in. Raises `FileTextError` if the file is not the agent's, or on a `conflict`."""
     old = read(drop_in)
@@ -183,8 +197,7 @@ def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version
         raise FileTextError("the file exists and Skvaller did not write it; move it away")
     if reason := conflict(others, version):
         raise FileTextError(reason)
-    table, plugin = registry_table(others, version), _whole_plugin(others, version)
-    plugin["registry"] = plugin["registry"] | {"config_path": str(config_path)}
+    table, plugin = registry_table(others, version), whole_plugin(others, version, config_path)
     # The drop-in's first line records how many directories were created for it, so that `disable` can remove them. A
     # rewrite keeps that number.
     made_directories = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
@@ -208,7 +221,7 @@ def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], ver
     """Make the main `file` import the drop-in, and create that file if it is missing.
 
     The new `imports` line stands between the marker comments. An old `imports` line is kept there as a comment, from
-    which `_remove_import` restores it. Raises `FileTextError` if the edit is not safe, for example because the old list
+    which `_without_import` restores it. Raises `FileTextError` if the edit is not safe, for example if the old list
     spans several lines.
     """
     text = read(file)
@@ -234,20 +247,35 @@ def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], ver
     return Change(file, Action.CHANGED)
 
 
-def _remove_import(file: Path) -> Change:
-    text = read(file)
-    if text is None or not (_BEGIN in text or _OUR_IMPORT.search(text)):
+def _restore(file: Path) -> Change:
+    """Remove the marked import and the marked edit from a file."""
+    text = read(file) or ""
+    rest = _without_import(without_edit(text))
+    if created := _BLOCK.search(rest):
+        if created[0] == rest:
+            remove(file, 0)
+            return Change(file, Action.REMOVED)
+        rest = rest.replace(_BEGIN, "").replace(_END, "")  # the operator's additions depend on the `version` line
+    if rest == text:
         return Change(file, Action.UNCHANGED)
-    block = _BLOCK.search(text)
-    if block is None:  # the operator added the import, or has edited the markers
-        raise FileTextError(f"remove the import of {NAME}, and any comments that mark it, by hand")
-    rest = text[: block.start()] + (block["before"] or "") + text[block.end() :]
-    # The block has a `version` line if `_import` created the main file. If nothing was added since, delete the file.
-    if not rest and "version" in block[0]:
-        remove(file, 0)
-        return Change(file, Action.REMOVED)
-    replace(file, rest)
+    replace(file.resolve(), rest)
     return Change(file, Action.RESTORED)
+
+
+def _without_import(text: str) -> str:
+    """Undo `_import`. In a file that `enable` created, the `version` line stays between the markers.
+
+    Raises `FileTextError` if the operator added the import, or has edited the markers or the list between them.
+    """
+    if not (_BEGIN in text or _OUR_IMPORT.search(text)):
+        return text
+    if block := _BLOCK.search(text):
+        before, marked = block["before"] or "", _parse(block[0])
+        kept = [each for each in marked.get("imports", ()) if not str(each).endswith(NAME)]
+        if kept == _parse(before).get("imports", []) and marked.keys() <= {"version", "imports"}:
+            created = f"{_BEGIN}version = {marked['version']}\n{_END}" if "version" in marked else ""
+            return text[: block.start()] + before + created + text[block.end() :]
+    raise FileTextError(f"remove the import of {NAME}, and any comments that mark it, by hand")
 
 
 def _remove(drop_in: Path) -> Change:

@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from mirror.config.runtimes import containerd
+from mirror.config.runtimes import containerd, nerdctl
 from mirror.config.runtimes.atomic_files import (
     Action,
     Change,
@@ -114,6 +114,8 @@ def cleanup(root: Path = CERTS_DIR) -> list[Change]:
     """Undo `configure`; one result for each file that was changed."""
     translated_files = {}
     for file in sorted(root.glob(f"*/{FILE_NAME}")):
+        if nerdctl.is_link(file.parent):
+            continue
         with suppress(FileTextError, OSError):  # `containerd.cleanup` below reports the error
             if found := _MADE.match(without_block(read(file) or "")[0]):
                 translated_files[file] = int(found[1])

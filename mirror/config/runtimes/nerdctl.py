@@ -5,6 +5,8 @@ Our `_default` would therefore hide the operator's settings for that registry, s
 cache. So this module creates `registry.corp_443_` as a link to the registry's directory. The link's target is spelled
 in an unusual way (`./registry.corp/`), so that `unlink` can tell our links from the operator's.
 
+The links are created whether or not nerdctl is installed, because the chart's pod cannot see the node's programs.
+
 Source: nerdctl, pkg/imgutil/dockerconfigresolver/hostsstore.go (`hostDirsFromRoot`).
 """
 
@@ -12,7 +14,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -28,18 +29,20 @@ SUFFIX = "_443_"
 def link(root: Path, names: Collection[str]) -> list[Change]:
     """Create a link for each directory in `root` that nerdctl would miss, and return the changes.
 
-    `names` lists the existing directories. Does nothing on a machine without nerdctl.
+    `names` lists the existing directories. A link is removed if its directory is gone, or if it would hide a directory
+    that the operator has since created for port 443.
     """
-    if shutil.which("nerdctl") is None:
-        return []
+    links = {path: path.name.removesuffix(SUFFIX) for path in sorted(root.glob(f"*{SUFFIX}")) if is_link(path)}
+    stale = [path for path, name in links.items() if name not in names or f"{name}:443" in names]
+    removed = [guarded(path, partial(_unlink, path)) for path in stale]
     registries = [name for name in names if not name.startswith("_") and not re.search(r":\d+$|_\d+_$", name)]
     missing = [name for name in registries if f"{name}:443" not in names and f"{name}{SUFFIX}" not in names]
-    return [guarded(root / f"{name}{SUFFIX}", partial(_link, root, name)) for name in missing]
+    return removed + [guarded(root / f"{name}{SUFFIX}", partial(_link, root, name)) for name in missing]
 
 
 def unlink(root: Path) -> list[Change]:
     """Remove the links that `link` created, and return the changes."""
-    return [guarded(path, partial(_unlink, path)) for path in sorted(root.glob(f"*{SUFFIX}")) if _is_ours(path)]
+    return [guarded(path, partial(_unlink, path)) for path in sorted(root.glob(f"*{SUFFIX}")) if is_link(path)]
 
 
 def _link(root: Path, name: str) -> Change:
@@ -55,7 +58,8 @@ def _unlink(path: Path) -> Change:
     return Change(path, Action.REMOVED)
 
 
-def _is_ours(path: Path) -> bool:
+def is_link(path: Path) -> bool:
+    """Whether `link` created this path."""
     return path.is_symlink() and os.readlink(path) == _target(path)  # noqa: PTH115 - a Path would drop the slashes
 
 

@@ -340,6 +340,7 @@ def test_a_table_that_this_containerd_does_not_read_is_named(tmp_path: Path) -> 
 async def test_enabling_hosts_files_has_an_effect_or_fails_and_names_the_file(
     tmp_path: Path, imports: list[str], overridden: bool
 ) -> None:
+    overridden &= containerd() >= (2, 0)  # containerd 1 gets the setting in the file that takes precedence
     file, later = tmp_path / "config.toml", tmp_path / "later.conf"
     text = f"version = 2\nimports = {json.dumps([f'{tmp_path}/{each}' for each in imports])}\n"
     file.write_text(text)

@@ -197,6 +197,8 @@ def test_only_named_registries_are_mirrored_when_that_is_asked_for(tmp_path: Pat
     assert outcome(changes, tmp_path) == {
         "a.example/hosts.toml": Action.UNCHANGED,
         "c.example/hosts.toml": Action.CREATED,
+        "a.example_443_": Action.REMOVED,
+        "b.example_443_": Action.REMOVED,
         "b.example/hosts.toml": Action.RESTORED,
         "_default/hosts.toml": Action.REMOVED,
     }
@@ -236,7 +238,12 @@ def test_default_covers_every_registry_without_a_directory(tmp_path: Path) -> No
 def test_parent_directories_are_created_and_removed(tmp_path: Path) -> None:
     root = tmp_path / "etc" / "containerd" / "certs.d"
     configure(ConfigureOptions(root, registries={"docker.io": None, "reg.example:5000": None}))
-    assert sorted(path.name for path in root.iterdir()) == ["_default", "docker.io", "reg.example:5000"]
+    assert sorted(path.name for path in root.iterdir()) == [
+        "_default",
+        "docker.io",
+        "docker.io_443_",
+        "reg.example:5000",
+    ]
     cleanup(root)
     assert tree(tmp_path) == {}
 
@@ -435,7 +442,7 @@ def test_temporary_files_of_an_interrupted_run_are_removed(tmp_path: Path, again
 def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put(tmp_path, "reg.example/hosts.toml", 'server = "https://r.example"\n')
+    put(tmp_path, "reg.example:5000/hosts.toml", 'server = "https://r.example"\n')
     original = tree(tmp_path)
 
     def refuse(_: int) -> None:

@@ -69,17 +69,17 @@ def test_the_next_run_repairs_whatever_a_killed_run_left(tmp_path: Path, doing: 
     put(before, "etc/containers/registries.conf", '[[registry]]\nprefix = "docker.io"\n')
     original = tree(before)
     done = tmp_path / "done"
-    shutil.copytree(before, done)
+    shutil.copytree(before, done, symlinks=True)
     work(done)
     configured = tree(done)
     kills = 0
     while True:
         root = tmp_path / f"root{kills}"
-        shutil.copytree(before if doing is work else done, root)
+        shutil.copytree(before if doing is work else done, root, symlinks=True)
         was_killed = killed_after(kills, doing, root)
         if doing is work:
             again = tmp_path / f"again{kills}"
-            shutil.copytree(root, again)
+            shutil.copytree(root, again, symlinks=True)
             work(again)
             assert tree(again) == configured, f"killed after {kills} steps"
         undo(root)

@@ -2,24 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from typing import TYPE_CHECKING
-
-import pytest
 
 from mirror.config.runtimes.atomic_files import Action, rehearsal
 from mirror.config.runtimes.containerd import ConfigureOptions, cleanup, configure
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-
-@pytest.fixture
-def _nerdctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    program = tmp_path / "bin" / "nerdctl"
-    program.parent.mkdir()
-    program.write_text("#!/bin/sh\n")
-    program.chmod(0o755)
-    monkeypatch.setenv("PATH", str(program.parent))
 
 
 def found_by_nerdctl(root: Path, registry: str) -> Path:
@@ -38,7 +28,6 @@ def tree(root: Path) -> dict[str, str]:
     return {str(path.relative_to(root)): path.read_text() if path.is_file() else "" for path in root.rglob("*")}
 
 
-@pytest.mark.usefixtures("_nerdctl")
 def test_nerdctl_reads_what_an_operator_has_set_for_a_registry(tmp_path: Path) -> None:
     root = tmp_path / "certs.d"
     add(root, "registry.corp", "other.corp:5000", "third.corp_5000_")
@@ -56,7 +45,6 @@ def test_nerdctl_reads_what_an_operator_has_set_for_a_registry(tmp_path: Path) -
     assert tree(root) == before
 
 
-@pytest.mark.usefixtures("_nerdctl")
 def test_nerdctl_finds_a_directory_that_the_same_run_created(tmp_path: Path) -> None:
     root = tmp_path / "certs.d"
     options = ConfigureOptions(root, registries={"registry.corp": None})
@@ -67,7 +55,6 @@ def test_nerdctl_finds_a_directory_that_the_same_run_created(tmp_path: Path) -> 
     assert not root.exists()
 
 
-@pytest.mark.usefixtures("_nerdctl")
 def test_a_link_of_the_operators_stays(tmp_path: Path) -> None:
     root = tmp_path / "certs.d"
     add(root, "registry.corp")
@@ -77,9 +64,10 @@ def test_a_link_of_the_operators_stays(tmp_path: Path) -> None:
     assert (root / "registry.corp_443_").is_symlink()
 
 
-def test_without_nerdctl_there_are_no_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-    root = tmp_path / "certs.d"
-    add(root, "registry.corp")
-    configure(ConfigureOptions(root))
-    assert not [path for path in root.iterdir() if path.is_symlink()]
+def test_a_link_goes_with_its_directory_and_hides_no_later_one(tmp_path: Path) -> None:
+    add(tmp_path, "gone.corp", "registry.corp")
+    configure(ConfigureOptions(tmp_path))
+    shutil.rmtree(tmp_path / "gone.corp")
+    add(tmp_path, "registry.corp:443")
+    configure(ConfigureOptions(tmp_path))
+    assert not [path for path in tmp_path.iterdir() if path.is_symlink()]
