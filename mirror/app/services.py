@@ -43,7 +43,7 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
         agent.node, sources.wishes, sources.rollouts, lambda: automatic.joined, push.digest_of_tag
     )
     coverage = create_coverage(agent, sources)
-    status = status_routes(agent, sources, prefetching)
+    status = status_routes(agent, sources, prefetching, coverage)
     listeners = [*create_client_listeners(agent, sources, status, prefetching), create_peer_listener(agent, sources)]
     if settings.job_registries:
         listeners += create_job_listeners(agent, sources)

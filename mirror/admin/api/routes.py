@@ -9,6 +9,7 @@ The client port serves it to programs on the same machine. `page_port` serves it
     GET /-/api/members, zones             the cluster, by member and by zone
     GET /-/api/find?what=nginx            the nodes that have an image or a digest
     GET /-/api/images                     the images that nodes have (`mirror.admin.api.images`)
+    GET /-/api/running                    the running images and their risks in an outage (`mirror.admin.coverage`)
     GET /-/api/pushed                     the pushed images, and the nodes that have their copies
     GET /-/api/prefetch                   the prefetch jobs of all nodes (`mirror.admin.api.prefetch`)
     GET /-/api/savings                    the traffic that did not come from registries (`mirror.admin.api.savings`)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gossip.network.join_diagnosis import is_loopback
 from mirror.admin.doctor.facts import PROBE_REGISTRY
 from mirror.admin.doctor.findings import Finding, Level
+from mirror.admin.doctor.running_images import check_running_images
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -377,6 +378,7 @@ CLUSTER_CHECKS: Final = (
     check_upstream,
     check_zone,
     check_clock,
+    check_running_images,
 )
 
 
