@@ -1,7 +1,7 @@
 """The doctor's checks of the agent and the runtime, and `diagnose`, which runs all checks in the order of the report.
 
 A check is a function that turns facts about the node into findings. The other checks are in `cluster_checks`, `docker`,
-`storage` and `unpacking`.
+`spegel`, `storage` and `unpacking`.
 
 One of the facts is the *test pull* (`facts.probe`), in which the doctor makes containerd pull. `facts.probe.asked` is
 true if that pull reached the agent, which proves that the configuration works even if its files cannot be read.
@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from mirror.admin.doctor.cluster_checks import CLUSTER_CHECKS
 from mirror.admin.doctor.docker import check_docker, is_docker_host
 from mirror.admin.doctor.findings import Finding, Level
+from mirror.admin.doctor.spegel import check_spegel
 from mirror.admin.doctor.storage import (
     check_copies,
     check_disks,
@@ -40,7 +41,9 @@ FALLS_BACK: Final = "The runtime pulls directly from the registry."
 
 def diagnose(facts: NodeFacts) -> list[Finding]:
     """Run all checks that apply to this node."""
-    node_checks = DOCKER_HOST_CHECKS if is_docker_host(facts) else NODE_CHECKS
+    node_checks = (
+        DOCKER_HOST_CHECKS if is_docker_host(facts) else PODMAN_CHECKS if _is_podman_host(facts) else NODE_CHECKS
+    )
     if facts.agent is not None and facts.agent.get("job_registries"):
         node_checks = (check_agent,)  # a job agent has no runtime
     return [finding for check in (*node_checks, *STORAGE_CHECKS, *CLUSTER_CHECKS) for finding in check(facts)]
@@ -416,6 +419,17 @@ def _check_hosts_file(facts: NodeFacts, file: HostsFile) -> Iterator[Finding]:
         )
 
 
+def check_without_containerd(facts: NodeFacts) -> Iterator[Finding]:
+    """Say how to test CRI-O or podman, with which the doctor cannot pull."""
+    yield Finding(
+        "runtime",
+        Level.UNKNOWN,
+        f"No containerd answers at {facts.runtime.socket}, so this node is taken to run CRI-O or podman.",
+        "There is no test pull for them.",
+        "Pull an image, and run `skvaller explain IMAGE`. CRI-O uses new mirrors after `systemctl reload crio`.",
+    )
+
+
 def check_podman_files(facts: NodeFacts) -> Iterator[Finding]:
     """Check that the drop-in file for podman takes effect, and is up to date with podman's other configuration."""
     review = facts.podman_review
@@ -550,6 +564,7 @@ NODE_CHECKS: Final[tuple[Check, ...]] = (
     check_probe,
     check_config_path,
     check_hosts,
+    check_spegel,
     check_docker,
     check_podman,
     check_podman_files,
@@ -575,7 +590,22 @@ DOCKER_HOST_CHECKS: Final[tuple[Check, ...]] = (
 
 They omit the configuration of containerd's CRI plugin, because Docker does not pull through that plugin.
 """
+PODMAN_CHECKS: Final[tuple[Check, ...]] = (
+    check_agent,
+    check_without_containerd,
+    check_docker,
+    check_podman,
+    check_podman_files,
+    check_private,
+)
 STORAGE_CHECKS: Final[tuple[Check, ...]] = (check_disks, check_push_here, check_push_capacity, check_copies)
+
+
+def _is_podman_host(facts: NodeFacts) -> bool:
+    """Whether the node is set up for podman or CRI-O, and neither has a containerd nor expects one."""
+    agent = facts.agent or {}
+    is_set_up = bool(facts.podman or agent.get("registry_ports"))
+    return is_set_up and bool(facts.runtime.error) and agent.get("store") != "containerd"
 
 
 def _config_path_remedy(facts: NodeFacts) -> str:

@@ -69,6 +69,15 @@ class PodmanMirror:
 
 
 @dataclass(frozen=True, slots=True)
+class SpegelLeftovers:
+    """Spegel's files in `root`. The directories `written` must go, and those in `saved` must return from its backup."""
+
+    root: Path
+    written: tuple[str, ...]
+    saved: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Probe:
     """The result of the test pull. `asked` says whether it reached the agent, and is None if it could not be tried."""
 
@@ -176,3 +185,4 @@ class NodeFacts:
     config_path_advice: str = ""
     unprotected: Mapping[str, str] = field(default_factory=dict)
     running: Mapping[str, Any] = field(default_factory=dict)
+    spegel: tuple[SpegelLeftovers, ...] = ()

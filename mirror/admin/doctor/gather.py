@@ -24,8 +24,10 @@ from typing import TYPE_CHECKING, Any, Final
 from mirror.admin.api.client import AgentError, NoAgentError, ask_agent
 from mirror.admin.doctor.docker import gather_docker
 from mirror.admin.doctor.facts import PROBE_REGISTRY, HostsFile, NodeFacts, PodmanMirror, Probe, Reach, Runtime
+from mirror.admin.doctor.spegel import BACKUP, find_leftovers
 from mirror.admin.doctor.unpacking import has_igzip
 from mirror.config.reload import POLL_S
+from mirror.config.runtimes import nerdctl
 from mirror.config.runtimes.atomic_files import FILE_BYTES_MAX
 from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, in_force, split
 from mirror.config.runtimes.combined_dir import combined_path
@@ -126,6 +128,7 @@ async def gather(places: DoctorPaths) -> NodeFacts:
         certs_dir=certs_dir,
         combined_dir=combined_path(configured_dirs).is_dir(),
         hosts=hosts,
+        spegel=tuple(find_leftovers(certs_dir)),
         probe=probe,
         podman=_read_podman(drop_in(places.registries_conf)),
         podman_review=review(places.registries_conf),
@@ -281,7 +284,9 @@ def _read_hosts(certs_dir: Path) -> tuple[HostsFile, ...] | None:
     """The hosts.toml file that applies to each registry; None if the directories are missing or unreadable."""
     roots = [root for root in split(certs_dir) if root.exists()]
     try:
-        found = sorted(in_force(roots).items())
+        found = sorted(
+            (name, each) for name, each in in_force(roots).items() if name != BACKUP and not nerdctl.is_link(each)
+        )
     except OSError:
         return None
     return tuple(_read_hosts_file(name, each / FILE_NAME) for name, each in found[:DIRECTORIES_MAX]) if roots else None
