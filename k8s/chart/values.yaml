@@ -1,4 +1,10 @@
 # The chart's values. values.schema.json rejects any others. `skvaller serve --help` describes the agent's settings.
+#
+# A line such as `#enabled: true` shows a default that `platform` may change. Set the value as usual to override both.
+
+# The defaults for a platform: aks, bottlerocket, eks, gke, k0s, k3s, kind, microk8s, openshift, rke2 or talos
+# (docs/guides/platforms.md). Your own values take precedence.
+platform: ""
 
 # Override the full name of the chart's objects, or only the chart's part of it.
 fullnameOverride: ""
@@ -57,46 +63,46 @@ seeds: []
 # docs/concepts/security.md#ports.
 ports:
   client: 29990
-  peer: 29991
-  publish: 29992
-  router: 29993
-  metrics: 29994
+  #peer: 29991
+  #publish: 29992
+  #router: 29993
+  #metrics: 29994
 
 # Additional ports on 127.0.0.1 that each mirror one registry, for podman and CRI-O: NAME=PORT, at most 16. See
 # docs/guides/podman.md.
-registryPorts: []
+#registryPorts: []
 
 containerd:
   # Whether the nodes run containerd. Set it to false for CRI-O: agents then use their own store (layoutBytesMax).
-  enabled: true
+  #enabled: true
   # The socket's path on the node.
-  socket: /run/containerd/containerd.sock
+  #socket: /run/containerd/containerd.sock
   # The content store on the node: io.containerd.content.v1.content in containerd's root.
-  contentDir: /var/lib/containerd/io.containerd.content.v1.content
+  #contentDir: /var/lib/containerd/io.containerd.content.v1.content
   # The containerd namespaces whose tags are shared.
   namespaces: [k8s.io]
   # The space for pinned layers on each node: a size such as 10Gi, or a share of the disk. Set it if containerd has
   # discard_unpacked_layers (docs/concepts/disk-space.md#pinned-layers).
-  pinBytesMax: "0"
+  #pinBytesMax: "0"
   # The kubelet's imageGCHighThresholdPercent, if you changed it.
-  imageGcPercent: 85
+  #imageGcPercent: 85
 
 hosts:
   # Configure containerd to use the mirror by writing hosts.toml files. If false, the agent only reads them.
-  enabled: true
+  #enabled: true
   # containerd's config_path on the node: one directory, or several separated by colons. If empty, it is read from
   # containerd's configuration, and the hosts containers get write access to /etc/containerd.
-  certsDir: ""
+  #certsDir: ""
   # A parent of certsDir to mount in its place, if the platform replaces that directory while pods run.
-  mountDir: ""
+  #mountDir: ""
   # Registries that get their own directory, as NAME or NAME=URL. All others use _default.
   registries: []
   # Mirror only the registries above, and pushed names.
-  onlyNamed: false
+  #onlyNamed: false
   # What to do with a hosts.toml that already lists mirrors: prepend the agent, append it, or keep the file unchanged.
   mode: prepend
   # How often to check the files for new directories and for changes by other tools.
-  intervalSeconds: 600
+  #intervalSeconds: 600
   # How long Helm waits for the uninstall hook, which cleans up after crashed pods. 0 disables the hook
   # (docs/guides/upgrade.md#uninstall).
   cleanupSeconds: 30
@@ -134,7 +140,7 @@ spoolBytesMax: 4G
 
 # The free space that agents leave on a node's disk, as a percentage or a size such as 5G. Empty or `auto` fits the
 # kubelet's default eviction threshold (docs/concepts/disk-space.md#match-your-kubelet).
-diskFreeMin: ""
+#diskFreeMin: ""
 
 # Disk space in stateDir for images, on nodes without containerd.
 layoutBytesMax: 20G
@@ -206,7 +212,7 @@ prefetch:
   # Images that every node prefetches, such as docker.io/library/nginx:1.27; at most 100.
   images: []
   # Prefetching stops at this disk usage, in percent (docs/concepts/disk-space.md).
-  diskPercentMax: 75
+  #diskPercentMax: 75
   # A pull secret in the release's namespace for private images. Read the warning in
   # docs/guides/prefetching.md#private-images first.
   pullSecret: ""
@@ -235,7 +241,7 @@ push:
   # docs/guides/air-gaps.md#names.
   registries: []
   # On OpenShift, create the mirror sets that send CRI-O to the agent for these names, without a fallback.
-  mirrorSets: false
+  #mirrorSets: false
 
 # A mirror for builds and CI jobs in pods, behind the Service RELEASE-jobs. See docs/guides/ci-jobs.md.
 jobs:
@@ -261,7 +267,7 @@ jobs:
 seLinuxOptions: {}
 
 # On OpenShift, the SecurityContextConstraints for the pods: privileged. Leave it empty elsewhere.
-securityContextConstraints: ""
+#securityContextConstraints: ""
 
 # Annotations and labels for the pods.
 podAnnotations: {}

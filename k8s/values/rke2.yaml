@@ -1,5 +1,6 @@
-# RKE2, whose containerd lives in /var/lib/rancher/rke2. If you use another data-dir, change the paths here too. The
-# notes in k3s.yaml apply as well.
+# RKE2, whose containerd lives in /var/lib/rancher/rke2. If you use another data-dir, change the paths here too.
+#
+# Turn off RKE2's own mirror (embedded-registry): both would answer for the same registries.
 #
 # On hosts that enforce SELinux, add seLinuxOptions: {type: spc_t}.
 # https://docs.rke2.io/reference/cli_tools https://docs.rke2.io/install/private_registry

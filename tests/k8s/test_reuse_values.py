@@ -6,8 +6,11 @@ import shutil
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+
 from tests.k8s.test_chart import yaml
-from tests.k8s.tools import CHART, KUBE_VERSION, helm, render
+from tests.k8s.tools import CHART, KUBE_VERSION, HelmError, default_values, helm, render
+from tests.unit.test_chart_files import merged
 
 FIRST_VALUES: Final = Path(__file__).with_name("values-0.1.0.yaml")
 INCLUDE: Final = '{{- include "skvaller.defaults" . -}}\n'
@@ -24,7 +27,11 @@ def added(new: dict[str, Any], old: dict[str, Any]) -> dict[str, Any]:
 def test_the_templates_know_the_default_of_every_value_since_the_first_chart() -> None:
     text = (CHART / "templates" / "_defaults.tpl").read_text()
     repeated = text.partition('"skvaller.addedValues" -}}')[2].partition("{{")[0]
-    expected = added(yaml.safe_load((CHART / "values.yaml").read_text()), yaml.safe_load(FIRST_VALUES.read_text()))
+    defaults = yaml.safe_load(default_values())
+    since_first, commented = (
+        added(defaults, yaml.safe_load(each.read_text())) for each in (FIRST_VALUES, CHART / "values.yaml")
+    )
+    expected = merged(since_first, commented)
     del expected["affinity"]
     assert yaml.safe_load(repeated) == expected
     templates = [each for each in (CHART / "templates").iterdir() if each.suffix != ".tpl"]
@@ -38,3 +45,5 @@ def test_the_first_charts_values_render_like_todays_and_keep_what_the_user_set(t
     reused = helm("template", "skvaller", chart, "--namespace", "skvaller", "--kube-version", KUBE_VERSION, own)
     assert reused == render(own, "--set=affinity=null,resources.requests.cpu=50m")  # Helm keeps both old defaults
     assert "prefetch_disk_percent_max = 0" in reused
+    with pytest.raises(HelmError, match="use --reset-then-reuse-values"):
+        helm("template", "skvaller", chart, "--kube-version", KUBE_VERSION, "--set=platform=eks")

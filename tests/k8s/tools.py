@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from functools import cache
@@ -23,6 +24,11 @@ COMMAND_S_MAX: Final = 60
 
 class HelmError(Exception):
     """helm refused; the message is its own."""
+
+
+def default_values() -> str:
+    """The text of values.yaml, in which the defaults that a platform may change are not commented out."""
+    return re.sub(r"(?m)^( *)#(?=\w)", r"\1", (CHART / "values.yaml").read_text())
 
 
 def require(**packages: str) -> None:

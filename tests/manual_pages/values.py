@@ -10,7 +10,7 @@ import re
 
 import yaml
 
-from tests.k8s.tools import CHART, ROOT
+from tests.k8s.tools import ROOT, default_values
 from tests.manual_pages.settings import cell, write
 
 PAGE = ROOT / "docs" / "reference" / "values.md"
@@ -20,7 +20,7 @@ DEFAULT_CHARACTERS_MAX = 100
 
 def table() -> str:
     """A row for each comment in values.yaml, with the keys that follow it."""
-    text = (CHART / "values.yaml").read_text()
+    text = default_values()
     return HEAD + "".join(_rows(yaml.compose(text), yaml.safe_load(text), text.splitlines(), ""))
 
 

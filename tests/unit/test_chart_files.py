@@ -12,15 +12,15 @@ import pytest
 import yaml
 
 from mirror.config.settings.settings import Settings
-from tests.k8s.render_manifests import MANIFESTS, VALUES
-from tests.k8s.tools import CHART, ROOT
+from tests.k8s.render_manifests import MANIFESTS, VALUES, platforms
+from tests.k8s.tools import CHART, ROOT, default_values
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 PLATFORMS: Final = ROOT / "docs" / "guides" / "platforms.md"
 VALUES_FILES: Final = sorted((ROOT / "k8s" / "values").glob("*.yaml"))
-DEFAULTS: Final[dict[str, Any]] = yaml.safe_load((CHART / "values.yaml").read_text())
+DEFAULTS: Final[dict[str, Any]] = yaml.safe_load(default_values())
 SCHEMA: Final = json.loads((CHART / "values.schema.json").read_text())
 
 
@@ -56,8 +56,13 @@ def test_the_schema_knows_every_value() -> None:
 
 
 def test_the_guide_to_platforms_names_every_values_file() -> None:
-    rows = re.findall(r"^\| (`[a-z0-9]+\.yaml`.*?) \|", PLATFORMS.read_text(), re.MULTILINE)
-    assert sorted(re.findall(r"`(.+?)`", "".join(rows))) == [file.name for file in VALUES_FILES]
+    rows = re.findall(r"^\| (`[a-z0-9]+`.*?) \|", PLATFORMS.read_text(), re.MULTILINE)
+    assert sorted(re.findall(r"`(.+?)`", "".join(rows))) == [file.stem for file in VALUES_FILES]
+
+
+def test_the_chart_has_every_values_file_as_a_platform() -> None:
+    assert (CHART / "platforms.yaml").read_text() == platforms(), "run python -m tests.k8s.render_manifests"
+    assert SCHEMA["properties"]["platform"]["enum"] == ["", *(file.stem for file in VALUES_FILES)]
 
 
 def test_templates_use_every_value_and_no_undefined_one() -> None:

@@ -2,16 +2,22 @@
 `helm upgrade --reuse-values` renders these templates with the values.yaml of the installed chart, and a template cannot
 read the new one. So the default of every value that chart 0.1.0 lacked is repeated here, and every template starts by
 including "skvaller.defaults". A test keeps this list equal to values.yaml. It omits affinity, which users unset with null.
+
+A template also cannot tell a user's value from an equal default. So the values that a platform sets are commented out in
+values.yaml, and get their default here, after the user and the platform have had their turn.
 */}}
 {{- define "skvaller.addedValues" -}}
+platform: ""
+ports: {peer: 29991, publish: 29992, router: 29993, metrics: 29994}
+registryPorts: []
 fullnameOverride: ""
 nameOverride: ""
 commonLabels: {}
 image: {digest: ""}
 address: ""
 dualStack: false
-containerd: {enabled: true, imageGcPercent: 85}
-hosts: {mountDir: ""}
+containerd: {enabled: true, imageGcPercent: 85, pinBytesMax: "0", socket: /run/containerd/containerd.sock, contentDir: /var/lib/containerd/io.containerd.content.v1.content}
+hosts: {enabled: true, certsDir: "", mountDir: "", onlyNamed: false, intervalSeconds: 600}
 trustNodeCas: true
 layoutBytesMax: 20G
 diskFreeMin: ""
@@ -30,6 +36,13 @@ dashboards: {annotations: {}}
 {{- end }}
 
 {{- define "skvaller.defaults" -}}
+{{- if .Values.platform }}
+{{- /* Only the defaults of a chart without `platform` lack this key. */}}
+{{- if not (hasKey .Values "trustNodeCas") }}
+{{- fail "platform has no effect with the old chart's defaults: use --reset-then-reuse-values instead of --reuse-values" }}
+{{- end }}
+{{- include "skvaller.addMissing" (list .Values (index (.Files.Get "platforms.yaml" | fromYaml) .Values.platform).values) }}
+{{- end }}
 {{- include "skvaller.addMissing" (list .Values (include "skvaller.addedValues" . | fromYaml)) }}
 {{- end }}
 

@@ -1,0 +1,95 @@
+"""The value `platform`, and which of its node's files the agent sees."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.k8s.test_chart import VALUES_FILES, environment, objects, umbrella
+from tests.k8s.tools import CHART, HELM_VERSIONS, KUBE_VERSION, default_values, helm, render
+
+RELEASE = ("--namespace=skvaller", f"--kube-version={KUBE_VERSION}")
+
+pytestmark = pytest.mark.timeout(1800)  # the first test that needs helm may have to build it
+
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("package")
+    helm("package", CHART, "--destination", directory)
+    return next(directory.iterdir())
+
+
+def node_paths(*arguments: str) -> dict[str, str]:
+    """The node's path for each read-only mount of the agent."""
+    pod = objects(*arguments)["DaemonSet"]["spec"]["template"]["spec"]
+    paths = {each["name"]: each["hostPath"]["path"] for each in pod["volumes"] if "hostPath" in each}
+    mounts = [each for each in pod["containers"][0]["volumeMounts"] if each.get("readOnly")]
+    return {each["mountPath"]: paths[each["name"]] for each in mounts if each["name"] in paths}
+
+
+@pytest.mark.parametrize("file", VALUES_FILES, ids=lambda file: file.stem)
+def test_a_platform_of_the_packaged_chart_equals_its_values_file(package: Path, file: Path) -> None:
+    push = "--set=push.enabled=true"
+    assert helm("template", "skvaller", package, *RELEASE, push, f"--set=platform={file.stem}") == render(
+        push, f"--values={file}"
+    )
+
+
+@pytest.mark.parametrize("major", HELM_VERSIONS)
+@pytest.mark.parametrize("platform", ["gke", "openshift"])
+def test_the_users_values_win_even_if_they_equal_the_charts_defaults(tmp_path: Path, platform: str, major: int) -> None:
+    (tmp_path / "own.yaml").write_text(default_values())
+    words = ("template", "skvaller", CHART, *RELEASE, "--set=seLinuxOptions.type=own_t")
+    assert helm(*words, f"--values={tmp_path}/own.yaml", f"--set=platform={platform}", major=major) == helm(
+        *words, major=major
+    )
+
+
+def test_an_empty_value_may_be_written_as_null() -> None:
+    assert (
+        render("--set=diskFreeMin=null,registryPorts=null,hosts.certsDir=null,securityContextConstraints=null")
+        == render()
+    )
+
+
+def test_a_parent_chart_can_select_the_platform(tmp_path: Path) -> None:
+    assert "path: /run/k0s\n" in helm("template", "all", umbrella(tmp_path), *RELEASE, "--set=skvaller.platform=k0s")
+
+
+@pytest.mark.parametrize("platform", [file.stem for file in VALUES_FILES])
+def test_the_agent_sees_the_runtimes_mirrors_and_cas_on_every_platform(platform: str) -> None:
+    flag = f"--set=platform={platform}"
+    paths, variables = node_paths(flag), environment(flag)
+    mirrors = "/etc/containers" if platform == "openshift" else variables["SKVALLER_REGISTRIES_DIR"]
+    for needed in (*mirrors.split(":"), "/etc/pki/ca-trust/extracted/pem"):
+        assert any(Path(needed).is_relative_to(path) and paths[path] == path for path in paths), needed
+    assert "/etc/ssl/certs" in map(paths.get, variables["SSL_CERT_DIR"].split(":"))
+
+
+@pytest.mark.parametrize(
+    ("values", "replaced"),
+    [
+        ("platform=bottlerocket", "/etc/containerd/certs.d"),
+        ("platform=gke", "/etc/containerd/hosts.d"),
+        ("platform=microk8s", "/var/snap/microk8s/current"),
+        ("hosts.enabled=false", "/etc/containerd/certs.d"),
+    ],
+)
+def test_a_directory_that_the_platform_replaces_is_seen_through_its_parent(values: str, replaced: str) -> None:
+    paths = node_paths(f"--set={values}")
+    assert str(Path(replaced).parent) in paths
+    assert not [path for path in paths if path.startswith(replaced)]
+
+
+@pytest.mark.parametrize("values", ["hosts.certsDir=/etc/cri/conf.d/hosts", "hosts.enabled=false"])
+def test_the_kubelet_has_to_create_nothing_in_the_read_only_etc_of_talos(values: str) -> None:
+    mounted = {path for path in node_paths(f"--set={values}").values() if path.startswith("/etc")}
+    assert mounted <= {"/etc/ssl/certs", "/etc/pki", "/etc/containerd", "/etc/cri/conf.d/hosts"}
+
+
+def test_the_nodes_directories_give_way_to_the_users_mounts_and_its_cas_can_be_left_out() -> None:
+    own = "--set=extraVolumeMounts[0].name=own,extraVolumeMounts[0].mountPath=/etc/containerd/certs.d"
+    paths = node_paths("--set=hosts.enabled=false,trustNodeCas=false", own)
+    assert not [path for path in paths.values() if path.startswith("/etc")]
