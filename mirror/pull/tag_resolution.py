@@ -8,10 +8,12 @@ If the registry gives no usable answer, the agent may serve the tag's *last know
 as far as the cluster knows (`mirror.p2p.cluster.tag_precedence`). `Tags._serve_last_known` does this in three cases
 (`mirror.pull.outages.verdict`):
 
-- There is an outage: the registry or its token server is down for the runtime too, or the registry keeps answering 429.
+- There is an outage: the registry or its token server keeps failing or limiting requests, for the runtime too.
   A protected registry's client must also pass `Authorization.admits_unasked`.
 - The registry refuses the client, and the rule is `refused = "keep"` (`mirror.pull.outages.token_servers`).
 - The registry answers 404, the rule is `deleted = "keep"`, and the registry lets the client see the repository.
+
+An image from before the tag's invalidation is never served in this way, because it may have been recalled.
 
 Requests to the registry are shared in two ways:
 
@@ -44,7 +46,7 @@ from mirror.pull.outages.verdict import Verdict, decide
 from mirror.pull.outages.waiting import SharedRequests
 from mirror.pull.policy import Deleted, Refused, is_loopback
 from mirror.pull.policy import Tags as Rule
-from mirror.upstream.error_responses import is_caused_by
+from mirror.upstream.error_responses import RETRY_S, InconclusiveError, is_caused_by
 from mirror.upstream.health import WAIT_S
 
 if TYPE_CHECKING:
@@ -232,15 +234,19 @@ class Tags:
             return self._requests.send((key, is_waiting), lambda: (log_in or _as_client)(verify, sent))
 
         def ask() -> Coroutine[Any, Any, Descriptor]:
-            return outages.ask(Pull(repository, authenticated=authenticated, kept=refusal_is_outage), first, send)
+            pull = Pull(repository, authenticated=authenticated, kept=refusal_is_outage)
+            if last := self._last(request):
+                by_digest = replace(request, reference=last, trace=RequestTrace())
+                pull.by_digest = partial(log_in or _as_client, self._ask_alone, by_digest)
+            return outages.ask(pull, first, send)
 
         first = send(is_first=True)
         # With `refused = "keep"`, a refusal by the token server counts as an outage. That matters here only for a job's
         # request, because the agent logs in for a job. Other clients go to the token server themselves.
         refusal_is_outage = log_in is not None and self._policy().of(repository.registry).refused is Refused.KEEP
-        if self._known(request).last is None:
+        if self._last(request) is None:
             await asyncio.wait([first])
-            if isinstance(error := first.exception(), UnavailableError) and self._known(request).last is None:
+            if isinstance(error := first.exception(), UnavailableError) and self._last(request) is None:
                 if is_caused_by(error, OverQuotaError):  # retries would compete with those of the runtime
                     outages.condition.report(repository.registry, State.RATE_LIMITED, str(error))
                 elif not is_caused_by(error, PermissionError):  # no probe may go where the address guard forbids it
@@ -271,14 +277,15 @@ class Tags:
         # A signature lookup asks for the tag under which an image's signatures are stored. In an outage it can be
         # answered with "no signatures", so it counts as known even without a last known image.
         known, is_lookup = self._known(request), is_signature_lookup(request)
-        is_known, is_fresh = is_lookup or known.last is not None, known.fresh(self._clock(), FRESH_S) is not None
+        is_known = is_lookup or self._last(request) is not None
+        is_fresh = known.fresh(self._clock(), FRESH_S) is not None
         # `found` has the evidence for an outage behind the refusal, or is None.
         found = await self._token_servers.examine(
             request, refusal, is_known=is_known, is_fresh=is_fresh, is_anonymous=not authenticated
         )
         if found is None:
             raise refusal
-        if is_lookup and decide(found.evidence) is Verdict.OUTAGE and self._known(request).last is None:
+        if is_lookup and decide(found.evidence) is Verdict.OUTAGE and self._last(request) is None:
             raise found.failure  # `mirror.pull.docker_referrers` turns it into "no signatures"
         return await self._serve_last_known(request, found, refusal, self._served_in_outage)
 
@@ -289,7 +296,7 @@ class Tags:
 
         `count` is called with the registry if the image is served.
         """
-        last = self._known(request).last  # other nodes may have had an answer meanwhile
+        last = self._last(request)  # other nodes may have had an answer meanwhile
         if last is None or decide(found.evidence) is not Verdict.OUTAGE:
             raise otherwise from otherwise.__cause__
         log.warning("serving the last known image of %s:%s: %s", request.repository, request.reference, found)
@@ -310,6 +317,15 @@ class Tags:
         assert isinstance(request.reference, Tag)
         return self._knowledge.known(request.repository, request.reference, self._clock())
 
+    def _last(self, request: Request) -> Digest | None:
+        known = self._known(request)
+        return None if known.is_withheld else known.last
+
+    async def _ask_alone(self, request: Request) -> Descriptor:
+        if self._policy().is_protected(request.repository.registry):
+            return await self._authorization.resolve(request)
+        return (await self._together.meaning(request, 0.0, 0)).descriptor
+
     async def _describe(self, request: Request, digest: Digest) -> Descriptor:
         descriptor = await self._objects.resolve(request.by_digest(digest))
         self._authorization.attested(request.repository, request.kind, digest)
@@ -325,11 +341,18 @@ class Tags:
         assert isinstance(tag, Tag)
         rules = self._policy().of(repository.registry)
         asked_at = self._clock()  # dates the answer, so that an invalidation during the request still overrides it
-        if self._policy().is_protected(repository.registry):
-            meaning = ResolvedTag(await self._authorization.resolve(request))
-        else:
-            age_max_s = 0.0 if alone else rules.tag_age_max_s(repository.name, tag)
-            meaning = await self._together.meaning(request, age_max_s, known.invalidated_at)
+        try:
+            if alone or self._policy().is_protected(repository.registry):
+                meaning = ResolvedTag(await self._ask_alone(request))
+            else:
+                age_max_s = rules.tag_age_max_s(repository.name, tag)
+                meaning = await self._together.meaning(request, age_max_s, known.invalidated_at)
+        except RefusedError as refusal:
+            # If no agent ever got an answer for the tag, the agents may be talking to the wrong server instead.
+            last = self._last(request) if refusal.status == 404 and (known.answer or known.verified) else None
+            if last and await self._outages.is_gone(request.by_digest(last), refusal):
+                raise InconclusiveError(f"{repository.registry} answers 404 even for /v2/", RETRY_S) from None
+            raise
         self._outages.resolved(repository.registry)
         if not publishes:
             return meaning.descriptor

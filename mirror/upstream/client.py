@@ -47,6 +47,12 @@ REDIRECTS_MAX: Final = 9
 """The maximum number of redirects for one request. containerd follows the same number."""
 IDLE_S: Final = 15.0
 """How long an idle connection is kept for reuse. Many servers close idle connections soon after this time."""
+LOOKUP_AGE_S_MAX: Final = 5.0
+"""The age from which a connection is no longer used to look up a manifest.
+
+A runtime connects anew for each pull, so it notices when a registry has moved. A busy connection to the former server
+would instead keep returning outdated tags. A lower value costs more handshakes.
+"""
 IDLE_MAX: Final = 64
 """The limit for idle connections to all servers together. Beyond it, the oldest one is closed."""
 
@@ -213,9 +219,15 @@ class Client:
             own.append(("Proxy-Authorization", route.proxy.login))
         target = f"{server}{url.target}" if route.is_forwarded else url.target
         request = write_request(method, target, [*without(own, headers), *headers])
+        is_lookup = method == "HEAD" and "/manifests/" in url.target
+        if is_lookup:
+            self._pool.expire(route, LOOKUP_AGE_S_MAX)
         response = await self._pool.request(
             route, lambda: self._dialer.connect(route), lambda connection: self._exchange(connection, request)
         )
+        if is_lookup and response.status >= 500:  # a new connection may lead to a working backend
+            response.close()
+            self._pool.expire(route, 0)
         if response.status == PROXY_AUTH_REQUIRED and route.is_forwarded and route.proxy:
             response.close()
             raise ProxyRefusedError(route.proxy, response.status)

@@ -7,28 +7,17 @@ This module also decides how long a pull of a *known* tag waits for the registry
 can be served when the wait ends. The wait depends on the `Contact` with a *server*. Each registry has three servers:
 the registry itself, its token server, and its *other mirrors*, which the runtime uses besides this agent.
 
-A *probe* is a request that only tests whether a server is up. A *real* answer is any response except a challenge (401)
-or the response to a probe. A wait ends in an *outage* if a direct pull would fail too (`mirror.pull.outages.verdict`).
+A server error or a rate limit is no answer. A *real* answer is any other response of a registry, except a challenge
+(401) or the response to a *probe*, which only tests whether a server is up.
 
-The contact with a server is one of these:
+| contact | meaning | a pull waits | ends at |
+|---|---|---|---|
+| answering | the usual case | `WAIT_S` | |
+| failed | a request got no response | `WAIT_S` | any answer |
+| down | a pull has found an outage (`mirror.pull.outages.verdict`) | `SHORT_WAIT_S` | any answer |
+| backend down | the same, but the server still answers probes or challenges | `SHORT_WAIT_S` | a real answer |
 
-- *answering*: the usual case. A pull waits `WAIT_S`.
-- *failed*: a request got no answer. A pull still waits `WAIT_S`.
-- *silent*: a pull's wait ended in an outage. Later pulls wait only `SHORT_WAIT_S`.
-- *hanging*: like silent, but the server answers probes, or may have sent a challenge.
-- *slow*: a pull's wait ended without an outage, and the server answers probes. Later pulls wait `WAIT_S` at first, and
-  `SHORT_WAIT_S` once the server has been slow for `HANGS_S`.
-
-A server recovers by answering, or its contact expires:
-
-| contact | becomes *answering* at | becomes *failed* if its last failure is older than |
-|---|---|---|
-| failed | any answer | |
-| silent | any answer | `SILENT_S` |
-| slow, hanging | a real answer | `LATELY_S` |
-
-There are two exceptions to `SHORT_WAIT_S`. A pull waits the full `WAIT_S` if the last failure is older than `SILENT_S`,
-or if the agent is cut off.
+The last two become *failed* after `SILENT_S` without another failure. An agent that is cut off always waits `WAIT_S`.
 """
 
 from __future__ import annotations
@@ -49,7 +38,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mirror.outages")
 
 WAIT_S: Final = 20.0
-"""How long a pull of a known tag normally waits for a registry.
+"""How long a pull of a known tag normally waits for a silent registry. Errors must last half as long.
 
 It is shorter than `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`, which leaves time to find the last known image.
 """
@@ -60,8 +49,8 @@ A higher value slows every pull in an outage. A lower one serves old images alth
 """
 SILENT_S: Final = 60.0
 """How long after a server's last failure `SHORT_WAIT_S` still applies."""
-HANGS_S: Final = 60.0
-"""The time after which a server that answers probes, but no real requests, is considered down."""
+GREETED_S: Final = 1.0
+"""How long before its request for a tag a client may have requested `/v2/`."""
 LATELY_S: Final = 600.0
 """How long a failure is reported after it was last seen.
 
@@ -96,9 +85,8 @@ class Contact(Enum):
 
     ANSWERING = auto()
     FAILED = auto()
-    SILENT = auto()
-    SLOW = auto()
-    HANGING = auto()
+    DOWN = auto()
+    BACKEND_DOWN = auto()
 
 
 _EFFECT: Final = "Tags resolve to their last known image, and images that no node holds cannot be pulled"
@@ -127,25 +115,12 @@ class _Server:
     answered_at: float = -inf
     why: str = ""  # the latest failure; cleared by an answer
 
-    @property
-    def needs_real_answer(self) -> bool:
-        return self.contact in {Contact.SLOW, Contact.HANGING}
-
 
 @dataclass(slots=True)
 class MirrorHealth:
-    """The recent problems of a registry's other mirrors.
-
-    - `status` is the HTTP status of the latest refusal, or 0.
-    - `untrusted` says why a mirror's certificate could not be verified, or is "". `untrusted_url` is that mirror.
-    - `slow_requests` is the number of tag requests that are waiting for a mirror that is up, but slow.
-    - `failed_at` is the time of the latest refusal or certificate failure.
-    """
+    """The HTTP `status` of the latest refusal by a registry's other mirrors, or 0, and its time."""
 
     status: int = 0
-    untrusted: str = ""
-    untrusted_url: str = ""
-    slow_requests: int = 0
     failed_at: float = -inf
 
 
@@ -234,49 +209,43 @@ class RegistryHealth:
             self.report(name, State.UP)
 
     def silent(self, name: str, why: str, server: Server = Server.REGISTRY) -> None:
-        """Record that a request got no answer. An answering server becomes *failed*, and any other keeps its contact.
-
-        Despite its name, this method never makes a server *silent*. `timed_out` does that.
-        """
+        """Record that a request got no response. An answering server becomes *failed*; others keep their contact."""
         each = self._server(name, server)
         if each.contact is Contact.ANSWERING:
             each.contact, each.since = Contact.FAILED, self._clock()
         each.failed_at, each.why = self._clock(), why
 
-    def timed_out(self, name: str, server: Server, contact: Contact, waited_s: float) -> None:
-        """Record that a pull has waited `waited_s` for a server without a result, and set the server's `contact`.
+    def lasted(self, name: str, server: Server, waited_s: float, *, authenticated: bool) -> None:
+        """Record that a pull has found an outage after `waited_s`, so that later pulls wait less.
 
-        The server does not become silent if it has answered another request during that wait.
+        `authenticated` is whether the pull had credentials. Its client then got a challenge before.
         """
         each, now = self._server(name, server), self._clock()
-        if contact is Contact.SILENT and each.answered_at > now - waited_s:
-            return
-        # Restart `since` if the server was answering until now. Also restart it if the server only now becomes slow or
-        # hanging, so that `HANGS_S` counts from this wait.
-        if each.contact is Contact.ANSWERING or not (each.needs_real_answer or contact is Contact.SILENT):
+        if each.contact is Contact.ANSWERING:
             each.since = now - waited_s
-        each.contact, each.failed_at, each.why = contact, now, each.why or "it did not answer in time"
+        if each.contact is not Contact.BACKEND_DOWN:
+            has_front = authenticated or each.answered_at > now - waited_s - GREETED_S
+            each.contact = Contact.BACKEND_DOWN if has_front else Contact.DOWN
+        each.failed_at = now
+
+    def still_fails(self, name: str, server: Server) -> None:
+        """Record that a probe has failed, so that an outage stays known while no client pulls."""
+        self._server(name, server).failed_at = self._clock()
 
     def answered(self, name: str, server: Server = Server.REGISTRY, *, is_real: bool = True) -> None:
-        """Record a response with any status. `is_real` is false for a challenge and for the response to a probe."""
+        """Record an answer. The module docstring defines which answers are real."""
         each = self._server(name, server)
-        if is_real or not each.needs_real_answer:
-            each.contact, each.answered_at, each.why = Contact.ANSWERING, self._clock(), ""
+        each.why = ""
+        if is_real or each.contact is not Contact.BACKEND_DOWN:
+            each.contact, each.answered_at = Contact.ANSWERING, self._clock()
 
     def wait_s(self, name: str, server: Server = Server.REGISTRY) -> float:
         """How long a pull of a known tag waits for a server."""
-        each = self._server(name, server)
-        is_down = each.contact in {Contact.SILENT, Contact.HANGING} or self.hangs(name, server)
-        is_recent = self._clock() - each.failed_at < SILENT_S
-        return SHORT_WAIT_S if is_down and is_recent and self._record(name).state is not State.CUT_OFF else WAIT_S
-
-    def hangs(self, name: str, server: Server = Server.REGISTRY) -> bool:
-        """Whether a server has been slow or hanging for `HANGS_S`."""
-        each = self._server(name, server)
-        return each.needs_real_answer and self._clock() - each.since >= HANGS_S
+        is_down = self._server(name, server).contact in {Contact.DOWN, Contact.BACKEND_DOWN}
+        return SHORT_WAIT_S if is_down and self._record(name).state is not State.CUT_OFF else WAIT_S
 
     def quiet_s(self, name: str, server: Server) -> float:
-        """The time since a server's last answer. While the server is slow or hanging, only a real answer counts."""
+        """The time since a server's last answer. While its backend is down, only a real answer counts."""
         return self._clock() - self._server(name, server).answered_at
 
     def failing_s(self, name: str, server: Server = Server.REGISTRY) -> float | None:
@@ -295,7 +264,7 @@ class RegistryHealth:
         """The record of a registry's other mirrors, for the caller to read or update. Old failures are dropped."""
         mirrors, now = self._record(name).mirrors, self._clock()
         if now - mirrors.failed_at > MIRROR_S:
-            mirrors.status, mirrors.untrusted = 0, ""
+            mirrors.status = 0
         return mirrors
 
     def mirror_failed(self, name: str) -> MirrorHealth:
@@ -353,8 +322,7 @@ class RegistryHealth:
     def _server(self, name: str, server: Server) -> _Server:
         """Return a server's record, after expiring its contact as the module docstring describes."""
         each = self._record(name).servers[server]
-        lasts_s = LATELY_S if each.needs_real_answer else SILENT_S
-        if each.contact is not Contact.ANSWERING and self._clock() - each.failed_at > lasts_s:
+        if each.contact is not Contact.ANSWERING and self._clock() - each.failed_at > SILENT_S:
             each.contact = Contact.FAILED
         return each
 

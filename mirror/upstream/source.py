@@ -80,7 +80,7 @@ from mirror.upstream.proxies import Proxies
 from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from mirror.core.content.source import Body, Content, Request
     from mirror.core.http_client.response import Response
@@ -268,7 +268,8 @@ class Upstream:
         except OutageError as error:
             self.condition.silent(registry, reason(error.__cause__ or error), Server.TOKENS)
             raise
-        self.condition.answered(registry, Server.TOKENS)
+        if _is_answer(response):
+            self.condition.answered(registry, Server.TOKENS)
         if response.status != 200:
             response.close()
             message = f"{server} answered {response.status}"
@@ -310,10 +311,11 @@ class Upstream:
     async def probe(self, repository: Repository, tag: Tag) -> UnavailableError | None:
         """Test the registry itself by requesting `tag`, with the same steps as a runtime. The tag need not exist.
 
-        Return the failure, or None if the registry and its token server answered as working ones do. A refusal or a
-        rate limit counts as such an answer. The request is sent even while the agent is cut off.
+        Return the failure, or None if the registry and its token server answered as working ones do. A refusal
+        counts as such an answer. The request is sent even while the agent is cut off.
         """
-        registry, failure = repository.registry, None
+        registry = repository.registry
+        failure: UnavailableError | None = None
         try:
             challenge = await self._probe(repository, tag, {})
             if challenge and (token := await self._probe_token(registry, challenge)):
@@ -321,6 +323,8 @@ class Upstream:
         except TokenServerError as error:
             # The registry itself has answered, so it counts as reached even if its token server failed.
             failure = None if is_caused_by(error, RefusedError, OverQuotaError) else error
+        except OverQuotaError as error:
+            failure = error
         except UnavailableError as error:
             return error
         self.condition.reached(registry)
@@ -346,9 +350,32 @@ class Upstream:
         response.close()
         if _is_server_error(response):
             raise UnavailableError(f"it gets the status {response.status}", RETRY_S)
+        if response.status == 429:
+            raise OverQuotaError("it gets the status 429")
         if response.status == 200 and is_page(response):
             raise UnavailableError("it gets a web page")
         return Challenge.find(response.headers.items()) if response.status == 401 else None
+
+    async def is_gone(self, by_digest: Request, refusal: RefusedError) -> bool:
+        """Whether `refusal`, a 404 for a tag, comes from a proxy that has no route to the registry.
+
+        Some working registries lack `/v2/` or send plain errors. So the answers for the tag, for `/v2/` and for the
+        tag's last known manifest must all be a 404 that does not look like a registry's.
+        """
+        if _is_from_registry(refusal.headers):
+            return False
+        registry, headers = by_digest.repository.registry, _headers("HEAD", by_digest)
+        itself = self._itself(registry)
+        manifest = _path(itself, by_digest.repository, Kind.MANIFEST, by_digest.digest, is_mirror=False)
+        with suppress(UnavailableError, TimeoutError):
+            async with asyncio.timeout(GREETING_S_MAX):
+                for method, path in (("GET", "/v2/"), ("HEAD", manifest)):
+                    response = await self._send(method, registry, itself, path, headers)
+                    response.close()
+                    if not _is_plain_404(response):
+                        return False
+                return True
+        return False
 
     def runtime_tls(self, registry: str) -> RuntimeTls:
         """What the agent knows about the runtime's TLS settings for a registry."""
@@ -592,7 +619,9 @@ class Upstream:
         except UnavailableError as error:
             self.condition.silent(registry, reason(error.__cause__ or error), server)
             raise
-        self.condition.answered(registry, server, is_real=is_real and response.status != 401)
+        if _is_answer(response):
+            is_real = is_real and response.status != 401 and not _is_plain_404(response)
+            self.condition.answered(registry, server, is_real=is_real)
         return response
 
     async def _exchange(
@@ -622,6 +651,20 @@ def _path(endpoint: Endpoint, repository: Repository, kind: Kind, reference: Ref
 
 def _is_server_error(response: Response) -> bool:
     return response.status >= 500 and response.status != 501  # 501: the server does not know the method
+
+
+def _is_answer(response: Response) -> bool:
+    return response.status != 429 and not _is_server_error(response)
+
+
+def _is_from_registry(headers: Iterable[tuple[str, str]]) -> bool:
+    """Whether an error response has the API's version header or a JSON body."""
+    fields = {name.lower(): value for name, value in headers}
+    return "docker-distribution-api-version" in fields or "json" in fields.get("content-type", "")
+
+
+def _is_plain_404(response: Response) -> bool:
+    return response.status == 404 and not _is_from_registry(response.headers.items())
 
 
 def _is_outage(error: Exception) -> bool:

@@ -1,30 +1,21 @@
-"""If containerd alone would resolve a tag, the agent never answers with the last known image."""
+"""Pods get the last known image in a lasting outage, and in no other trouble. Time is simulated."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide
-from tests.unit.pull.outages.world import BEARER, LEFT, World, play
+from tests.support.troubles import Trouble, kubelet
+from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, World, play
 from tests.unit.pull.test_tag_resolution import NEW, OLD
 
-OUTCOMES = {
-    429: Outcome.RATE_LIMIT,
-    **dict.fromkeys((500, 502, 503, 504), Outcome.SERVER_ERROR),
-    "reset": Outcome.BROKEN,
-    "refused": Outcome.UNREACHABLE,
-    "dropped": Outcome.TIMEOUT,
-}
-TROUBLES = st.lists(st.sampled_from(list(OUTCOMES)), max_size=8)
-FLAGS = ("token", "kept", "hangs", "slow_mirror", "untrusted_mirror", "custom_tls", "same_tls", "pulled_directly")
-CIRCUMSTANCES = st.fixed_dictionaries(
-    {name: st.booleans() for name in (*FLAGS, "had_token_server")}
-    | {"agent": st.none() | st.sampled_from(Outcome), "runtime": st.none() | st.sampled_from(Result)}
-)
+FAILURES = [429, 500, 502, 503, 504, "reset", "refused", "dropped"]
+TROUBLES = st.lists(st.sampled_from(FAILURES), max_size=8)
 
 
 def containerd_survives(troubles: list) -> bool:
@@ -36,30 +27,40 @@ def containerd_survives(troubles: list) -> bool:
     return len(troubles) < 6 and all(is_retried)
 
 
-def failures(troubles: list) -> tuple[Failure, ...]:
-    return tuple(Failure(OUTCOMES[each], text=str(each)) for each in troubles)
+def images_of_pods(trouble: Trouble, seed: int, pods: int) -> list:
+    async def scene(world: World) -> list:
+        now, dice = asyncio.get_running_loop().time, random.Random(seed)
+        begun_at, probe = now(), "anonymous" if trouble.is_private else "authorized"
+        kinds = {"challenge": "anonymous", "digest": "authorized", "probe": probe}
+        failure = {"hang": FOREVER, "eof": (trouble.late_s, "reset")}.get(trouble.how, (trouble.late_s, trouble.how))
+        world.trouble = lambda kind: failure if trouble.meets(kinds.get(kind, kind), now() - begun_at, dice) else None
+
+        async def pull(_name):
+            image = await world.pull(gets_token=world.trouble("token") is None)
+            assert image == OLD or not trouble.is_outage, f"seed {seed}: the runtime is left alone in {trouble}"
+            return image if image in {OLD, NEW} else None
+
+        return list((await kubelet(pull, range(pods), 60 if trouble.is_outage else 120)).values())
+
+    return play(scene)
 
 
-@given(TROUBLES.filter(containerd_survives), CIRCUMSTANCES)
-def test_no_probe_or_earlier_failure_makes_an_outage_while_containerd_would_retry(troubles, circumstances):
-    assert decide(Evidence(failures(troubles), **circumstances)) is not Verdict.OUTAGE
-
-
-@given(TROUBLES, CIRCUMSTANCES)
-def test_a_slow_answer_is_no_outage_while_probes_are_answered_for_less_than_a_minute(troubles, circumstances):
-    circumstances |= {"agent": Outcome.ANSWERED, "hangs": False}
-    assert decide(Evidence(failures([*troubles, "dropped"]), is_overdue=True, **circumstances)) is not Verdict.OUTAGE
-
-
-@given(st.sampled_from(list(OUTCOMES)), st.sampled_from([None, Result.FAILED]))
-def test_trouble_that_meets_every_request_and_both_probes_is_an_outage(trouble, runtime):
-    seen = Evidence(failures([trouble] * 6), trouble == "dropped", OUTCOMES[trouble], runtime)
-    assert decide(seen) is Verdict.OUTAGE
+@pytest.mark.parametrize("seeds", [range(120), pytest.param(range(120, 3000), marks=pytest.mark.release)], ids=str)
+def test_pods_get_the_last_known_image_exactly_in_a_lasting_outage(seeds):
+    for seed in seeds:
+        trouble = Trouble.draw(seed)
+        images, story = images_of_pods(trouble, seed, 3), f"seed {seed}: {trouble}"
+        if trouble.is_outage:
+            assert images == [OLD] * 3, story
+        elif trouble.lasts_s < FOREVER:
+            assert images == [NEW] * 3, story
+        else:
+            assert OLD not in images, story
 
 
 SINGLE = st.tuples(st.sampled_from(["challenge", "token", "tag"]), TROUBLES.filter(containerd_survives))
 SLOW = st.tuples(st.sampled_from(["token", "tag"]), st.sampled_from([[2.5], [8.0], [19.0], [23.0]]))
-LASTING = st.tuples(st.just("lasting"), st.sampled_from(list(OUTCOMES)))
+LASTING = st.tuples(st.just("lasting"), st.sampled_from(FAILURES))
 
 
 @settings(max_examples=60, derandomize=True)

@@ -46,7 +46,7 @@ SKEW_S = 20
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
     """The world has its own clock, so a pull repeats its request without waiting in real time."""
-    monkeypatch.setattr("mirror.pull.outages.detection.PAUSES_S", (0.0,))
+    monkeypatch.setattr("mirror.pull.outages.attempts.ERRORS_SHARE", 0)
 
 
 @pytest.fixture(scope="module")

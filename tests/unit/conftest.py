@@ -1,8 +1,10 @@
-"""Unit tests do not depend on how full this machine's disk is."""
+"""Unit tests do not depend on how full this machine's disk is, and can skip the wait for an outage."""
 
 import os
 
 import pytest
+
+from mirror.pull.outages import attempts
 
 EMPTY_DISK = os.statvfs_result((1, 1, 10**12, 10**12, 10**12, 10**7, 10**7, 10**7, 0, 255))
 
@@ -13,3 +15,9 @@ def _empty_disk():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "statvfs", lambda _: EMPTY_DISK)
         yield
+
+
+@pytest.fixture
+def _errors_last_at_once(monkeypatch):
+    """For tests in real time that need an outage, but are not about how the agent finds one."""
+    monkeypatch.setattr(attempts, "ERRORS_SHARE", 0.005)

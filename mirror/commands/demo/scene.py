@@ -275,6 +275,14 @@ async def prefetch(asked: Agent, wanted: Agent) -> None:
     await _command(asked, arguments, f"{wanted.name} did not fetch the image")
 
 
+async def notice_outage(agents: Sequence[Agent]) -> None:
+    """Request the demo's tag from all agents at once, so that they wait for the stopped registry at the same time."""
+    path = f"/v2/{REPOSITORY.name}/manifests/{TAG}?ns={REPOSITORY.registry}"
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=START_TIMEOUT_S)) as session:
+        # The pull that follows reports an agent that fails.
+        await asyncio.gather(*(session.head(agent.url + path) for agent in agents), return_exceptions=True)
+
+
 async def load(agent: Agent, layout: Path) -> None:
     """Build a small image in the directory `layout`, and load it into the cluster as `LOADED`. Raises `SceneError`."""
     await asyncio.to_thread(

@@ -23,6 +23,7 @@ from mirror.commands.demo.scene import (
     known_everywhere,
     knows_loaded,
     load,
+    notice_outage,
     prefetch,
     running_agents,
 )
@@ -85,6 +86,8 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
         if agent.name == NODES[-1]:
             await registry.stop()
             view.say("The registry is stopped")
+            view.say("  each node's first request retries it for 10 s, so that a short failure gives no old image")
+            await notice_outage(agents)
         if agent.name == AHEAD:
             view.say(f"{agent.name} prefetches it: skvaller prefetch --nodes {agent.name}")
             await prefetch(agents[0], agent)

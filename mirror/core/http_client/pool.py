@@ -31,6 +31,7 @@ class Pool:
         self._size_max = size_max
         # The server of each connection, whether it is idle or in use.
         self._servers: WeakKeyDictionary[Connection, Hashable] = WeakKeyDictionary()
+        self._opened_at: WeakKeyDictionary[Connection, float] = WeakKeyDictionary()
         self._idle: dict[Connection, asyncio.TimerHandle] = {}  # oldest first
         self._is_closed = False
         self._closed_bytes = 0
@@ -61,6 +62,8 @@ class Pool:
             is_new = connection is None
             connection = connection or await connect()
             self._servers[connection] = server
+            if is_new:
+                self._opened_at[connection] = asyncio.get_running_loop().time()
             connection.before_close = self._count_closed
             try:
                 return await exchange(connection)
@@ -75,6 +78,13 @@ class Pool:
         self._idle[connection] = asyncio.get_running_loop().call_later(self._idle_s, self._drop, connection)
         if self._is_closed or self._idle_s <= 0 or len(self._idle) > self._size_max:
             self._drop(next(iter(self._idle)))
+
+    def expire(self, server: Hashable, age_s: float) -> None:
+        """Close the idle connections to a server that were opened at least `age_s` ago."""
+        opened_by = asyncio.get_running_loop().time() - age_s
+        for connection in self._idle_to(server):
+            if self._opened_at[connection] <= opened_by:
+                self._drop(connection)
 
     def is_connected(self, server: Hashable) -> bool:
         """Whether a connection to the server is in use, or idle and still open."""

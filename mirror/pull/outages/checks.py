@@ -13,7 +13,8 @@ The longer an outage has lasted, the longer a check is reused. One that began 40
 That time is at least `TAG_MOMENT_S` and at most `REUSE_S_MAX`.
 
 A check that found the agent *cut off* (only the runtime reaches the registry) is not reused. The agent would otherwise
-miss the start of a real outage.
+miss the start of a real outage. Nor is a check reused while the agent rejects the certificate, because then only the
+runtime's probe can notice the outage's end.
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ class Check:
     def applies(self, symptom: Symptom, now: float) -> bool:
         """Whether a pull that has this symptom can use this check instead of starting a new one."""
         age_s = now - self.begun_at
-        if symptom == self.symptom and age_s < min(max(self.begun_at - self.since, TAG_MOMENT_S), REUSE_S_MAX):
+        is_reusable = symptom == self.symptom and symptom[0] is not Outcome.UNTRUSTED
+        if is_reusable and age_s < min(max(self.begun_at - self.since, TAG_MOMENT_S), REUSE_S_MAX):
             return True
         # The check cannot be reused, so see whether the pull can join it. A finished probe of the agent is no use in
         # two cases:

@@ -3,14 +3,14 @@
 During an outage, a pull may get the tag's last known image. But one failed request does not show that a registry is
 down: the failure may be brief, or affect only the agent. So `Outages.ask` collects more *evidence*:
 
-1. It repeats the request for as long as a runtime might still succeed (`needs_retry`). The pull is *trying* meanwhile.
-2. When the pull stops trying, or after `CHECK_AFTER_S`, it starts a *check*. The agent and the runtime each send the
-   registry a *probe*, an anonymous request for a tag that does not exist.
-3. `mirror.pull.outages.verdict` turns the evidence into a *verdict*, such as "outage". The pull ends as soon as no
-   running probe could change the verdict.
+1. It repeats the request, after each failure and also while a request hangs. The failure *has lasted* when the pull's
+   *wait* is over, which `mirror.upstream.health` sets. If the requests end in errors, half of the wait is enough.
+2. It runs a *check*, in which the agent and the runtime each send the registry a *probe*. An early check lets a pull
+   end at once if only the agent fails. A second one shows that the runtime's failure has lasted too.
+3. While a request hangs, it asks the registry for another object, with the same credentials.
 
-A pull also ends when it is *overdue*: it has used up its *wait*, the time limit that `mirror.upstream.health` sets for
-the server. That module also records the outage for the operator.
+`mirror.pull.outages.verdict` turns the evidence into a *verdict*, such as "outage". The pull ends as soon as no running
+probe could change the verdict.
 
 A pull's *symptom* is how and at which server its requests fail. Pulls with the same symptom can share a check
 (`mirror.pull.outages.checks`).
@@ -25,36 +25,41 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from math import inf
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.content.http_response import reason
-from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
+from mirror.core.errors import OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.registry_state import State
+from mirror.pull.outages.attempts import Attempts
 from mirror.pull.outages.checks import Check
 from mirror.pull.outages.probes import Probe, Probes
-from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide, is_settled, needs_retry
+from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide, is_settled
 from mirror.pull.outages.waiting import STEP_S, loop_time, wait_step
 from mirror.upstream.client import RedirectError, speaks_plain_http
 from mirror.upstream.connecting import ConnectError, ProxyRefusedError
 from mirror.upstream.endpoints import RuntimeTls
 from mirror.upstream.error_responses import CutOffError, OutageError, TokenServerError, causes, is_caused_by, lacks_ca
-from mirror.upstream.health import LATELY_S, REGISTRIES_MAX, WAIT_S, Contact, RegistryHealth, Server
+from mirror.upstream.health import REGISTRIES_MAX, WAIT_S, RegistryHealth, Server
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Awaitable, Coroutine
     from typing import Any
 
+    from mirror.core.content.source import Request
     from mirror.core.oci import Repository
     from mirror.upstream.source import Upstream
 
 T = TypeVar("T")
 Send = Callable[[], asyncio.Task[T]]
 
-PAUSES_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
-"""The pauses between the repetitions of a pull's request. The last value applies to all further ones.
-
-No pause is shorter than those of containerd, which last 50 ms at most.
-"""
+CHECK_AFTER_FAILURES: Final = 2
+"""The number of failed requests after which a pull starts a check."""
+CHECK_AFTER_LIMITS: Final = 6
+"""The same number for a rate limit, which probes would use up further. containerd repeats a request this often."""
+LASTED_CHECK_S: Final = 9.0
+"""How long after a pull's start a check must begin to show that a failure has lasted, unless the outage is known."""
 CHECK_AFTER_S: Final = {Server.REGISTRY: 5.0, Server.TOKENS: 0.7}
 """How long a pull waits for an answer from each kind of server before it starts a check.
 
@@ -83,43 +88,35 @@ class UnansweredError(UnavailableError):
 
 def as_unanswered(refusal: str, *, kept: bool) -> UnansweredError:
     """Present a refusal as evidence. It counts as an outage only if the operator's rule says "keep" (`kept`)."""
-    return UnansweredError(UnavailableError(refusal), Evidence((Failure(Outcome.REFUSED),), kept=kept))
+    return UnansweredError(UnavailableError(refusal), Evidence(Outcome.REFUSED, kept=kept))
 
 
 @dataclass(slots=True)
 class Pull:
     """The progress of one pull's wait for a server.
 
-    The caller of `Outages.ask` sets the first four fields. `authenticated` is whether the request has credentials.
-    `kept` is whether the operator's rule makes a refusal count as an outage (`refused = "keep"`).
+    The caller of `Outages.ask` sets the first five fields. `authenticated` is whether the request has credentials.
+    `kept` is whether the operator's rule makes a refusal count as an outage (`refused = "keep"`). `by_digest` requests
+    the tag's last known manifest with those credentials, if there is one.
 
-    `failures` has all failed requests, oldest first, and `error` is the latest one's error. `check` is the check that
-    the pull has started or joined. `is_overdue` is set when `waited_s` has used up the pull's wait.
+    `error` is the error of the latest failed request, and `check` is the check that the pull has started or joined.
+    `is_digest_answered` is whether the registry has answered `by_digest`, if only with a refusal.
     """
 
     repository: Repository
     server: Server = Server.REGISTRY
     authenticated: bool = False
     kept: bool = False
-    failures: tuple[Failure, ...] = ()
+    by_digest: Callable[[], Awaitable[object]] | None = None
     error: UnavailableError | None = None
     check: Check | None = None
-    waited_s: float = 0.0
-    is_overdue: bool = False
-
-    def fail(self, error: UnavailableError) -> None:
-        """Record a failed request."""
-        self.error, self.failures = error, (*self.failures, classify(error))
-
-    @property
-    def is_trying(self) -> bool:
-        """Whether the request is still being repeated."""
-        return not self.is_overdue and needs_retry(self.failures)
+    has_lasted: bool = False
+    is_digest_answered: bool = False
 
     @property
     def symptom(self) -> tuple[Outcome, bool]:
-        """How the pull fails, and whether it does so at the token server. While it is trying, that is a timeout."""
-        last = self.failures[-1] if self.failures and not self.is_trying else Failure(Outcome.TIMEOUT)
+        """How the pull fails, and whether it does so at the token server. Without an error, that is a timeout."""
+        last = classify(self.error) if self.error else Failure(Outcome.TIMEOUT)
         return last.outcome, last.token or self.server is Server.TOKENS
 
     @property
@@ -150,12 +147,13 @@ class Outages:
         # The latest check of each server, for the most recently used registries.
         self._checks_of: Callable[[str], dict[Server, Check]] = lru_cache(REGISTRIES_MAX)(lambda _registry: {})
         self._tasks: dict[object, asyncio.Task[Any]] = {}
+        self._by_digest = BackgroundTasks()  # apart from `_tasks`, so that many hanging pulls cannot prevent a check
 
     async def aclose(self) -> None:
         """Cancel all checks."""
         for task in self._tasks.values():
             task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), self._by_digest.aclose(), return_exceptions=True)
 
     async def ask(self, pull: Pull, first: asyncio.Task[T], repeat: Send[T]) -> T:
         """Return the result of the request `first`, or of a repetition that `repeat` starts.
@@ -164,45 +162,58 @@ class Outages:
         propagated.
         """
         registry, server = pull.repository.registry, pull.server
-        request: asyncio.Task[T] | None = first
-        # `request` is None between a failure and its repetition, which is due when `waited_s` reaches `repeat_at_s`.
-        repeat_at_s, last_progress = 0.0, None
+        attempts, begun_at = Attempts(first), loop_time()
+        checks_since, last_progress = -inf, None
+        slow_check: Check | None = None
         while True:
-            if request and request.done():
-                if not isinstance(error := request.exception(), UnavailableError):
-                    return request.result()
-                pull.fail(error)
-                request, repeat_at_s = None, pull.waited_s + PAUSES_S[min(len(pull.failures), len(PAUSES_S)) - 1]
-            is_trying, wait_s = pull.is_trying, self.condition.wait_s(registry, server)
-            if not is_trying or pull.waited_s >= CHECK_AFTER_S[server] * wait_s / WAIT_S:
-                self._start_check(pull)
-            # The wait is over. But a busy runtime that has not begun its probe gets until `CHECK_S` to do so.
-            if pull.waited_s >= wait_s and (pull.waited_s >= CHECK_S or not _awaits_runtime(pull.check)):
-                raise self._time_out(pull, request, repeat)
-            # End early in two cases:
-            # - The pull has stopped trying and has no check, so there is nothing to wait for.
-            # - The running probes cannot change the verdict (`is_settled`). That test is expensive, so it runs again
-            #   only when `progress` has changed.
-            progress = len(pull.failures), pull.check is None, len(pull.probes)
-            if not (is_trying or pull.check) or (progress != last_progress and is_settled(self._evidence(pull))):
-                raise self._conclude(pull)
+            # The wait grows if the server recovers meanwhile. It never shrinks, which could end it without evidence.
+            attempts.wait_s = wait_s = max(attempts.wait_s, self.condition.wait_s(registry, server))
+            if answered := attempts.collect():
+                return answered.result()
+            waited_s, pull.error, pull.has_lasted = attempts.waited_s, attempts.error, attempts.have_failed
+            if waited_s >= LASTED_CHECK_S and checks_since < begun_at:
+                slow_check = pull.check if pull.check and not pull.check.runtime.done() else None
+                checks_since, pull.check = begun_at + LASTED_CHECK_S, None
+            if slow_check and slow_check.runtime.done() and slow_check.runtime.result() is Result.ANSWERED:
+                pull.check = slow_check  # the second check would take as long to show the same
+            failures_min = CHECK_AFTER_LIMITS if pull.symptom[0] is Outcome.RATE_LIMIT else CHECK_AFTER_FAILURES
+            if attempts.failures >= failures_min or waited_s >= CHECK_AFTER_S[server] * wait_s / WAIT_S:
+                self._start_check(pull, checks_since)
+            if waited_s >= wait_s and (waited_s >= CHECK_S or not _needs_time(pull.check)):
+                _time_out(pull, attempts)
+                break
+            # `is_settled` is expensive, so it runs again only when `progress` has changed.
+            progress = attempts.failures, pull.has_lasted, pull.check is None, len(pull.probes)
+            if (pull.has_lasted and not pull.check) or (
+                progress != last_progress and (pull.error or pull.check) and is_settled(self._evidence(pull))
+            ):
+                break
             last_progress = progress
-            if is_trying and not request and pull.waited_s >= repeat_at_s:
-                request = repeat()
-            step_s = PAUSES_S[0] if is_trying and not request else STEP_S
-            pull.waited_s += await wait_step([*pull.probes, *filter(None, [request])], wait_s, step_s)
+            if attempts.due_in_s <= 0:
+                if attempts.running and pull.by_digest and not pull.is_digest_answered:
+                    self._by_digest.start(_ask_by_digest(pull, pull.by_digest))
+                attempts.add(repeat())
+            tasks = [*pull.probes, *attempts.running]
+            attempts.waited_s += await wait_step(tasks, wait_s, min(attempts.due_in_s + 0.001, STEP_S))
+        error = self._conclude(pull)
+        if pull.has_lasted and decide(error.evidence) is Verdict.OUTAGE:
+            self.condition.lasted(registry, server, waited_s, authenticated=pull.authenticated)
+        raise error
+
+    async def is_gone(self, by_digest: Request, refusal: RefusedError) -> bool:
+        """Whether a 404 for a tag comes from a proxy whose registry has stopped (`Upstream.is_gone`)."""
+        return self._registries is not None and await self._registries.is_gone(by_digest, refusal)
 
     async def is_outage(self, repository: Repository, failure: UnavailableError) -> bool:
         """Whether a request that ended in `failure` would fail too if the runtime sent it to the registry itself.
 
         This is for requests that the agent does not repeat, such as listings and authorizations.
         """
-        pull = Pull(repository, is_overdue=True)
-        pull.fail(failure)
+        pull, waited_s = Pull(repository, error=failure, has_lasted=True), 0.0
         self._start_check(pull)
         wait_s = min(CHECK_S, self.condition.wait_s(repository.registry))
-        while pull.waited_s < wait_s and pull.probes and not is_settled(self._evidence(pull)):
-            pull.waited_s += await wait_step(pull.probes, wait_s)
+        while waited_s < wait_s and pull.probes and not is_settled(self._evidence(pull)):
+            waited_s += await wait_step(pull.probes, wait_s)
         return decide(self._conclude(pull).evidence) is Verdict.OUTAGE
 
     def diagnose(self, key: object, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
@@ -223,13 +234,13 @@ class Outages:
         task.add_done_callback(lambda _: self._tasks.pop(key or work))
         return task
 
-    def _start_check(self, pull: Pull) -> None:
+    def _start_check(self, pull: Pull, not_before: float = -inf) -> None:
         """Assign a check to the pull, if probes are possible and could change its verdict.
 
-        The registry's latest check is reused if it still applies. Otherwise a new one starts.
+        The registry's latest check is reused if it still applies and did not begin before `not_before`.
         """
         repository, registry, (outcome, _) = pull.repository, pull.repository.registry, pull.symptom
-        if pull.check or not self._registries or outcome in {Outcome.RATE_LIMIT, Outcome.REFUSED}:
+        if pull.check or not self._registries or outcome is Outcome.REFUSED:
             return
         latest, now = self._checks_of(registry).get(pull.server), loop_time()
         if (
@@ -238,7 +249,7 @@ class Outages:
             and self.condition.quiet_s(registry, pull.server) < now - latest.begun_at
         ):
             latest = None  # the server has answered since that check began
-        if latest and latest.applies(pull.symptom, now):
+        if latest and latest.begun_at >= not_before and latest.applies(pull.symptom, now):
             pull.check = latest
             return
         probe = Probe(repository, mirror_status=self.condition.mirrors(registry).status)
@@ -259,53 +270,24 @@ class Outages:
         # runtime reported may be that refusal, which says nothing about the registry.
         if check and runtime is Result.ANSWERED and check.probe.prefers_status and mirrors.status:
             runtime = Result.UNKNOWN
-        is_unclear = runtime in {Result.UNKNOWN, Result.LISTENING} or pull.symptom[0] is Outcome.UNTRUSTED
-        if check and is_unclear and check.pulled_directly is None:
+        if check and runtime in {Result.UNKNOWN, Result.LISTENING} and check.pulled_directly is None:
             # This searches the registry's tags, which is slow, so it is done only if it can change the verdict.
             check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))
+        # Without a digest to ask for, the agent's probe has to do, unless other pulls have found the registry down.
+        seems_up = agent == Failure(Outcome.ANSWERED) and health.wait_s(registry) == WAIT_S
         return Evidence(
-            pull.failures,
-            pull.is_overdue,
+            pull.symptom[0] if pull.error else None,
+            pull.has_lasted,
             agent.outcome if agent else None,
             runtime,
             token=pull.symptom[1] or bool(agent and agent.token),
             kept=pull.kept,
-            hangs=health.hangs(registry),
-            slow_mirror=mirrors.slow_requests > 0,
-            untrusted_mirror=bool(mirrors.untrusted),
-            custom_tls=tls.is_custom,
+            answers_others=pull.is_digest_answered if pull.by_digest else seems_up and pull.server is Server.REGISTRY,
+            custom_tls=tls.is_custom and bool(check and check.probe.redirect),
             same_tls=tls.is_shared,
             pulled_directly=bool(check and check.pulled_directly),
             had_token_server=health.failing_s(registry, Server.TOKENS) is not None,
         )
-
-    def _time_out(self, pull: Pull, request: asyncio.Task[T] | None, repeat: Send[T]) -> UnansweredError:
-        """End a pull whose wait is over, and record what that says about the server.
-
-        - If the verdict is an outage, the server is recorded as silent or hanging, so later pulls get a shorter wait.
-        - If the registry answered the agent's probe, or one of its mirrors is slow, the request continues in the
-          background (`_await_answer`). The registry is recorded as slow unless a mirror explains the delay.
-        - Otherwise only `_conclude` runs, as it does in the other cases too.
-        """
-        registry, pull.is_overdue = pull.repository.registry, True
-        if request:
-            server = f"the token server of {registry}" if pull.server is Server.TOKENS else registry
-            error = OutageError(f"{server} did not answer within {pull.waited_s:.0f} s")
-            error.__cause__ = TimeoutError()
-            pull.fail(error)
-        evidence = self._evidence(pull)
-        is_reached = pull.server is Server.REGISTRY and evidence.agent is Outcome.ANSWERED
-        if decide(evidence) is Verdict.OUTAGE:
-            # A *silent* server sends nothing, so any answer shows that it has recovered. A *hanging* server still
-            # answers trivial requests, so it recovers only with a real answer. Two things suggest a trivial answer: the
-            # server answered the probe, or the pull has credentials, which the server may have asked for.
-            contact = Contact.HANGING if is_reached or pull.authenticated else Contact.SILENT
-            self.condition.timed_out(registry, pull.server, contact, pull.waited_s)
-        elif is_reached or evidence.slow_mirror:
-            if not evidence.slow_mirror:
-                self.condition.timed_out(registry, pull.server, Contact.SLOW, pull.waited_s)
-            self.diagnose(("slow", registry), lambda: self._await_answer(pull, request or repeat(), repeat))
-        return self._conclude(pull)
 
     def _conclude(self, pull: Pull) -> UnansweredError:
         """Record the verdict in the registry's state, start the check's follow-up, and return the pull's error."""
@@ -329,12 +311,11 @@ class Outages:
         await check.runtime
         agent_was_first = check.agent.done()
         failure = await check.agent
-        if decide(replace(self._evidence(pull), is_overdue=True)) is Verdict.CUT_OFF:
+        if decide(replace(self._evidence(pull), has_lasted=True)) is Verdict.CUT_OFF:
             if agent_was_first:  # probe again: the registry may have come back between the two probes
                 failure = await self._registries.probe(repository, check.probe.tag)
-            if failure:
-                why = self.condition.mirrors(registry).untrusted or reason(failure.__cause__ or failure)
-                self.condition.report(registry, State.CUT_OFF, why)
+            if failure and not isinstance(failure, OverQuotaError):
+                self.condition.report(registry, State.CUT_OFF, reason(failure.__cause__ or failure))
         # Rechecks run for a long time, so they leave half of the tasks for checks.
         if failure and len(self._tasks) < TASKS_MAX // 2:
             self.diagnose(("recheck", registry), lambda: self._recheck(repository))
@@ -350,30 +331,39 @@ class Outages:
             status = self.condition.status(repository.registry)
             if status is None or status.state not in {State.DOWN, State.CUT_OFF}:
                 return
-            if await self._registries.probe(repository, Probe(repository).tag) is None:
+            failure = await self._registries.probe(repository, Probe(repository).tag)
+            if failure is None or isinstance(failure, OverQuotaError):
                 self.resolved(repository.registry)
+                self.condition.answered(repository.registry)
                 return
-
-    async def _await_answer(self, pull: Pull, request: asyncio.Task[T], repeat: Send[T]) -> None:
-        """Repeat a request in the background while it times out, for at most `LATELY_S`.
-
-        The pull has been left to the runtime by now. So only this request can show whether the registry is slow or
-        hangs.
-        """
-        async with asyncio.timeout(LATELY_S):
-            await asyncio.wait([request])
-            while isinstance(error := request.exception(), UnavailableError) and is_caused_by(error, TimeoutError):
-                await asyncio.sleep(CHECK_S)
-                await asyncio.wait([request := repeat()])
-        # A challenge normally does not show that a slow server has recovered. But it is all that a request without
-        # credentials can get, so it counts here. With credentials, it may only mean that the token expired meanwhile.
-        if isinstance(error, RefusedError) and not pull.authenticated:
-            for server in (Server.REGISTRY, Server.MIRRORS):
-                self.condition.answered(pull.repository.registry, server)
+            server = Server.TOKENS if isinstance(failure, TokenServerError) else Server.REGISTRY
+            self.condition.still_fails(repository.registry, server)
 
 
-def _awaits_runtime(check: Check | None) -> bool:
-    return check is not None and not (check.probe.has_begun or check.runtime.done())
+async def _ask_by_digest(pull: Pull, ask: Callable[[], Awaitable[object]]) -> None:
+    try:
+        await ask()
+    except SourceError as error:
+        if isinstance(error, UnavailableError):
+            return
+    pull.is_digest_answered = True
+
+
+def _time_out(pull: Pull, attempts: Attempts[T]) -> None:
+    """End a pull's wait. A request that still hangs counts as its latest failure."""
+    pull.has_lasted = True
+    if attempts.running:
+        registry = pull.repository.registry
+        server = f"the token server of {registry}" if pull.server is Server.TOKENS else registry
+        pull.error = OutageError(f"{server} did not answer within {attempts.waited_s:.0f} s")
+        pull.error.__cause__ = TimeoutError()
+
+
+def _needs_time(check: Check | None) -> bool:
+    """Whether a check needs more time: a busy runtime has not begun its probe, or has only outrun the agent's."""
+    if check and check.runtime.done():
+        return check.runtime.result() is Result.ANSWERED and not check.agent.done()
+    return check is not None and not check.probe.has_begun
 
 
 def classify(error: UnavailableError | None) -> Failure:
@@ -391,4 +381,4 @@ def classify(error: UnavailableError | None) -> Failure:
         (is_caused_by(error, ConnectError, ProxyRefusedError, PermissionError, ValueError), Outcome.UNREACHABLE),
     )
     outcome = next((kind for applies, kind in kinds if applies), Outcome.BROKEN)
-    return Failure(outcome, isinstance(error, TokenServerError), str(error))
+    return Failure(outcome, isinstance(error, TokenServerError))

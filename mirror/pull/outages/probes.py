@@ -123,12 +123,12 @@ class Probes:
             return Result.FAILED
         finally:
             del self._running[probe.tag.name]
-        result = read_error(error, redirected=probe.redirect is not None and probe.has_begun)
-        if error and result is Result.FAILED:
+        result = read_error(error)
+        if error and (result is Result.FAILED or (result is Result.LISTENING and not probe.redirect)):
             log.info("the runtime does not reach %s: %s", probe.repository.registry, without_credentials(error.message))
         # If the probe never reached the agent, this runtime does not use the mirror. So the real pull that waits for
         # the result comes from another client, and the runtime's failure says nothing about that client.
-        return Result.UNKNOWN if result is Result.FAILED and not probe.has_begun else result
+        return result if probe.has_begun or result is Result.ANSWERED else Result.UNKNOWN
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
         """Middleware for the client ports that answers the requests of probes. They are neither logged nor counted."""
@@ -150,14 +150,14 @@ class Probes:
         return Response(body, Code.MANIFEST_UNKNOWN.status, media_type="application/json")
 
 
-def read_error(error: PullFailure | None, *, redirected: bool) -> Result:
+def read_error(error: PullFailure | None) -> Result:
     """Interpret a runtime's error. An unknown message counts as a failure to reach the registry.
 
-    `redirected` says that the agent answered the probe with a 307. The message has to be matched because the status is
-    often missing: the CRI reports only 404, and Docker often reports 500 whatever the cause.
+    The message has to be matched because the status is often missing: the CRI reports only 404, and Docker often
+    reports 500 whatever the cause.
     """
     if error is None:
         return Result.ANSWERED
     if (error.status in _REFUSALS or _ANSWERED.search(error.message)) and not _WEB_PAGE.search(error.message):
         return Result.ANSWERED
-    return Result.LISTENING if redirected and _LISTENING.search(error.message) else Result.FAILED
+    return Result.LISTENING if _LISTENING.search(error.message) else Result.FAILED

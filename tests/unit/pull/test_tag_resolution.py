@@ -11,6 +11,7 @@ from mirror.core.content.source import Content, Request
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
 from mirror.p2p.cluster.keys import TagStatus
+from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.pull.authorization import Authorization
 from mirror.pull.policy import TAG_MOMENT_S, Authorize, Deleted, Policy, RegistryPolicy, Unreachable
 from mirror.pull.policy import Tags as Rule
@@ -25,6 +26,8 @@ V1 = Request(REPOSITORY, Kind.MANIFEST, Tag("v1"))
 OLD, NEW, OTHER = Digest.of(b"old"), Digest.of(b"new"), Digest.of(b"other")
 NOW = 1_000_000.0
 KEEP = {"deleted": Deleted.KEEP}
+
+pytestmark = pytest.mark.usefixtures("_errors_last_at_once")
 
 
 @dataclass
@@ -128,6 +131,15 @@ async def test_a_tag_resolves_to_its_last_known_image_while_the_registry_is_down
     assert await meaning(stage.tags()) == OLD
     stage.knows(TagStatus(NEW, 1, stored=OLD))
     assert await meaning(stage.tags()) == NEW, "the registry's answer outranks a stored image"
+
+
+async def test_an_outage_brings_back_no_image_from_before_an_invalidation(stage: Stage) -> None:
+    stage.upstream.failure = UnavailableError("down")
+    stage.knows(TagStatus(invalidated_at=5, meaning=Fact(Origin.REGISTRY, 4000, OLD), recalled=True))
+    with pytest.raises(UnavailableError):
+        await meaning(stage.tags())
+    stage.knows(TagStatus(invalidated_at=5, meaning=Fact(Origin.IMPORT, 7000, NEW), recalled=True))
+    assert await meaning(stage.tags()) == NEW, "in an air gap, no registry ever ends the invalidation"
 
 
 async def test_an_answer_that_another_node_gets_during_the_wait_is_used(stage: Stage) -> None:

@@ -296,3 +296,18 @@ async def test_failures_have_readable_messages():
         for url in ("https://registry.test", "http://registry.test"):
             assert await told(url, proxy.url) == f"{refused}: add name:password@ to its URL"
             assert await told(url, with_login) == f"{refused}: check the login in its URL"
+
+
+@pytest.mark.parametrize(
+    ("status", "age_s_max", "path", "connections"),
+    [(200, 600, "manifests/v1", 1), (200, 0, "manifests/v1", 3), (502, 600, "manifests/v1", 3), (200, 0, "blobs/x", 1)],
+)
+async def test_a_lookup_avoids_a_connection_that_is_old_or_had_a_server_error(
+    monkeypatch, status, age_s_max, path, connections
+):
+    monkeypatch.setattr(client_module, "LOOKUP_AGE_S_MAX", age_s_max)
+    answer = b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % status
+    async with keeping(lambda _: answer) as (url, heard), client_of(url) as client:
+        for _ in range(3):
+            (await client.request("HEAD", f"{url}/v2/app/{path}", ())).close()
+    assert len(heard) == connections

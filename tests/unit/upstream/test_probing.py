@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from mirror.core.errors import RefusedError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
 from mirror.upstream.error_responses import OutageError
@@ -52,3 +53,24 @@ async def test_a_repository_shows_by_its_old_image_its_tags_or_the_lack_of_login
 
     async with scripted(script) as server, upstream_at(server.url) as upstream:
         assert await upstream.shows_repository(wanted(Tag("v1"), authorization=authorization), DIGEST) is shows
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "header", "is_gone"),
+    [
+        ("", "404 Not Found", "Content-Type: text/plain", True),
+        ("/v1", "404 Not Found", "Content-Type: application/json", False),
+        ("/v1", "404 Not Found", "Docker-Distribution-Api-Version: registry/2.0", False),
+        ("/v2/", "401 Unauthorized", "Content-Type: text/plain", False),
+        (str(DIGEST), "200 OK", TYPE, False),
+    ],
+)
+async def test_a_registry_is_gone_only_if_no_answer_looks_like_a_registrys(path, status, header, is_gone) -> None:
+    async def script(heard, writer) -> None:
+        answer = answering(status, [header]) if heard.path.endswith(path) else answering("404 Not Found", [])
+        await answer(heard, writer)
+
+    async with scripted(script) as server, upstream_at(server.url) as upstream:
+        with pytest.raises(RefusedError) as refusal:
+            await upstream.resolve(wanted(Tag("v1")))
+        assert await upstream.is_gone(wanted(DIGEST), refusal.value) is is_gone

@@ -49,6 +49,7 @@ EOF = caused_by(ConnectionResetError())
 UNKNOWN_CA, EXPIRED = rejected_certificate(20), rejected_certificate(10)
 NOT_TLS = caused_by(ssl.SSLError())
 NOT_TLS.__cause__.reason = "WRONG_VERSION_NUMBER"
+NO_TLS_SETTINGS = RuntimeTls(is_custom=False)
 STATUS_503 = OutageError("503", 1.5)
 
 
@@ -64,7 +65,7 @@ class Machine:
     """Whether the registry answers the agent's request for a tag that does not exist, whatever `failure` is."""
     pulled_directly: bool = False
     mirror_is_up: bool = False
-    mirror_is_untrusted: bool = False
+    answers_digest: bool = False
     tls: RuntimeTls = RuntimeTls()
     probes: list = field(default_factory=list)
 
@@ -88,11 +89,12 @@ class Machine:
     async def resolve(self, request):
         if self.mirror_is_up:
             self.condition.mirror_failed(REPOSITORY.registry).status = 404
-        if self.mirror_is_untrusted:
-            self.condition.mirror_failed(REPOSITORY.registry).untrusted = "the certificate is not trusted"
+        if self.answers_digest and request.reference == OLD:
+            return await Objects().resolve(request)
         await asyncio.sleep(self.agent_s)
         if self.failure:
             raise self.failure
+        self.condition.answered(REPOSITORY.registry)
         return await Objects().resolve(request.by_digest(NEW))
 
     authorize = resolve
@@ -112,7 +114,7 @@ class Machine:
 
     async def ask(self, probe, url):
         self.probes.append(probe)
-        probe.has_begun, probe.prefers_status = True, True
+        probe.has_begun, probe.prefers_status, probe.redirect = True, True, url
         await asyncio.sleep(self.runtime_s)
         return self.runtime
 
@@ -146,12 +148,13 @@ NO_OUTAGE = {
     "the agent cannot see that CA": Machine(UNKNOWN_CA, Result.LISTENING),
     "podman may have the CA": Machine(UNKNOWN_CA, Result.UNKNOWN),
     "podman may see the CA's file": Machine(caused_by(FileNotFoundError()), Result.UNKNOWN),
-    "only a mirror is allowed, and the agent lacks its CA": Machine(runtime=Result.FAILED, mirror_is_untrusted=True),
-    "the same behind a firewall that drops": Machine(TIMED_OUT, agent_s=5.5, runtime_s=NEVER, mirror_is_untrusted=True),
-    "a gateway answers probes, and the tag is slow": Machine(TIMED_OUT, agent_s=NEVER, answers_probe=True),
+    "only the tag is slow": Machine(TIMED_OUT, agent_s=NEVER, answers_probe=True, answers_digest=True),
+    "the rate limit spares the node's login": Machine(OverQuotaError("429", 60)),
     "the runtime's proxy needs 12 seconds": Machine(TIMED_OUT, agent_s=5.5, runtime_s=12),
-    "ctr has pulled with --skip-verify": Machine(UNKNOWN_CA, Result.FAILED, pulled_directly=True),
-    "ctr has pulled with --plain-http": Machine(NOT_TLS, Result.FAILED, pulled_directly=True),
+    "ctr has pulled with --skip-verify": Machine(
+        UNKNOWN_CA, Result.LISTENING, tls=NO_TLS_SETTINGS, pulled_directly=True
+    ),
+    "ctr has pulled with --plain-http": Machine(NOT_TLS, Result.LISTENING, tls=NO_TLS_SETTINGS, pulled_directly=True),
     "nerdctl has pulled without the agent": Machine(runtime=Result.UNKNOWN, pulled_directly=True),
 }
 OUTAGE = {
@@ -167,8 +170,12 @@ OUTAGE = {
     "the certificate has expired": Machine(EXPIRED, Result.UNKNOWN),
     "only pulls with credentials end in EOF": Machine(EOF, answers_probe=True),
     "EOF behind a custom CA": Machine(EOF, Result.LISTENING),
-    "an ingress shows its default certificate": Machine(UNKNOWN_CA, Result.LISTENING, tls=RuntimeTls(is_custom=False)),
+    "an ingress shows its default certificate": Machine(UNKNOWN_CA, Result.LISTENING, tls=NO_TLS_SETTINGS),
     "the same in place of a custom CA's": Machine(UNKNOWN_CA, Result.LISTENING, tls=RuntimeTls(is_shared=True)),
+    "only the runtime has the CA, and gets 503": Machine(UNKNOWN_CA, Result.FAILED, pulled_directly=True),
+    "a private registry's storage hangs": Machine(TIMED_OUT, agent_s=NEVER, answers_probe=True),
+    "both are at the rate limit": Machine(OverQuotaError("429", 60), Result.FAILED),
+    "only the pull's account is at the limit": Machine(OverQuotaError("429", 60), answers_probe=True),
     "podman is refused": Machine(runtime=Result.UNKNOWN),
 }
 
@@ -184,7 +191,7 @@ def test_an_outage_is_served_and_only_its_first_pull_waits_long(name: str) -> No
         for silence_s in (WAIT_S, SHORT_WAIT_S, SHORT_WAIT_S):
             digest, seconds = await machine.pull()
             assert digest == OLD
-            assert seconds == pytest.approx(silence_s, abs=0.2) if machine.failure is TIMED_OUT else seconds < 2
+            assert seconds == pytest.approx(silence_s if machine.failure is TIMED_OUT else silence_s / 2, abs=0.2)
             await asyncio.sleep(2)
         await asyncio.sleep(20)
         assert not machine.condition.cut_off
@@ -202,9 +209,30 @@ def test_a_check_from_just_before_the_agent_was_cut_off_is_not_reused() -> None:
     play(Machine(None), scene)
 
 
-def test_a_rate_limit_is_not_checked() -> None:
-    machine = Machine(OverQuotaError("429", 60))
-    assert (play(machine)[0], machine.probes) == (OLD, [])
+def test_a_rate_limit_that_a_runtime_would_outlast_is_not_checked() -> None:
+    async def scene(machine: Machine) -> None:
+        asyncio.get_running_loop().call_later(0.3, setattr, machine, "failure", None)
+        assert ((await machine.pull())[0], machine.probes) == (NEW, [])
+
+    play(Machine(OverQuotaError("429", 60)), scene)
+
+
+def test_the_runtimes_failure_must_last_too() -> None:
+    async def scene(machine: Machine) -> None:
+        asyncio.get_running_loop().call_later(7.9, setattr, machine, "runtime", Result.ANSWERED)
+        assert (await machine.pull())[0] is None
+
+    play(Machine(UNKNOWN_CA, Result.FAILED), scene)
+
+
+def test_an_agent_without_the_ca_notices_the_end_of_a_long_outage_at_once() -> None:
+    async def scene(machine: Machine) -> None:
+        assert [(await machine.pull())[0] for _ in range(40)] == [OLD] * 40
+        machine.runtime = Result.ANSWERED
+        await asyncio.sleep(1)
+        assert (await machine.pull())[0] is None
+
+    play(Machine(UNKNOWN_CA, Result.FAILED), scene)
 
 
 def test_a_registry_that_answers_is_not_checked() -> None:

@@ -29,10 +29,9 @@ HEAD = 'failed to resolve reference "r.test/app:x": failed to do request: Head "
     ],
 )
 def test_only_a_registrys_own_refusal_counts_as_an_answer(error: str, result: Result) -> None:
-    assert read_error(PullFailure(error), redirected=True) is result
-    assert read_error(PullFailure(error), redirected=False) is (Result.FAILED if result is Result.LISTENING else result)
+    assert read_error(PullFailure(error)) is result
 
 
 @pytest.mark.parametrize(("status", "result"), [(401, Result.ANSWERED), (403, Result.ANSWERED), (500, Result.FAILED)])
 def test_a_status_needs_no_known_words(status: int, result: Result) -> None:
-    assert read_error(PullFailure("error from registry: access forbidden", status), redirected=True) is result
+    assert read_error(PullFailure("error from registry: access forbidden", status)) is result

@@ -11,7 +11,7 @@ from mirror.core.errors import RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import TagStatus
 from mirror.pull.outages.token_servers import FRESH_S, TEST_INTERVAL_S, TESTS_BURST
 from mirror.pull.policy import Authorize, Refused
-from mirror.upstream.health import HANGS_S, LATELY_S, SHORT_WAIT_S, WAIT_S
+from mirror.upstream.health import LATELY_S, SHORT_WAIT_S, WAIT_S
 from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, REGISTRY, World, play
 from tests.unit.pull.test_tag_resolution import NEW, OLD, V1
 
@@ -27,18 +27,31 @@ def test_a_pull_gets_the_new_image_after_trouble_that_a_runtime_survives(trouble
     play(scene)
 
 
-@pytest.mark.parametrize(("trouble", "tries"), [(429, 6), (503, 2), ("refused", 2), ("reset", 6)])
-def test_each_pull_of_an_outage_makes_its_own_tries(trouble, tries) -> None:
+@pytest.mark.parametrize("trouble", [429, 503, "reset"])
+def test_each_pull_of_an_outage_tries_as_often_as_containerd_but_does_not_flood_the_registry(trouble) -> None:
     async def scene(world: World) -> None:
         world.fails(trouble, "tag")
-        for pulls in (1, 2, 3):
-            await world.pull()
-            assert world.requests["tag"] == pulls * tries
+        for tries_max in (12, 7, 7):
+            assert await world.pull() == OLD
+            assert 6 <= world.requests.pop("tag") <= tries_max
 
     play(scene, challenge="")
 
 
-@pytest.mark.parametrize("kinds", [(), ("tag", "probe"), ("token",)], ids=["black hole", "backend", "token server"])
+@pytest.mark.parametrize("trouble", [503, "refused"])
+def test_an_outage_stays_known_between_rare_pulls(trouble) -> None:
+    async def scene(world: World) -> None:
+        world.fails(trouble)
+        await world.pull()
+        await asyncio.sleep(LATELY_S / 2)
+        assert (await world.pull(), round(world.took_s)) == (OLD, SHORT_WAIT_S / 2)
+
+    play(scene)
+
+
+@pytest.mark.parametrize(
+    "kinds", [(), ("tag", "digest", "probe"), ("token",)], ids=["black hole", "backend", "token server"]
+)
 def test_silence_costs_the_long_wait_once_and_again_after_an_answer_or_a_quiet_time(kinds) -> None:
     async def scene(world: World) -> None:
         async def waits_s(count: int) -> list[int]:
@@ -82,17 +95,16 @@ def test_a_slow_answer_right_after_a_black_hole_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("challenge", [BEARER, ""])
-@pytest.mark.parametrize("retry_s", [HANGS_S - WAIT_S, 300])
-def test_a_registry_that_answers_only_probes_is_down_after_a_minute(challenge, retry_s) -> None:
+@pytest.mark.parametrize("trouble", [FOREVER, (15, 504)])
+def test_a_registry_that_answers_only_probes_is_down_until_a_real_answer(challenge, trouble) -> None:
     async def scene(world: World) -> None:
-        world.fails(FOREVER, "tag")
-        assert await world.pull() == LEFT
-        await asyncio.sleep(retry_s)
-        assert (await world.pull(), round(world.took_s)) == (OLD, SHORT_WAIT_S)
-        world.fails(None)
-        assert await world.pull() == NEW
-        world.fails(FOREVER, "tag")
-        assert await world.pull() == LEFT
+        for _ in range(2):
+            world.fails(trouble, "tag", "digest")
+            for wait_s in (WAIT_S, *[SHORT_WAIT_S] * 9):
+                assert (await world.pull(), round(world.took_s)) == (OLD, wait_s)
+            world.fails(None)
+            await asyncio.sleep(1)
+            assert await world.pull() == NEW
 
     play(scene, challenge=challenge)
 
@@ -100,12 +112,33 @@ def test_a_registry_that_answers_only_probes_is_down_after_a_minute(challenge, r
 def test_a_repetition_after_the_end_of_its_pull_does_not_change_the_last_known_image() -> None:
     async def scene(world: World) -> None:
         world.meets("tag", FOREVER)
-        assert await world.pull() == LEFT
-        await asyncio.sleep(HANGS_S)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(world.pull(), 1)
+        await asyncio.sleep(WAIT_S)
         assert (world.requests["tag"], world.heard.tags[V1.reference].last) == (2, OLD)
         assert world.condition.wait_s(REGISTRY) == WAIT_S
 
     play(scene)
+
+
+def test_a_slow_tag_right_after_hung_storage_is_no_outage() -> None:
+    async def scene(world: World) -> None:
+        world.fails(FOREVER, "tag", "digest")
+        assert await world.pull() == OLD
+        world.fails(35.0, "tag")
+        assert await world.pull() == LEFT
+
+    play(scene)
+
+
+@pytest.mark.parametrize(("kinds", "answer"), [((), OLD), (("tag", "probe"), 404)])
+def test_a_404_is_an_outage_only_if_everything_gets_it(kinds, answer) -> None:
+    async def scene(world: World) -> None:
+        world.fails(404, *kinds)
+        assert [await world.pull(), await world.pull()] == [answer] * 2
+        assert world.took_s < SHORT_WAIT_S
+
+    play(scene, challenge="")
 
 
 @pytest.mark.parametrize("kind", ["tag", "cache"])
@@ -134,14 +167,12 @@ def test_the_registry_is_not_asked_while_the_runtime_would_stay_with_its_cache(t
     play(scene, has_cache=True)
 
 
-def test_a_cache_is_skipped_at_once_if_it_is_silent_and_after_a_minute_if_it_hangs() -> None:
+def test_a_cache_is_skipped_at_once_if_it_is_silent_and_is_down_if_its_storage_hangs() -> None:
     async def scene(world: World) -> None:
         world.fails(FOREVER, "cache", "ping")
         assert await world.pull() == NEW
-        world.fails(FOREVER, "cache")
-        assert await world.pull() == LEFT
-        await asyncio.sleep(HANGS_S)
-        assert await world.pull() == NEW
+        world.fails(FOREVER, "cache", "cached digest")
+        assert [await world.pull(), await world.pull()] == [OLD] * 2
 
     play(scene, has_cache=True, challenge="")
 
@@ -238,8 +269,8 @@ def test_with_the_rule_only_the_retry_after_an_unanswered_basic_challenge_gets_t
 def test_one_lost_request_does_not_make_a_later_delay_an_outage() -> None:
     async def scene(world: World) -> None:
         world.meets("challenge", FOREVER)
-        assert await world.pull() == LEFT
-        await asyncio.sleep(HANGS_S - WAIT_S)
+        assert await world.pull() == NEW
+        await asyncio.sleep(2 * WAIT_S)
         world.meets("tag", 3.0)
         assert await world.pull() == NEW
 
@@ -252,7 +283,8 @@ def test_one_lost_request_does_not_make_a_later_delay_an_outage() -> None:
     [
         ("token", [503], NEW),
         ("tag", [429], NEW),
-        ("tag", [FOREVER], LEFT),
+        ("tag", [FOREVER], NEW),
+        ("tag", [FOREVER] * 99, LEFT),
         ("token", [401], LEFT),
         ("token", [503] * 99, OLD),
         ("challenge", ["refused"] * 99, OLD),

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from mirror.pull.outages.verdict import TRIES_MAX, Evidence, Failure, Outcome, Result, Verdict, decide, is_settled
+from mirror.pull.outages.verdict import Evidence, Outcome, Result, Verdict, decide, is_settled
 
 FAILURES = {
     "refused": Outcome.UNREACHABLE,
@@ -20,7 +20,7 @@ FAILURES = {
 
 def failed(outcome: Outcome, *probes_and_flags, **flags) -> Evidence:
     """The evidence of a pull that has tried enough."""
-    return Evidence((Failure(outcome),) * TRIES_MAX, outcome is Outcome.TIMEOUT, *probes_and_flags, **flags)
+    return Evidence(outcome, True, *probes_and_flags, **flags)
 
 
 def observe(part: str, failure: str, *, everyone: bool, redirected: bool) -> Evidence:
@@ -50,7 +50,7 @@ def test_a_part_that_fails_only_the_agent_is_no_outage(part: str, failure: str, 
 
 def test_no_other_observation_makes_an_outage_of_a_registry_that_answers_only_the_runtime() -> None:
     for request, agent, flags in product(
-        FAILURES.values(), [None, *FAILURES.values()], product((False, True), repeat=9)
+        FAILURES.values(), [None, *FAILURES.values()], product((False, True), repeat=7)
     ):
         assert decide(failed(request, agent, Result.ANSWERED, *flags)) in {Verdict.FALL_BACK, Verdict.CUT_OFF}
 
@@ -67,7 +67,13 @@ def test_a_pull_waits_only_for_a_probe_that_can_change_its_answer() -> None:
 
 
 @pytest.mark.parametrize("failure", FAILURES)
-def test_if_probes_are_answered_only_repeated_errors_and_a_minute_of_hanging_are_an_outage(failure: str) -> None:
+def test_if_probes_are_answered_only_a_failure_behind_the_login_is_an_outage(failure: str) -> None:
     seen = failed(FAILURES[failure], Outcome.ANSWERED, Result.ANSWERED)
-    assert (decide(seen) is Verdict.OUTAGE) is (failure in {"eof", "5xx"})
-    assert (decide(replace(seen, hangs=True)) is Verdict.OUTAGE) is (failure in {"eof", "5xx", "hang"})
+    assert (decide(seen) is Verdict.OUTAGE) is (failure in {"eof", "5xx", "hang"})
+    assert (decide(replace(seen, answers_others=True)) is Verdict.OUTAGE) is (failure in {"eof", "5xx"})
+
+
+def test_no_observation_makes_an_outage_of_a_failure_that_has_not_lasted() -> None:
+    failures = [*FAILURES.values(), Outcome.RATE_LIMIT]
+    for last, agent, runtime, flags in product(failures, Outcome, Result, product((False, True), repeat=7)):
+        assert decide(replace(failed(last, agent, runtime, *flags), has_lasted=False)) is not Verdict.OUTAGE

@@ -52,7 +52,8 @@ class World(Upstream):
     """The cluster knows the tag as `OLD`, and the registry has `NEW`.
 
     `trouble(kind)` returns what a request of the agent meets: None, a status, seconds of delay as a float, "refused",
-    "reset" or "dropped". The kinds are "challenge", "token", "tag", "probe", and with a cache "cache" and "ping".
+    "reset", "dropped", or a pair of a delay and one of these. The kinds are "challenge", "token", "tag", "digest" and
+    "probe", and with a cache "cache", "cached digest" and "ping".
     The runtime meets the same trouble in its probes, unless it `has_proxy`.
     """
 
@@ -112,9 +113,9 @@ class World(Upstream):
         probe.has_begun = True
         for kind in ("challenge", "token", "probe"):
             trouble = None if self.has_proxy else self.trouble(kind)
-            delay_s = FOREVER if trouble == "dropped" else trouble if isinstance(trouble, float) else 0
+            delay_s, failure = split(FOREVER if trouble == "dropped" else trouble)
             await asyncio.sleep(min(self.latency_s + delay_s, PULL_S_MAX))
-            if trouble is not None and not 0 < delay_s < PULL_S_MAX and trouble not in {401, 403}:
+            if delay_s >= PULL_S_MAX or failure not in {None, 401, 403, 404}:
                 return Result.FAILED
         return Result.ANSWERED
 
@@ -122,26 +123,27 @@ class World(Upstream):
         if "auth.test" in endpoint.url:
             kind = "token"
         elif "cache.test" in endpoint.url:
-            kind = "ping" if path == "/v2/" else "cache"
+            kind = "ping" if path == "/v2/" else "cached digest" if str(OLD) in path else "cache"
         elif self.challenge and "Authorization" not in headers:
             kind = "challenge"
         else:
-            kind = "probe" if PREFIX in path else "tag"
+            kind = "probe" if PREFIX in path or path == "/v2/" else "digest" if str(OLD) in path else "tag"
         self.requests[kind] += 1
-        trouble = self.trouble(kind)
-        await self._meet(trouble)
+        delay_s, trouble = split(self.trouble(kind))
+        await self._meet(delay_s, trouble)
         if isinstance(trouble, int):
             return Response(trouble)
         if kind == "challenge":
             return Response(401, CIMultiDict({"WWW-Authenticate": self.challenge}))
         if kind == "probe":
             return Response(404)
-        found = {"Docker-Content-Digest": str(NEW), "Content-Type": OCI_INDEX, "Content-Length": "1"}
+        digest = OLD if "digest" in kind else NEW
+        found = {"Docker-Content-Digest": str(digest), "Content-Type": OCI_INDEX, "Content-Length": "1"}
         return Response(200, CIMultiDict(found), b'{"token": "agent"}')
 
-    async def _meet(self, trouble) -> None:
+    async def _meet(self, delay_s: float, trouble) -> None:
         origin = Url.parse("https://registry.test").origin
-        delay_s = trouble if isinstance(trouble, float) else CONNECT_TIMEOUT_S * (trouble == "dropped")
+        delay_s += CONNECT_TIMEOUT_S * (trouble == "dropped")
         await asyncio.sleep(min(self.latency_s + delay_s, READ_TIMEOUT_S))
         if trouble == "dropped" or delay_s >= READ_TIMEOUT_S:
             raise OutageError("no answer") from TimeoutError()
@@ -149,6 +151,11 @@ class World(Upstream):
             raise OutageError("refused") from ConnectError(origin, ConnectionRefusedError())
         if trouble == "reset":
             raise OutageError("reset") from ConnectionResetError()
+
+
+def split(trouble) -> tuple:
+    """A trouble's delay, and the failure that follows it."""
+    return trouble if isinstance(trouble, tuple) else (trouble, None) if isinstance(trouble, float) else (0, trouble)
 
 
 def play(scene, **options):

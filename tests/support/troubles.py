@@ -1,0 +1,71 @@
+"""Registry trouble as a point in several dimensions, and a kubelet that pulls through it."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import random
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+
+REQUESTS = {
+    "all": {"anonymous", "token", "authorized", "tag"},
+    "authorized": {"authorized", "tag"},
+    "tags": {"tag"},
+    "tokens": {"token"},
+}
+"""The kinds of request that a trouble can meet. A request with a token that opens nothing counts as anonymous."""
+SHORT_S_MAX = 7.9
+BACKOFF_S, BACKOFF_S_MAX = 10, 300
+
+
+@dataclass(frozen=True)
+class Trouble:
+    """For `lasts_s`, one in `every` of the requests of `which` kind fails in the way `how`, after `late_s`."""
+
+    which: str
+    how: int | str
+    late_s: float = 0
+    every: int = 1
+    lasts_s: float = inf
+    is_private: bool = False
+
+    @classmethod
+    def draw(cls, seed: int) -> Trouble:
+        """Even seeds give a short trouble, and odd ones a lasting one."""
+        dice = random.Random(seed)
+        which = dice.choice(["all", "authorized", *REQUESTS])
+        of_whole_servers = {"all": ["refused", 404], "tokens": ["refused"]}.get(which, [])
+        how = dice.choice([500, 502, 503, 504, "eof", "hang", *[429] * (which != "tokens"), *of_whole_servers])
+        late_s, every = (0, 1) if how in of_whole_servers else (dice.choice([0, 0, 0.3, 3, 15]), dice.choice([1, 1, 3]))
+        lasts_s = inf if seed % 2 else dice.choice([0.5, 1.5, 4, SHORT_S_MAX])
+        return cls(which, how, late_s, every, lasts_s, is_private=dice.random() < 0.5)
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether pods must get the last known images. Otherwise they must not. Slow tags alone are no outage."""
+        is_slow_tag = self.which == "tags" and (self.how == "hang" or self.late_s > 5)
+        return self.lasts_s == inf and self.every == 1 and not is_slow_tag
+
+    def meets(self, kind: str, after_s: float, dice: random.Random) -> bool:
+        return kind in REQUESTS[self.which] and after_s < self.lasts_s and dice.randrange(self.every) == 0
+
+
+async def kubelet(pull, names, within_s: float) -> dict:
+    """Pull one image at a time, and repeat a failed pull after a growing backoff. No single pull is timed out.
+
+    `pull` returns a name's image, or None if it fails. The result has the images that arrived within the time.
+    """
+    now, arrived = asyncio.get_running_loop().time, {}
+    queue = [(now(), number, name, BACKOFF_S) for number, name in enumerate(names)]
+    with suppress(TimeoutError):
+        async with asyncio.timeout(within_s):
+            while queue:
+                due_at, number, name, backoff_s = heapq.heappop(queue)
+                await asyncio.sleep(due_at - now())
+                if image := await pull(name):
+                    arrived[name] = image
+                else:
+                    heapq.heappush(queue, (now() + backoff_s, number, name, min(2 * backoff_s, BACKOFF_S_MAX)))
+    return arrived
