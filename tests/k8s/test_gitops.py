@@ -15,7 +15,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from mirror.config.runtimes.containerd import ConfigureOptions, configure
-from tests.k8s.tools import CHART, KUBE_VERSION, ROOT, render
+from mirror.config.settings.settings import load
+from tests.k8s.tools import KUBE_VERSION, ROOT, render
 from tests.lab.requirements import require_module
 from tests.waiting import until
 
@@ -96,6 +97,12 @@ def test_the_manuals_examples_for_argo_cd_and_flux_render_the_same_release(tmp_p
     argo, flux = map(yaml.safe_load, re.findall(r"```yaml(.*?)```", section, re.DOTALL))
     (tmp_path / "argo").write_text(yaml.dump(argo["source"]["helm"]["valuesObject"]))
     (tmp_path / "flux").write_text(yaml.dump(flux["values"]))
-    argos = [CHART / each for each in argo["source"]["helm"]["valueFiles"]] + [tmp_path / "argo"]
-    fluxes = [ROOT / each for each in flux["chart"]["spec"]["valuesFiles"]] + [tmp_path / "flux"]
-    assert rendered(*(f"--values={each}" for each in argos)) == rendered(*(f"--values={each}" for each in fluxes))
+    assert rendered(f"--values={tmp_path}/argo") == rendered(f"--values={tmp_path}/flux")
+
+
+def test_the_manuals_translation_of_spegels_additional_mirrors_is_accepted(tmp_path: Path) -> None:
+    [values] = re.findall(r"```yaml(.*?)```", (ROOT / "docs/getting-started/spegel.md").read_text(), re.DOTALL)
+    (tmp_path / "values").write_text(values)
+    file = tmp_path / "skvaller.toml"
+    file.write_text(rendered(f"--values={tmp_path}/values")["ConfigMap", "skvaller-config"]["data"][file.name])
+    assert load({}, {}, file).registries["docker.io"].endpoints[0].url == "https://cache.example.com"

@@ -45,6 +45,7 @@ class Registry:
         self.login = login
         self.url = f"http://{host}:{port}"
         self.address = f"{host}:{port}"
+        self.push_address = f"{host}:{port + 1}"
         self._directory = directory
         self._backend = (host, port + 1)
         self._pushed: set[str] = set()
@@ -95,7 +96,7 @@ class Registry:
             *("skopeo", "--insecure-policy", "copy", "--quiet", "--all"),
             "--format=v2s2" if docker_format else "--preserve-digests",
             *("--dest-tls-verify=false", *credentials),
-            *(f"oci:{layout}:{tag}", f"docker://{_join(self._backend)}/{repository_and_tag}"),
+            *(f"oci:{layout}:{tag}", f"docker://{self.push_address}/{repository_and_tag}"),
         )
         if repository_and_tag in self._pushed:
             await asyncio.sleep(TAG_MOMENT_S)  # until then, agents may share the registry's previous answer
