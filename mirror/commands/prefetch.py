@@ -35,8 +35,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         "prefetch",
         help="fetch images onto nodes before a pod needs them",
         description="Tell nodes to fetch and unpack images. One copy comes from the registry and the rest from other "
-        "nodes. Nodes skip images that they have, and pods take precedence. Without images, show what is being "
-        "fetched. Exit code: 0 if all nodes are done (without --wait: started), 1 if a node failed or was late.",
+        "nodes. A node that has an image fetches only missing layers, and pods take precedence. Without images, show "
+        "what is being fetched. "
+        "Exit code: 0 if all nodes are done (without --wait: started), 1 if a node failed or was late.",
     )
     prefetch.add_argument("images", nargs="*", metavar="IMAGE", help="such as nginx:1.27 or quay.io/team/app:v2")
     prefetch.add_argument(
@@ -183,7 +184,7 @@ def progress_text(nodes: Sequence[Mapping[str, Any]]) -> str:
 
 
 def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
-    """Summarize a rollout. Only nodes that failed or were late are listed by name."""
+    """Summarize a rollout. Nodes that failed or were late are listed by name."""
     nodes = rollout["nodes"]
     done = [node for node in nodes if node["state"] == "done"]
     pulled = [node for node in done if not node["present"]]
@@ -193,6 +194,10 @@ def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
             f"; {len(pulled)} fetched it, the slowest in {slowest_s:.1f} s" if pulled else "; none had to fetch it"
         )
         yield f"{len(done)} of {len(nodes)} nodes have it{fetched}"
+    for reason in dict.fromkeys(node["reason"] for node in done if node["reason"]):
+        first, *others = (node["name"] for node in done if node["reason"] == reason)
+        names = f"{first} and {len(others)} more" if others else first
+        yield printable(f"{names} cannot serve the layers to other nodes: {reason}")
     for node in nodes:
         if node["state"] in {"failed", "late"}:
             yield printable(f"{node['name']}: {node['state']}: {node['reason']}")
@@ -219,7 +224,7 @@ def node_rows(view: Mapping[str, Any], *, only_open: bool = False) -> Iterator[l
 
 
 def _job_progress(image: Mapping[str, Any]) -> str:
-    if image["state"] == "done":
+    if image["state"] == "done" and not image["reason"]:
         return f"in {image['seconds']:.1f} s"
     if image["reason"]:
         return str(image["reason"])

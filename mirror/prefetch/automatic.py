@@ -14,7 +14,7 @@ import asyncio
 import logging
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from mirror.compat import released
 from mirror.core.errors import NotFoundError
@@ -56,12 +56,27 @@ JOIN_IMAGES_MAX: Final = 100
 """The maximum number of images that a new node fetches."""
 
 
+@runtime_checkable
+class DiscardingStore(Protocol):
+    """A store whose runtime may delete layers after unpacking them."""
+
+    @property
+    def layers_not_kept(self) -> str:
+        """Why this node loses the layers that it pulls; empty if it keeps them."""
+        ...
+
+    def use(self, images: Collection[Digest]) -> None:
+        """Set the root digests of the images whose layers the store should keep longest."""
+        ...
+
+
 class Automatic:
     """Adds prefetch jobs to the queue `wishes` while the agent runs.
 
     - `uses` exchanges the images in use with the other members.
     - `public` checks whether the operator's rules allow an image, and `layers` lists an image's objects.
     - `guessed` is called with the outcome of a prediction that this node will need a rollout's new image.
+    - `store` is this node's store, or None if it never discards layers.
     """
 
     def __init__(
@@ -75,6 +90,7 @@ class Automatic:
         settings: Callable[[], Settings],
         clock: Callable[[], float] = time.monotonic,
         guessed: Callable[[str], None] = lambda _result: None,
+        store: DiscardingStore | None = None,
     ) -> None:
         self._node = node
         self._uses = uses
@@ -87,8 +103,8 @@ class Automatic:
         self._advertised: frozenset[Use] | None = None
         self._joined_at: float | None = None
         self._copies = Copies(node, uses)
-        self._keeps_layers = True
-        self._needed: set[str] = set()
+        self._store = store
+        self._needed: dict[str, Digest] = {}
         self.following = RolloutFollower(
             node,
             uses,
@@ -113,6 +129,7 @@ class Automatic:
     def used(self, uses: frozenset[Use]) -> None:
         """Record the images that this node's containers use now."""
         self._in_use = uses
+        self._keep_layers()
         self._advertise()
         self.following.used(uses)
 
@@ -130,6 +147,14 @@ class Automatic:
                 await self._make_copies()
                 await asyncio.sleep(COPIES_S)
 
+    def _keep_layers(self) -> None:
+        """Make the store prefer the images that this node runs, and those of which it has a needed copy."""
+        if self._store:
+            self._store.use({*(use.digest for use in self._in_use or ()), *self._needed.values()})
+
+    def _takes_copies(self) -> bool:
+        return bool(self._settings().prefetch_copies) and not (self._store and self._store.layers_not_kept)
+
     async def _keep_advertising(self) -> NoReturn:
         while True:
             self._advertise()
@@ -143,7 +168,7 @@ class Automatic:
         - `NEW` says that this node joined recently, so that its images are not yet typical of the cluster.
         """
         flags = [UseFlag.WANTED]
-        if self._settings().prefetch_copies and self._keeps_layers:
+        if self._takes_copies():
             flags.append(UseFlag.COPIES)
         if self._joined_at is None or self._clock() < self._joined_at + NEW_S:
             flags.append(UseFlag.NEW)
@@ -193,7 +218,7 @@ class Automatic:
         """Count the copies of the images in use, and add or withdraw this node's jobs for missing copies.
 
         An image is considered if the rules allow it, and a node of this node's platform uses it. This node fetches
-        nothing if its runtime deletes layers after unpacking them, because it could not keep a copy.
+        nothing while its store loses layers, because it could not keep a copy.
         """
         copies = self._settings().prefetch_copies
         # `images` has a name for the digest of each image that is considered.
@@ -203,18 +228,17 @@ class Automatic:
             for use, users in self._uses.used().items():
                 if self._is_allowed(use.image) and any(each.attributes.get(PLATFORM) == platform for each in users):
                     images.setdefault(use.digest, use.image)
-            used_here = {use.digest: use.image for use in self._in_use or () if self._is_allowed(use.image)}
-            self._keeps_layers = self._copies.keeps_layers(await self._objects(used_here))
+            images |= {use.digest: use.image for use in self._in_use or () if self._is_allowed(use.image)}
         now = self._clock()
         to_fetch: dict[str, Digest] = {}
         # Jobs name their image by digest, because its tag may have moved on.
         digest_names = {digest: f"{parse_image_name(image)[0]}@{digest}" for digest, image in images.items()}
-        if self._keeps_layers:
-            for digest in self._copies.look(await self._objects(images), copies, now):
-                if digest is not None:
-                    to_fetch[digest_names[digest]] = digest
-                await asyncio.sleep(0)
-        self._needed = {digest_names[digest] for digest in self._copies.needed if digest in digest_names}
+        for digest in self._copies.look(await self._objects(images), copies, now):
+            if digest is not None and self._takes_copies():
+                to_fetch[digest_names[digest]] = digest
+            await asyncio.sleep(0)
+        self._needed = {digest_names[digest]: digest for digest in self._copies.needed}
+        self._keep_layers()
         # Compare `to_fetch` with the jobs for copies that are in the queue:
         # - A job has succeeded, but its image is still to be fetched. It left no complete copy, so pause that image.
         # - A job has not succeeded, and its image is no longer to be fetched. Withdraw it.

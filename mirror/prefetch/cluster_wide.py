@@ -175,8 +175,8 @@ class Rollout:
         else:
             node.progress = Progress.WORKING
         many = len(self._images) > 1
-        waits = [each for each in node.reports.values() if each.state is State.WAITING and each.reason]
-        node.reason = "; ".join(f"{each.image}: {each.reason}" if many else each.reason for each in failed or waits)
+        remarks = [each for each in node.reports.values() if each.reason]
+        node.reason = "; ".join(f"{each.image}: {each.reason}" if many else each.reason for each in failed or remarks)
 
     def _checked(self, report: Report) -> Report:
         """Treat "already present" as a failure for a pushed tag.

@@ -154,6 +154,21 @@ async def put_layers(
     return image
 
 
+async def put_blobs(
+    containerd: Containerd,
+    namespace: str,
+    lease: str,
+    agent: OwnConnection,
+    blobs: Collection[Described],
+    *,
+    control: JobControl,
+) -> None:
+    """Fetch those `blobs` that containerd lacks, even if they are unpacked. See `put_layers` for the rest."""
+    writer = _Writer(containerd, namespace, lease, agent, control, awaits_others=True)
+    for each in blobs:
+        await writer.download(each.role, each)
+
+
 class _Writer:
     """Writes the objects of one repository into containerd.
 

@@ -106,13 +106,7 @@ class Copies:
         spread = Spread(content_key(image), copies, list(holders.values()), others)
         return self._shortages.is_turn(self._node.me.name, spread, now)
 
-    def keeps_layers(self, pulled: Mapping[Digest, Collection[Digest]]) -> bool:
-        """Whether the runtime kept the layers of at least half of the `pulled` images.
-
-        A runtime that deletes layers after unpacking them cannot serve them, so its node cannot store copies.
-        """
-        whole = [self._has(objects) for objects in pulled.values()]
-        return 2 * sum(whole) >= len(whole)
+    keeps_layers = released.Method("pins.keeps_layers")
 
     def leave(self, image: Digest, now: float) -> None:
         """Do not fetch an image again for `AGAIN_S`, because it was deleted or is incomplete after it was fetched."""

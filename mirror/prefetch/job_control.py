@@ -34,6 +34,8 @@ class JobControl:
         """Set while the job can be cancelled without losing work."""
         self.awaited = asyncio.Event()
         """Set when a pod wants this image. The pod's pull takes over as soon as the job is idle."""
+        self.needs_layers = False
+        """Whether the job must also fetch the layers that are already unpacked, to serve them to other nodes."""
         self._may_download = asyncio.Event()
         self._may_unpack = asyncio.Event()
         self._downloads: list[asyncio.Task[None]] = []

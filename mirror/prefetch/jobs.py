@@ -89,7 +89,7 @@ class Status:
     since: float = 0.0
     """When the job entered this state."""
     reason: str = ""
-    """Why the job failed, or why it is waiting."""
+    """Why the job failed, why it is waiting, or why the node cannot serve the image although the job succeeded."""
     bytes_done: int = 0
     bytes_total: int = 0
     """The size of the image, or 0 until the size is known."""
@@ -113,6 +113,11 @@ class Status:
     def with_credentials(self) -> bool:
         """Whether the job may use credentials to fetch a private image."""
         return not self.sources.isdisjoint(WITH_CREDENTIALS)
+
+    @property
+    def needs_layers(self) -> bool:
+        """Whether this node should be able to serve the image to other nodes afterwards, and not only to run it."""
+        return not self.sources.isdisjoint({Source.COMMAND, Source.COPIES})
 
 
 class JobQueue:
@@ -226,10 +231,10 @@ class JobQueue:
         if image in self._all:
             self._all[image] = replace(self._all[image], bytes_done=bytes_done, bytes_total=bytes_total)
 
-    def ends(self, image: str, *, seconds: float | None = None) -> None:
+    def ends(self, image: str, *, seconds: float | None = None, reason: str = "") -> None:
         """Record success. `seconds` is the duration of the pull, or None if the image was already present."""
         state = State.PRESENT if seconds is None else State.DONE
-        self._change(image, state, seconds=seconds or 0.0, failures=0)
+        self._change(image, state, seconds=seconds or 0.0, failures=0, reason=reason)
 
     def fails(self, image: str, reason: str, again_s: float | None = None) -> None:
         """Record a failure.

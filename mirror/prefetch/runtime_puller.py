@@ -25,6 +25,7 @@ import hashlib
 import logging
 import re
 import time
+from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
 from itertools import pairwise
@@ -35,7 +36,7 @@ import orjson
 from mirror.core.errors import SourceError, UnavailableError, without_credentials
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest, parse_image_name
 from mirror.core.threads import in_thread
-from mirror.prefetch.containerd_layers import EAGER_SNAPSHOTTERS, put_layers
+from mirror.prefetch.containerd_layers import EAGER_SNAPSHOTTERS, put_blobs, put_layers
 from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl
 from mirror.prefetch.layer_unpacking import LayerUnpacking
@@ -45,10 +46,11 @@ from mirror.stores.containerd.client import EXPIRES_LABEL, connect
 from mirror.stores.containerd.runtime import NoCriError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Iterator, Mapping
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
+    from mirror.core.content.manifest import Described
     from mirror.prefetch.containerd_layers import StoredImage
     from mirror.prefetch.credentials import Login
     from mirror.prefetch.own_client import OwnClient
@@ -201,7 +203,7 @@ class RuntimePuller:
         unpacked_here = wanted - {default} if runtime_unpacks else wanted
         steps = LayerUnpacking(unpacker, unpacked_here, lease, self.control) if unpacked_here else None
         put = partial(put_layers, snapshotters=wanted, control=self.control, unpacking=steps)
-        try:
+        with self._translating_errors():
             async with asyncio.timeout(self._lease_s / 2), self._client.connect(repository, login) as agent:
                 stored = await put(containerd, self._namespace, lease, agent, reference)
             if stored is None:
@@ -210,6 +212,22 @@ class RuntimePuller:
                 # The config refers to the top layer's snapshot, so that the snapshots outlive the lease.
                 top = stored.layers()[-1].chain_id
                 await unpacker.refer(Digest.of(stored.config), {f"snapshot.{snapshotter}": top})
+        return stored
+
+    async def _fetch_blobs(
+        self, containerd: Containerd, image: str, login: Login | None, blobs: Collection[Described]
+    ) -> None:
+        """Put blobs of an image into the content store, without unpacking them. Raises the errors of `_fetch`."""
+        repository = parse_image_name(image)[0]
+        with self._translating_errors():
+            async with asyncio.timeout(self._lease_s / 2), self._client.connect(repository, login) as agent:
+                await put_blobs(containerd, self._namespace, lease_name(image), agent, blobs, control=self.control)
+
+    @contextmanager
+    def _translating_errors(self) -> Iterator[None]:
+        """Raise `UnavailableError` for a failure that another attempt may overcome, and else `PullFailedError`."""
+        try:
+            yield
         except TimeoutError as error:
             raise UnavailableError(f"it was not complete after {self._lease_s / 120:.0f} minutes") from error
         except (SourceError, ImportError, OSError, ValueError) as error:
@@ -217,7 +235,6 @@ class RuntimePuller:
             if isinstance(error, UnavailableError) and not isinstance(error, unpacking.BadLayerError):
                 raise UnavailableError(message) from error  # the next attempt continues with what the lease holds
             raise PullFailedError(message) from error
-        return stored
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
         """Delete the leases of images that are not `wanted`, and free the space."""

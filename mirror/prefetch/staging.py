@@ -58,7 +58,9 @@ class RuntimeStager(RuntimePuller):
             return any(name == image for name, _ in (await self._staged(containerd)).values())
 
     async def _pull(self, containerd: Containerd, unpacker: Unpacker, image: str, login: Login | None) -> None:
-        await self._fetch(containerd, unpacker, image, login)
+        stored = await self._fetch(containerd, unpacker, image, login)
+        if self.control.needs_layers:
+            await self._fetch_blobs(containerd, image, login, stored.listed)
         await self._hold(containerd, unpacker, image, lease_name(image))
 
     async def expire(self, *, disk_full: bool) -> bool:

@@ -1,7 +1,11 @@
 """Runs the prefetch jobs of this node, one at a time, and lets the pulls of pods go first.
 
-A job whose image is already present ends at once. The exception is a command that prefetches the tag of a pushed image,
+A job whose image is already here pulls nothing. The exception is a command that prefetches the tag of a pushed image,
 because that tag may have been pushed again.
+
+A job for a command or for a spare copy has a second step, whether its image was present or was pulled: it *restores*
+the layers that containerd lacks (`mirror.prefetch.restoring`). If only that step fails, a command's job still succeeds,
+because pods can start, and it reports the reason. Pushed images need no such step, because the agents store them.
 
 A job starts when no pod is pulling. If a pod starts to pull another image, the job's downloads stop immediately and
 resume afterwards. A layer that is being unpacked is finished first (`mirror.prefetch.job_control`).
@@ -36,7 +40,7 @@ import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from mirror.compat import released
 from mirror.core.disk import Disk, DiskGuard, NoSpaceError
@@ -156,6 +160,7 @@ class WorkerDependencies:
     - `check_rules` raises `mirror.core.errors.SourceError` for an image that must not even be staged.
     - `guard` enforces the free space that the agent always leaves on a disk.
     - `is_pushed` returns whether an image's name is a pushed tag.
+    - `open_restorer` creates the puller that restores layers. Only containerd needs one.
     """
 
     pods: PodPulls
@@ -169,6 +174,14 @@ class WorkerDependencies:
     check_rules: Callable[[Repository, Reference], None] = lambda _repository, _reference: None
     guard: DiskGuard = field(default_factory=DiskGuard)
     is_pushed: Callable[[str], bool] = lambda _image: False
+    open_restorer: Callable[[], Awaitable[Puller]] | None = None
+
+
+class _Fetched(NamedTuple):
+    """The duration of a job's downloads, and its image's size in bytes."""
+
+    seconds: float
+    size: int
 
 
 class _PreemptedError(Exception):
@@ -202,6 +215,7 @@ class Worker:
         self._woken = asyncio.Event()
         self._tries = Counter[str]()
         self._stager: Stager | None = None
+        self._restorer: Puller | None = None
         self._expire_at = 0.0
         self._skipped_until: dict[str, float] = {}  # by registry (`REGISTRY_BACKOFF_S`)
         self._fetched_at: dict[str, float] = {}  # when each image was pulled (`DELETED_S`)
@@ -230,6 +244,7 @@ class Worker:
         while True:
             try:
                 self._stager = await self._dependencies.open_stager() if self._dependencies.open_stager else None
+                self._restorer = await self._dependencies.open_restorer() if self._dependencies.open_restorer else None
                 return await self._open_puller()
             except (ImportError, OSError) as error:  # for example, no file descriptor is left for the import
                 log.warning("nothing can be prefetched now: %s", error)
@@ -271,6 +286,8 @@ class Worker:
         image = status.image
         try:
             await self._run_job(puller, status)
+        except _PreemptedError:
+            pass  # the job is waiting again
         except _TooSlowError:
             self._jobs.yields(image)
         except NoSpaceError as error:
@@ -313,25 +330,53 @@ class Worker:
         """End a job whose image is present, make it wait for pods, or fetch its image. Raises what `_try` handles."""
         image, pods = status.image, self._dependencies.pods
         if not self._may_have_moved(status) and await puller.has(image):
-            self._end_as_present(image)
+            await self._finish(status, None)
             return
         if not self._dependencies.mirroring():
             raise UnavailableError("mirroring is switched off")
         self._check_deleted(status)
-        self._check_space(await _measure(puller))
+        self._check_space(puller, await _measure(puller))
         if pause := pods.quiet_in_s(resumable=True):
             await self._wait_for_pods(image, pause)
             return
         puller, name = await self._choose(puller, status)
         if puller is self._stager and await puller.has(name):
-            self._end_as_present(image)
+            self._end(image, None)
         elif pause := pods.taken_over_s(*parse_image_name(name)):
             self._jobs.waits(image, "a pod pulls this image", pause)
         elif pause := pods.quiet_in_s(resumable=isinstance(puller, Resumable)):
             # A pod may have begun to pull meanwhile. Also, a puller that cannot resume waits longer after a pod's pull.
             await self._wait_for_pods(image, pause)
         elif self._jobs.get(image):  # it may have been withdrawn meanwhile
-            await self._fetch(puller, status, name)
+            fetched = await self._fetch(puller, status, name)
+            if puller is self._stager:
+                self._expire_at = 0.0
+                log.info("%s was staged in %.1f s", image, fetched.seconds)
+                self._end(image, fetched)
+            else:
+                self._fetched_at[image] = time.monotonic()
+                log.info("%s was prefetched in %.1f s", image, fetched.seconds)
+                await self._finish(self._jobs.get(image) or status, fetched)  # a command may have joined the job
+
+    async def _finish(self, status: Status, fetched: _Fetched | None) -> None:
+        """End a job whose image the runtime has. Before that, restore its layers if the job needs them."""
+        image, reason = status.image, ""
+        restorer = self._restorer if status.needs_layers and not self._dependencies.is_pushed(image) else None
+        try:
+            if restorer and not await restorer.has(image):
+                if pause := self._dependencies.pods.quiet_in_s(resumable=True):
+                    await self._wait_for_pods(image, pause)
+                    return
+                self._check_space(restorer, await _measure(restorer))
+                seconds, size = await self._fetch(restorer, status, image)
+                log.info("the layers of %s were restored in %.1f s", image, seconds)
+                fetched = _Fetched(seconds + (fetched.seconds if fetched else 0), size)
+        except (NoSpaceError, PullFailedError, UnavailableError) as error:
+            if not status.with_credentials:  # no operator waits for a spare copy, so its job fails and is retried
+                raise
+            reason = str(error)
+            log.info("this node cannot serve the layers of %s: %s", image, reason)
+        self._end(image, fetched, reason)
 
     def _may_have_moved(self, status: Status) -> bool:
         """Whether a command names a pushed tag, which is then pulled even if it is present.
@@ -344,9 +389,9 @@ class Worker:
         self._jobs.waits(image, "a pod pulls an image")
         await _wait(self._woken, seconds)  # wake up for a new job, whose image may be present
 
-    def _end_as_present(self, image: str) -> None:
-        self._jobs.ends(image)
-        self._dependencies.observer.ended("present", 0)
+    def _end(self, image: str, fetched: _Fetched | None, reason: str = "") -> None:
+        self._jobs.ends(image, seconds=fetched.seconds if fetched else None, reason=reason)
+        self._dependencies.observer.ended("pulled" if fetched else "present", fetched.size if fetched else 0)
 
     async def _choose(self, puller: Puller, status: Status) -> tuple[Puller, str]:
         """Decide between pulling and staging.
@@ -386,13 +431,14 @@ class Worker:
             return False
         return True
 
-    async def _fetch(self, puller: Puller, status: Status, name: str) -> None:
-        """Pull or stage the image `name`, while two guards watch the pods and the disk. Either can stop the job."""
-        image, pods, staged = status.image, self._dependencies.pods, puller is self._stager
+    async def _fetch(self, puller: Puller, status: Status, name: str) -> _Fetched:
+        """Fetch the image `name`, while two guards watch the pods and the disk. Either can stop the job."""
+        image, pods = status.image, self._dependencies.pods
         repository, reference = parse_image_name(name)
         self._jobs.pulls(image)
         began_at = time.monotonic()
         control = JobControl()
+        control.needs_layers = status.needs_layers
         if isinstance(puller, Resumable):
             puller.control = control
         pods.begin(repository, reference, control)
@@ -417,21 +463,14 @@ class Worker:
             self._jobs.waits(image, "a pod pulls an image")
             if not control.awaited.is_set():  # a pod that wants this very image takes over the downloads
                 await self._stop_fetching(image)  # at once, while the pull still closes its connections
-            return
+            raise
         finally:
             pods.end()
             for task in (pulling, *guards):
                 task.cancel()
             await asyncio.gather(pulling, *guards, return_exceptions=True)
         self._unfinished.discard(name)
-        if staged:
-            self._expire_at = 0.0
-        else:
-            self._fetched_at[image] = time.monotonic()
-        seconds = time.monotonic() - began_at
-        log.info("%s was %s in %.1f s", image, "staged" if staged else "prefetched", seconds)
-        self._jobs.ends(image, seconds=seconds)
-        self._dependencies.observer.ended("pulled", size)
+        return _Fetched(time.monotonic() - began_at, size)
 
     async def _watch(
         self,
@@ -454,7 +493,8 @@ class Worker:
                 self._jobs.progress(status.image, *arrived)
                 # Check the space once, when the image's size becomes known. Skip that if a pod wants the image anyway.
                 if not size and not pull.done() and not control.awaited.is_set():
-                    self._check_space(await _measure(puller), int((arrived.total - arrived.done) * puller.disk_factor))
+                    needed = int((arrived.total - arrived.done) * puller.disk_factor)
+                    self._check_space(puller, await _measure(puller), needed)
                 size = arrived.total
             # A slow download makes way for the next job, but not while it is unpacking a layer.
             # `turns` counts how often a job has made way, and jobs with fewer turns go first. If this job has 0 turns
@@ -505,7 +545,7 @@ class Worker:
             if not control.awaited.is_set():  # if a pod wants the image, stopping would save no space
                 size, inodes = before.free.bytes - disk.free.bytes, before.free.inodes - disk.free.inodes
                 # Assume that the next two intervals each use as much space as the last one.
-                self._check_space(disk, 2 * max(0, size), 2 * max(0, inodes))
+                self._check_space(puller, disk, 2 * max(0, size), 2 * max(0, inodes))
 
     def _check_deleted(self, status: Status) -> None:
         """Raise `_DeletedError` for a configured image or a copy that was already pulled within `DELETED_S`."""
@@ -514,13 +554,14 @@ class Worker:
         if status.image in self._fetched_at and status.sources <= {Source.CONFIGURED, Source.COPIES}:
             raise _DeletedError(now - self._fetched_at[status.image])
 
-    def _check_space(self, disk: Disk, more_bytes: int = 0, more_inodes: int = 0) -> None:
+    def _check_space(self, puller: Puller, disk: Disk, more_bytes: int = 0, more_inodes: int = 0) -> None:
         """Raise `NoSpaceError` if the additional bytes and inodes would exceed a limit of the disk."""
         percent_max, used = (
             self._dependencies.limits().prefetch_disk_percent_max,
             percent_used(disk, more_bytes, more_inodes),
         )
-        if used >= percent_max:
+        # Long-lived nodes are above this limit. They may restore layers, because pins give way when the disk fills up.
+        if used >= percent_max and puller is not self._restorer:
             verb = "would be" if more_bytes or more_inodes else "is"
             raise NoSpaceError(f"the disk {verb} {used:.0f} % full, and prefetch_disk_percent_max is {percent_max}")
         self._dependencies.guard.check(disk, more_bytes, more_inodes)

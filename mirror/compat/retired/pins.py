@@ -1,4 +1,4 @@
-"""Methods of earlier releases that freed the space of pinned layers. The agent no longer calls them.
+"""Methods of earlier releases about pinned and discarded layers. The agent no longer calls them.
 
 A *pin* keeps containerd from deleting a layer. `mirror.compat.released.Method` attaches each function here to the class
 of its `self`.
@@ -12,6 +12,10 @@ from mirror.core.disk import DiskGuard
 from mirror.core.threads import in_thread
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from mirror.core.oci import Digest
+    from mirror.prefetch.copies import Copies
     from mirror.stores.containerd.content import ContentDirectory
     from mirror.stores.containerd.pins import Newest
 
@@ -30,3 +34,8 @@ async def missing_bytes(self: ContentDirectory, free_share: float) -> int:
         return -(await in_thread(DiskGuard().available, self.path, free_share)).bytes
     except OSError:
         return 0
+
+
+def keeps_layers(self: Copies, pulled: Mapping[Digest, Collection[Digest]]) -> bool:
+    """Whether the runtime kept the layers of at least half of the `pulled` images."""
+    return 2 * sum(map(self._has, pulled.values())) >= len(pulled)

@@ -2,8 +2,14 @@
 
 With `discard_unpacked_layers`, containerd deletes a layer about 200 ms after the pull, unless a containerd *lease*
 holds it. To *pin* an object is to add it to the agent's lease (`mirror.stores.containerd.pin_lease`). The agent pins
-each new object in all configured namespaces, and releases the oldest pins when their total size exceeds a limit. A pin
-has no effect in a namespace that does not have the object.
+each new blob in all configured namespaces, and releases pins when their total size exceeds a limit. A pin has no effect
+in a namespace that does not have the object.
+
+Manifests are not pinned. containerd keeps them for as long as it has their image, and an image that an operator has
+removed from every node must not be pullable any more.
+
+Unused pins are released first, from oldest to newest. The pins of images *in use* go last, from newest to oldest,
+because the oldest are the base layers, without which several images would be incomplete.
 
 A kubelet cannot free what a lease holds, so the agent also releases pins as the disk fills up. It watches two
 thresholds:
@@ -11,12 +17,14 @@ thresholds:
 - The *image threshold* is just below the disk usage at which the kubelet deletes unused images.
 - `disk_free_min` is the free space that keeps the kubelet from evicting pods.
 
-The oldest pins are released first, and only until enough space is free. Three rules can release pins. Each applies
+Pins are released in that order, and only until enough space is free. Three rules can release pins. Each applies
 whenever its condition holds, so a pin that one rule spares may be released by another:
 
-1. The disk is within `HEADROOM` of either threshold, or past it. This rule spares the newest pins: it stops before
-   the remaining pins would take less than `NEWEST` (5 %) of the disk.
-2. The disk is past the image threshold. This rule spares the *fresh* pins, which are those younger than `FRESH_S`.
+1. The disk is within `HEADROOM` of either threshold, or past it. This rule spares the pins in use, and the newest
+   unused ones: it stops before those would take less than `NEWEST` (5 %) of the disk. The layers of a running pull
+   are among them, because their container does not exist yet.
+2. The disk is past the image threshold. This rule spares the *fresh* pins, which are those younger than `FRESH_S`. It
+   releases no other pins in their place.
 3. The disk has less free space than `disk_free_min`. This rule spares none.
 
 So fresh pins may push the disk past the image threshold, on purpose. Unused images keep a busy node's disk close to
@@ -40,14 +48,16 @@ from typing import TYPE_CHECKING, Final
 from mirror.compat import released
 from mirror.core.disk import UNLIMITED, Disk, DiskGuard, Share
 from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import MANIFEST_BYTES_MAX, manifest_media_type
 from mirror.core.threads import in_thread
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.discards import VANISHED_MAX, Discards
 from mirror.stores.containerd.pin_lease import PinLease
+from mirror.stores.inventory import take_inventory
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
     from pathlib import Path
     from typing import NoReturn
 
@@ -122,6 +132,9 @@ class Pins:
         self._discards = Discards(socket, namespaces, content, lambda digest: self._dropped.get(digest, ""))
         self._events: deque[StoreEvent] = deque()
         self._woken = asyncio.Event()
+        self._images_in_use: frozenset[Digest] = frozenset()
+        self._parts: dict[Digest, frozenset[Digest]] = {}  # the objects of each image in use
+        self._waiting: list[asyncio.Event] = []  # one for each running call of `pin`
 
     @property
     def layers_not_kept(self) -> str:
@@ -134,6 +147,28 @@ class Pins:
         self._events.extend(event for event in batch if isinstance(event, ContentAdded | ContentRemoved))
         if self._events:
             self._woken.set()
+
+    def use(self, images: Collection[Digest]) -> None:
+        """Set the root digests of the images whose layers are released last. The store must have their manifests."""
+        self._images_in_use = frozenset(images)
+
+    def refusal(self, sizes: Mapping[Digest, int]) -> str:
+        """Why blobs of these sizes do not fit beside the pins in use; empty if they do."""
+        needed = sum(sizes.values()) + _size(pin for pin in self._pinned.used() if pin.digest not in sizes)
+        if needed <= self._pinned.bytes_max:
+            return ""
+        return f"containerd_pin_bytes_max would have to be at least {math.ceil(needed / 1e6):,} MB"
+
+    def holds(self, digests: Iterable[Digest]) -> bool:
+        """Whether all these blobs are among the wanted pins."""
+        return self._pinned.digests().issuperset(digests)
+
+    async def pin(self, digests: Iterable[Digest]) -> None:
+        """Pin blobs within the usual limits, and wait until the leases are up to date."""
+        self._events.extend(map(ContentAdded, digests))
+        self._waiting.append(done := asyncio.Event())
+        self._woken.set()
+        await done.wait()
 
     async def keep(self) -> NoReturn:
         """Keep the leases up to date until cancelled. Retries while containerd is down."""
@@ -160,11 +195,13 @@ class Pins:
         leases = [PinLease(containerd, namespace) for namespace in self._namespaces]
         held = {digest for lease in leases for digest in await lease.open()}
         pins = [await self._pin(digest) for digest in held]
+        await self._read_images_in_use()
         self._pinned.add(pin for pin in pins if pin is not None)
         self._absence.over()
         awaits_collection = False
         while True:
             self._woken.clear()
+            waiting = len(self._waiting)  # later callers have events that this round may miss
             await self._apply_events()
             # Dropped pins free no space until containerd has collected its garbage. Do not measure the disk before
             # that, or further pins would be dropped.
@@ -172,6 +209,8 @@ class Pins:
             wanted = self._pinned.in_order()
             if not all([await lease.step(wanted) for lease in leases]):
                 continue
+            for _ in range(waiting):
+                self._waiting.pop(0).set()
             if awaits_collection:
                 for lease in leases:
                     await lease.collect_garbage()
@@ -181,7 +220,7 @@ class Pins:
                     await self._woken.wait()
 
     async def _make_space(self) -> bool:
-        """Drop the oldest pins for which the disk has no space, and return whether any were dropped.
+        """Drop the pins for which the disk has no space, and return whether any were dropped.
 
         The module's docstring gives the three rules.
         """
@@ -196,7 +235,7 @@ class Pins:
         into_headroom = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)  # rule 1
         # The bytes that one rule frees count towards the next.
         dropped = self._pinned.pop_oldest(below_free_min)
-        dropped += self._pinned.pop_oldest(into_headroom - _size(dropped), spare=disk.bytes_of(NEWEST))
+        dropped += self._pinned.pop_unused(into_headroom - _size(dropped), spare=disk.bytes_of(NEWEST))
         dropped += self._pinned.pop_oldest(over_gc - _size(dropped), before=time.time() - FRESH_S)
         reason = f"containerd's disk is nearly full ({self._guard.describe(disk, FREE_SHARE_MIN)})"
         # Name the image threshold instead if it is the tighter limit, unless the disk is below `disk_free_min`.
@@ -229,6 +268,7 @@ class Pins:
 
     async def _apply_events(self) -> None:
         """Apply the queued events to the wanted pins. This does not need containerd."""
+        await self._read_images_in_use()
         while self._events:
             match self._events.popleft():
                 case ContentAdded(digest):
@@ -238,13 +278,33 @@ class Pins:
                 case ContentRemoved(digest):
                     self._pinned.discard(digest)
 
+    async def _read_images_in_use(self) -> None:
+        """Find the objects of the images in use. Each image's manifests are read once."""
+        images, known = self._images_in_use, self._parts
+        if images == known.keys():
+            return
+        with suppress(OSError):  # the process lacks resources, and the next round tries again
+            self._parts = await in_thread(
+                lambda: {root: known.get(root) or take_inventory(root, self._content.file).parts for root in images}
+            )
+            self._pinned.in_use = frozenset().union(*self._parts.values())
+
     async def _pin(self, digest: Digest) -> Pin | None:
-        """Return a `Pin` for an object, or None if its file is gone. Raises `UnavailableError`."""
+        """Return a `Pin` for an object, or None if it is a manifest or its file is gone. Raises `UnavailableError`."""
         try:
             status = await self._content.status(digest)
         except NotFoundError:
             return None
+        with suppress(OSError):
+            if status.st_size <= MANIFEST_BYTES_MAX and await in_thread(_is_manifest, self._content.file(digest)):
+                return None
         return Pin(digest, status.st_size, status.st_mtime)
+
+
+def _is_manifest(path: Path) -> bool:
+    """Whether a small file is a manifest or an index. Only the start of a layer is read. Raises `OSError`."""
+    with path.open("rb") as file:
+        return file.peek().lstrip().startswith(b"{") and manifest_media_type(file.read()) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,10 +317,14 @@ class Pin:
 
 
 class Newest:
-    """The newest objects that together fit into `bytes_max`. An object that exceeds the limit by itself is left out."""
+    """The objects `in_use` and the newest others, as far as they fit into `bytes_max`.
+
+    An object that exceeds the limit by itself is left out.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
+        self.in_use: frozenset[Digest] = frozenset()
         self._pins: dict[Digest, Pin] = {}
 
     def digests(self) -> set[Digest]:
@@ -276,26 +340,39 @@ class Newest:
         return _size(self._pins.values())
 
     def add(self, pins: Iterable[Pin]) -> list[Pin]:
-        """Add objects, in any order. Returns those that are too large, and the oldest that no longer fit."""
+        """Add objects, in any order. Returns those that are too large, and the pins that no longer fit."""
         pins = list(pins)
         self._pins.update({pin.digest: pin for pin in pins if pin.size <= self.bytes_max})
         return [pin for pin in pins if pin.size > self.bytes_max] + self.pop_oldest(self.size() - self.bytes_max)
 
-    def pop_oldest(self, size: int, spare: int = 0, before: float = math.inf) -> list[Pin]:
-        """Remove and return the oldest pins, until the removed pins add up to at least `size` bytes.
+    def used(self) -> list[Pin]:
+        """The pins that are in use."""
+        return [pin for pin in self._pins.values() if pin.digest in self.in_use]
 
-        Stops earlier if fewer than `spare` bytes of pins would remain, or at the first pin whose object was committed
-        later than the Unix time `before`.
+    def pop_unused(self, size: int, spare: int) -> list[Pin]:
+        """Call `pop_oldest`, but leave the pins in use and `spare` bytes of the others."""
+        return self.pop_oldest(size, spare + _size(self.used())) if size > 0 else []
+
+    def pop_oldest(self, size: int, spare: int = 0, before: float = math.inf) -> list[Pin]:
+        """Remove and return pins, starting with the oldest unused one, until they add up to at least `size` bytes.
+
+        Stops earlier if fewer than `spare` bytes of pins would remain. A pin whose object was committed later than the
+        Unix time `before` counts towards `size`, but stays.
         """
         if size <= 0:
             return []
         popped, left = [], self.size()
-        for pin in sorted(self._pins.values(), key=lambda pin: (pin.committed_at, pin.digest)):
-            if size <= 0 or left - pin.size < spare or pin.committed_at > before:
+        for pin in sorted(self._pins.values(), key=self._release_order):
+            if size <= 0 or left - pin.size < spare:
                 break
-            popped.append(self._pins.pop(pin.digest))
+            if pin.committed_at <= before:
+                popped.append(self._pins.pop(pin.digest))
             size, left = size - pin.size, left - pin.size
         return popped
+
+    def _release_order(self, pin: Pin) -> tuple[bool, float, Digest]:
+        is_used = pin.digest in self.in_use
+        return is_used, -pin.committed_at if is_used else pin.committed_at, pin.digest
 
     discard_oldest = released.Method("pins.discard_oldest")
 

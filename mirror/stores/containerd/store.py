@@ -88,6 +88,7 @@ class ContainerdStore:
         self._directory: ContentDirectory | None = None
         self._root: RootWatch | None = None
         self._pins: Pins | Unpinned | None = None
+        self._images_in_use: Collection[Digest] = ()
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object.
@@ -130,6 +131,7 @@ class ContainerdStore:
         )
         self._directory = directory
         pinning = self._pins = self._pinning(directory)
+        pinning.use(self._images_in_use)
         root = self._root = RootWatch(
             self._settings.socket, directory, self._absence, follow=self._settings.content_dir is None
         )
@@ -157,6 +159,19 @@ class ContainerdStore:
     def layers_not_kept(self) -> str:
         """Why this node loses the layers that it pulls; empty if it keeps them."""
         return self._pins.layers_not_kept if self._pins else ""
+
+    @property
+    def pins(self) -> Pins | Unpinned:
+        """The pinned layers. Raises `UnavailableError` before `watch` has found the content."""
+        if self._pins is None:
+            raise UnavailableError("containerd has not reported its content directory yet")
+        return self._pins
+
+    def use(self, images: Collection[Digest]) -> None:
+        """Set the root digests of the images whose pinned layers are released last."""
+        self._images_in_use = images
+        if self._pins:
+            self._pins.use(images)
 
     @property
     def keeps(self) -> bool:

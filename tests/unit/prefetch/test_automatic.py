@@ -35,6 +35,14 @@ class FakeImages:
         return frozenset({digest, LAYER})
 
 
+class FakeStore:
+    layers_not_kept = ""
+    preferred = frozenset()
+
+    def use(self, images):
+        self.preferred = images
+
+
 class Stage:
     """A new node in a cluster of `old` nodes that use images."""
 
@@ -46,7 +54,7 @@ class Stage:
         self.node = self.cluster.add("new")
         self.wishes = JobQueue(lambda: asyncio.get_running_loop().time())
         self.settings = Settings(name="new", **settings)
-        images = FakeImages()
+        images, self.store = FakeImages(), FakeStore()
         self.automatic = Automatic(
             self.node,
             ClusterUses(self.node),
@@ -54,6 +62,7 @@ class Stage:
             public=images,
             layers=images,
             settings=lambda: self.settings,
+            store=self.store,
         )
 
     @asynccontextmanager
@@ -144,5 +153,16 @@ async def test_a_copy_is_needed_while_the_other_nodes_have_too_few():
         node.add_all(parts)
     async with stage.running():
         await until(lambda: stage.automatic.is_needed(name))
+        assert stage.store.preferred == {APP.digest}
         stage.cluster.add("other", zone="another").add_all(parts)
         await until(lambda: stage.automatic.is_needed(name) is None)
+        assert not stage.store.preferred
+
+
+async def test_a_node_restores_its_own_image_unless_its_store_loses_layers():
+    stage = Stage(0, prefetch_copies=1)
+    stage.automatic.used(frozenset({APP}))
+    async with stage.running():
+        await until(lambda: stage.wanted(Source.COPIES) and UseFlag.COPIES.value in stage.node.keys)
+        stage.store.layers_not_kept = "the disk is full"
+        await until(lambda: not stage.wishes.all() and UseFlag.COPIES.value not in stage.node.keys)

@@ -250,6 +250,16 @@ def test_an_older_object_that_is_added_late_is_released_first() -> None:
     assert newest.digests() == {Digest.of(b"new")}
 
 
+def test_pins_in_use_are_released_last_and_their_base_layers_last_of_all() -> None:
+    base, top, old, new = pins = [Pin(Digest.of(bytes([age])), 10, age) for age in range(4)]
+    newest = Newest(40)
+    newest.add(pins)
+    newest.in_use = frozenset({base.digest, top.digest})
+    assert newest.pop_unused(40, spare=10) == [old], "the newest unused pin may belong to a running pull"
+    assert newest.pop_oldest(10, before=2) == [], "no pin in use goes in place of a fresh one"
+    assert newest.pop_oldest(40) == [new, top, base]
+
+
 # The lease.
 
 
@@ -466,7 +476,9 @@ async def test_a_bug_in_the_pinning_task_ends_the_watch(
 )
 async def test_fresh_pins_stay_until_pods_need_the_space(tmp_path, monkeypatch, free_min, limit, others, count):
     guard = DiskGuard(free_min, kubelet=True)
-    pins = await settle(tmp_path, monkeypatch, others, count, age_s=100, bytes_max=Share(limit), guard=guard)
+    pins = await settle(
+        tmp_path, monkeypatch, others, range(10 - count, 10), age_s=100, bytes_max=Share(limit), guard=guard
+    )
     assert ("disk_free_min" in pins.layers_not_kept) == (count == 0)
 
 
@@ -485,12 +497,21 @@ async def test_older_pins_give_way_before_the_kubelet_deletes_images(
     tmp_path, monkeypatch, free_min, kubelet, percent, others, count
 ):
     arguments = {"bytes_max": Share(25), "guard": DiskGuard(free_min, kubelet=kubelet), "image_gc_percent": percent}
-    pins = await settle(tmp_path, monkeypatch, others, count, age_s=3600, **arguments)
+    pins = await settle(tmp_path, monkeypatch, others, range(10 - count, 10), age_s=3600, **arguments)
     assert not pins.layers_not_kept
 
 
-async def settle(root, monkeypatch, others: int, count: int, *, age_s: float, **arguments) -> Pins:
-    """Pin ten layers of ten bytes on a disk of 1,000, where other files use `others`. The `count` newest must stay."""
+@pytest.mark.parametrize(("others", "kept_layers"), [(790, [0, 1, 2, 9]), (810, [0, 1]), (840, [])])
+async def test_pins_in_use_give_way_last_but_before_the_kubelet_acts(tmp_path, monkeypatch, others, kept_layers):
+    arguments = {"bytes_max": Share(25), "guard": DiskGuard(Share(12), kubelet=True)}
+    await settle(tmp_path, monkeypatch, others, kept_layers, age_s=3600, in_use=3, **arguments)
+
+
+async def settle(root, monkeypatch, others: int, stay, *, age_s: float, in_use: int = 0, **arguments) -> Pins:
+    """Pin ten layers of ten bytes on a disk of 1,000, where other files use `others`.
+
+    The `in_use` oldest belong to a running image. `stay` has the numbers of the layers that must stay.
+    """
     layers = [add(root, bytes([number]) * 10, time.time() - age_s + number) for number in range(10)]
     socket, measured = root / "sock", []
 
@@ -501,11 +522,12 @@ async def settle(root, monkeypatch, others: int, count: int, *, age_s: float, **
     monkeypatch.setattr(Disk, "of", measure)
     monkeypatch.setattr("mirror.stores.containerd.pins.SPACE_INTERVAL_S", 0.001)
     pins = Pins(socket, NAMESPACES, content=ContentDirectory(root, 60), absence=Absence(socket), **arguments)
+    pins.use([add(root, manifest_of(*layers[:in_use]))])
     async with Leases().listen(socket) as leases:
         leases.held = in_both(*layers)
         async with kept(pins):
             await until(lambda: len(measured) > 8)
-    assert leases.held == in_both(*layers[10 - count :])
+    assert leases.held == in_both(*(layers[number] for number in stay))
     return pins
 
 
@@ -518,8 +540,9 @@ async def test_a_lost_layer_is_reported_if_it_was_new_until_a_later_pull_stays(
     async with Leases().listen(tmp_path / "sock") as leases, kept(pins):
         layer = add(tmp_path, bytes(2000), committed_at)
         manifest = add(tmp_path, manifest_of(layer))
-        pins.note([ContentAdded(layer), ContentAdded(manifest)])
-        await until(lambda: leases.held == in_both(manifest))
+        config = add(tmp_path, b"{}")
+        pins.note([ContentAdded(layer), ContentAdded(manifest), ContentAdded(config)])
+        await until(lambda: leases.held == in_both(config))
         assert not pins.layers_not_kept  # containerd may keep it by itself
         pins.note([ContentRemoved(layer)])
         await asyncio.sleep(0.15)
