@@ -32,6 +32,7 @@ class NodeLogins:
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object. A resolved tag shows that its repository no longer lacks a login."""
+        self._came_back(request)
         descriptor = await self._source.resolve(request)
         if isinstance(request.reference, Tag):
             self._bypasses.clear(*self._bypass(request))
@@ -39,13 +40,21 @@ class NodeLogins:
 
     async def open(self, request: Request) -> Content:
         """Open an object."""
-        self._bypasses.stop_expecting(request.reference)
+        self._came_back(request)
         try:
             return await self._source.open(request)
         except RefusedError as refusal:
-            if request.kind is Kind.BLOB and refusal.status in {401, 403}:
+            # Some registries hide a private repository from an anonymous token with a 404.
+            is_hidden = refusal.status == 404 and request.authorization is not None
+            if request.kind is Kind.BLOB and (is_hidden or refusal.status in {401, 403}):
                 self._bypasses.expect_login(request.reference, *self._bypass(request))
             raise
+
+    def _came_back(self, request: Request) -> None:
+        """Record a retry here, because a peer may serve it, so that it never reaches the server that challenged it."""
+        self._bypasses.stop_expecting(request.reference)
+        if request.authorization is not None:
+            self._bypasses.stop_expecting(request.repository.registry)  # after a cache's challenge
 
     def _bypass(self, request: Request) -> tuple[Cause, str, str]:
         registry = request.repository.registry

@@ -94,7 +94,7 @@ class Mirrors:
                     self._skip_or_raise(mirror, request, error)
                 else:
                     self._health.answered(registry)
-                    self._served(mirror)
+                    self._served(registry, mirror)
                     return answer
         if not (itself.resolves or isinstance(request.reference, Digest)):
             raise not_allowed(registry)
@@ -127,11 +127,11 @@ class Mirrors:
             answer = await ask(itself, request)
         except RefusedError as error:
             wants_login = itself.lets_log_in and error.status in {401, 403} and not request.all_or_nothing
-            if wants_login and not self._refused(itself, is_final=False):
+            if wants_login and not self._refused(request.repository.registry, itself, is_final=False):
                 raise LoginMissingError(error.status, error.headers, error.body) from error
             raise
         if itself.lets_log_in:
-            self._served(itself)
+            self._served(request.repository.registry, itself)
         return answer
 
     def _skip_or_raise(self, mirror: Endpoint, request: Request, error: Exception) -> None:
@@ -140,6 +140,7 @@ class Mirrors:
         host, refusal = read_host(mirror.url), error if isinstance(error, RefusedError) else None
         if refusal:
             self._health.mirror_failed(registry).status = refusal.status
+            self._bypasses.clear(Cause.CACHE_TLS, host)
         # Without the agent, the runtime would still be waiting, and Docker would stop at this 404.
         if isinstance(error, _LateError) or (refusal and refusal.status == 404 and is_signature_lookup(request)):
             raise error
@@ -151,19 +152,19 @@ class Mirrors:
         elif refusal and refusal.status in {401, 403}:
             may_log_in = request.authorization is None and _offers_login(mirror, request, refusal)
             # Only a cache that has served the agent may be broken now, so that the rule `refused = "keep"` applies.
-            has_served = self._refused(mirror, is_final=not may_log_in)
+            has_served = self._refused(registry, mirror, is_final=not may_log_in)
             if may_log_in:
                 raise refusal if has_served else LoginMissingError(refusal.status, refusal.headers, refusal.body)
             if is_cache:
                 raise refusal.without_challenge() if has_served else NotFoundError(f"the agent has no login for {host}")
 
-    def _served(self, mirror: Endpoint) -> None:
+    def _served(self, registry: str, mirror: Endpoint) -> None:
         self._have_served.add(mirror.url)
-        self._bypasses.stop_expecting(mirror.url)
+        self._bypasses.stop_expecting(registry)
         for cause in (Cause.CACHE_LOGIN, Cause.CACHE_TLS):
             self._bypasses.clear(cause, read_host(mirror.url))
 
-    def _refused(self, mirror: Endpoint, *, is_final: bool) -> bool:
+    def _refused(self, registry: str, mirror: Endpoint, *, is_final: bool) -> bool:
         """Record a mirror's 401 or 403, and return whether it has ever served a request.
 
         `is_final` is true if the runtime will not retry with a login of its own.
@@ -172,7 +173,7 @@ class Mirrors:
         if is_final and not has_served:
             self._bypasses.report(Cause.CACHE_LOGIN, read_host(mirror.url))
         else:
-            self._bypasses.expect_login(mirror.url, Cause.CACHE_LOGIN, read_host(mirror.url))
+            self._bypasses.expect_login(registry, Cause.CACHE_LOGIN, read_host(mirror.url))
         return has_served
 
     async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:

@@ -420,10 +420,8 @@ async def only_the_runtimes_trust_a_mirror(both: Comparison) -> None:
     await both.move_and_pull(name)
     async with both.another_ca():
         await both.move_pull_and_push(name)
-        await both.agents_report(cut_off=True, registry=BLOCKED)
-    assert all(await both.agents_logged(f"the agent does not: mirror {HUB_NAMES[0]}"))
+    assert all(await both.agents_logged(f"cannot use the cache {HUB_NAMES[0]}"))
     await both.move_and_pull(name)
-    await both.agents_report(cut_off=False, registry=BLOCKED)
 
 
 async def agents_are_slow(both: Comparison) -> None:

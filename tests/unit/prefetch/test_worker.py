@@ -191,6 +191,17 @@ async def test_predicted_and_private_images_are_staged_without_credentials(scene
     assert (scene.staged.begun, scene.images.begun) == (([(PINNED, None)], []) if staged else ([], [(IMAGE, None)]))
 
 
+@pytest.mark.parametrize("files", [["registry_auth_file"], ["prefetch_auth_file", "registry_auth_file"]])
+async def test_prefetching_uses_the_agents_login_unless_it_has_a_file_of_its_own(scene, tmp_path, files):
+    for name in files:
+        setattr(scene.limits, name, tmp_path / name)
+        (tmp_path / name).write_text(json.dumps({"auths": {"registry.test": {"username": name, "password": "b"}}}))
+    async with scene.working():
+        scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
+        await scene.ended(IMAGE)
+    assert [login.username for _, login in scene.images.begun] == files[:1]
+
+
 async def test_nothing_of_a_protected_registry_is_staged(scene):
     scene.protected = True
     async with scene.working():

@@ -1,4 +1,4 @@
-"""The agent's own login for a cache: when it is used, where it goes, and what happens without it."""
+"""The agent's own login: when it is used, where it goes, and what happens without it."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ from tests.unit.upstream.test_registry_answers import LAYER, REGISTRY, blob, giv
 from tests.waiting import until
 
 PASSWORD, TOKEN = "Basic cm9ib3Q6d29yZA==", "Bearer robot"
+FOR_ALL = "find_registry_login"
 EMPTY = "Content-Length: 0"
 
 
 @asynccontextmanager
-async def company(scheme="Bearer", *, password=PASSWORD, protected="", is_alone=False):
+async def company(scheme="Bearer", *, password=PASSWORD, protected="", is_alone=False, file="find_login"):
     """A cache that requires a login, the registry behind it, and an `other` server. Tests may change the attributes.
 
     `protected` names the server whose host is protected. With `is_alone`, the runtime's files forbid the registry.
+    `scene.direct` is a request for an image that is named after the cache's host, which makes that host its registry.
     """
     scene = SimpleNamespace(realm="", serve=giving(LAYER), issue=None, logins={})
 
@@ -59,13 +61,15 @@ async def company(scheme="Bearer", *, password=PASSWORD, protected="", is_alone=
             registries = Registries({})
             protected_name = {"registry": REGISTRY, "cache": scene.host}.get(protected)
             known = {"other.test": (Endpoint(scene.other.url),)}  # so the address guard allows it
+            known[scene.host] = (Endpoint(scene.cache.url),)
+            scene.direct = layer_of("app", scene.host)
             registries.replace(known, {REGISTRY: hosts}, lambda name: name == protected_name)
-            async with Upstream(registries, find_login=find_login) as scene.upstream:
+            async with Upstream(registries, **{file: find_login}) as scene.upstream:
                 yield scene
 
 
-def layer_of(name: str):
-    return replace(blob(LAYER), repository=Repository(REGISTRY, name))
+def layer_of(name: str, registry: str = REGISTRY):
+    return replace(blob(LAYER), repository=Repository(registry, name))
 
 
 def logins_at(server) -> list[str]:
@@ -168,3 +172,55 @@ async def test_the_login_proves_no_object_public() -> None:
         assert await read(scene.upstream, blob(LAYER)) == LAYER
         with pytest.raises(RefusedError):
             await scene.upstream.authorize(blob(LAYER))
+
+
+@pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
+@pytest.mark.parametrize("brought", [None, "Bearer anonymous"])
+async def test_the_registry_login_applies_to_registries_and_caches(scheme, brought) -> None:
+    async with company(scheme, file=FOR_ALL) as scene:
+        for request in (scene.direct, blob(LAYER)):
+            assert await read(scene.upstream, replace(request, authorization=brought)) == LAYER
+        with pytest.raises(RefusedError):
+            await scene.upstream.authorize(scene.direct)
+    assert scene.registry.heard == []
+
+
+@pytest.mark.parametrize("options", [{}, {"file": FOR_ALL, "protected": "cache"}])
+async def test_a_registry_gets_no_cache_login_and_a_protected_one_no_login_at_all(options) -> None:
+    async with company(**options) as scene:
+        with pytest.raises(RefusedError):
+            await scene.upstream.open(scene.direct)
+    assert logins_at(scene.cache) == []
+
+
+@pytest.mark.parametrize("status", [401, 403, 404, 429])
+async def test_a_client_can_use_its_pull_secret_where_the_agents_login_does_not_help(status) -> None:
+    async with company(file=FOR_ALL) as scene:
+        assert await read(scene.upstream, scene.direct) == LAYER
+        scene.serve = answering(f"{status} No", [EMPTY])
+        for request in (scene.direct, layer_of("a", scene.host), layer_of("b", scene.host)):
+            with pytest.raises(RefusedError) as refusal:
+                await scene.upstream.open(request)
+            assert refusal.value.has_challenge
+        scene.serve = giving(LAYER)
+        assert await read(scene.upstream, layer_of("c", scene.host)) == LAYER
+
+
+@pytest.mark.parametrize(("status", "tries"), [(400, 1), (401, 1), (403, 2), (429, 1), (500, 1)])
+async def test_concurrent_pulls_do_not_repeat_a_failed_login(status, tries) -> None:
+    async with company(file=FOR_ALL) as scene:
+        scene.issue = answering(f"{status} No", [EMPTY])
+        pulls = (scene.upstream.open(layer_of(name, scene.host)) for name in "aabbccdd")
+        assert all(each.has_challenge for each in await asyncio.gather(*pulls, return_exceptions=True))
+        assert scene.upstream.bypasses.hosts(bypasses.Cause.LOGIN_FAILED) == [scene.host]
+    assert logins_at(scene.cache) == [PASSWORD] * tries
+
+
+async def test_podman_gets_what_a_cache_serves_with_an_anonymous_token_and_otherwise_asks_it_itself() -> None:
+    request = blob(LAYER, authorization="Bearer of-the-registry", all_or_nothing=True)
+    async with company(password=None) as scene:
+        with pytest.raises(NotFoundError, match="no login"):
+            await scene.upstream.open(request)
+        scene.issue = answering("200 OK", ["Content-Length: 18"], b'{"token": "robot"}')
+        assert await read(scene.upstream, request) == LAYER
+    assert (logins_at(scene.cache), scene.registry.heard) == ([TOKEN], [])

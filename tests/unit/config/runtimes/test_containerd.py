@@ -355,11 +355,13 @@ def test_certificates_that_containerd_would_stop_using_are_left_in_use(
 
 @pytest.mark.parametrize(
     ("text", "hosts"),
-    [('[host."https://c.example"]\n  ca = "ca.crt"\n', ["https://c.example"]), ('ca = "ca.crt"\n[host]\n', [])],
+    [
+        ('[host."https://c.example"]\n  ca = "ca.crt"\n', ["https://c.example"]),
+        ('ca = "ca.crt"\n[host]\n', []),
+        ('ca = "ca.crt"\n', []),
+    ],
 )
-def test_certificates_beside_a_file_with_hosts_do_not_prevent_mirroring(
-    tmp_path: Path, text: str, hosts: list[str]
-) -> None:
+def test_certificates_that_the_file_names_do_not_prevent_mirroring(tmp_path: Path, text: str, hosts: list[str]) -> None:
     put(tmp_path, "reg.example/ca.crt", "PEM")
     file = put(tmp_path, "reg.example/hosts.toml", text)
     configure(ConfigureOptions(tmp_path))
