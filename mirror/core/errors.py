@@ -126,15 +126,7 @@ class LeftBehindError(UnavailableError):
 
 
 class TooSlowError(UnavailableError):
-    """This agent ended a download because the peer sent too slowly.
-
-    `hopeless` is true if the peer failed a probe, or sent below the minimum rate without reporting a reason. If it is
-    false, the peer is alive, and may soon be the best source again.
-    """
-
-    def __init__(self, message: str, *, hopeless: bool) -> None:
-        super().__init__(message)
-        self.hopeless = hopeless
+    """This agent ended a download because the peer failed a probe, or stopped sending."""
 
 
 class PieceEndedError(UnavailableError):

@@ -145,7 +145,7 @@ class FakeConnection:
                 if self.is_closed or self.left or clock() - since > source.silence_s:
                     raise UnavailableError("the connection was silent")
                 if self.may_leave and clock() - since > source.too_slow_s:
-                    raise TooSlowError("it sent nothing", hopeless=True)
+                    raise TooSlowError("it sent nothing")
             chunk = self.data[position : min(position + source.chunk_bytes, stop, source.open_until)]
             await asyncio.sleep(source.chunk_s)
             self.came += len(chunk)

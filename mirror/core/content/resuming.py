@@ -7,7 +7,7 @@ consumer has taken, and requests the rest as a range.
 | if the current source | the loop |
 |---|---|
 | offers a better source (`Content.successor`) | continues from that source |
-| breaks off, or is a peer that is too slow | opens the rest elsewhere, at most `RESUMES_MAX` times |
+| breaks off, or is a peer that stops sending | opens the rest elsewhere, at most `RESUMES_MAX` times |
 | starts after pieces that peers have sent meanwhile | tells the consumer to advance over those pieces |
 | fails, and no source can continue | raises `NoSourceLeftError`; the consumer may `retry` for another client |
 
@@ -215,8 +215,7 @@ class ResumingBody:
             self._request.trace.note(StepKind.STALLED, current.origin, current.holder)
         # Do not ask a failed peer again, unless it was this reader that fell behind.
         if not isinstance(error, LeftBehindError):
-            is_slow = isinstance(error, TooSlowError) and not error.hopeless
-            self._request = self._request.without([current.holder], [current.holder] if is_slow else [])
+            self._request = self._request.without([current.holder])
         await current.body.aclose()
         # If a silent peer were dead or withheld bytes, this agent would have ended the download with `TooSlowError`.
         # After any other error, the peer was probably waiting for the registry. So search as for a silent registry.

@@ -38,7 +38,7 @@ class Request:
     |---|---|
     | `authorization` | the client's header, which is meant for the registry or its cache, and is never logged |
     | `left_out` | the peers that failed during this response, and are avoided for the rest of it |
-    | `slow` | those peers in `left_out` that were only slow |
+    | `slow` | ignored; programs written for earlier releases pass it |
     | `missed` | the peers that were tried without success; all copies of a request share the set |
     | `all_or_nothing` | the client takes a whole image from the server that sends its manifest (podman) |
     | `size` | the object's size according to its manifest, if known |
@@ -101,7 +101,7 @@ class Request:
         return self.in_part(ByteRange.starting_at(self.gaps.come))
 
     def without(self, members: Iterable[str], slow: Iterable[str] = ()) -> Request:
-        """Return a copy of the request that avoids these members. Those in `slow` were only slow."""
+        """Return a copy of the request that avoids these members."""
         return replace(self, left_out=self.left_out.union(members), slow=self.slow.union(slow))
 
 
@@ -134,7 +134,7 @@ class Stream(Protocol):
         ...
 
     def leave_if_slow(self) -> None:
-        """From now on, end with `TooSlowError` if the peer is too slow. Call this if another source could continue."""
+        """From now on, end with `TooSlowError` if the peer is silent. Call this if another source could continue."""
         ...
 
 

@@ -27,9 +27,8 @@ The rest of this page describes exceptions to that usual case.
 start, so nodes that come late cannot follow it. One of the late nodes becomes a second leader. It downloads from the
 registry, and tries to switch to a peer once a peer has the whole blob.
 
-**Slow sources.** If only one node cannot reach the leader, that node is sent to another follower. A follower leaves a
-peer that has the bytes but sends them much more slowly than other peers do. A stream from a peer also moves to a source
-that proves to be several times as fast, even to the registry.
+**Slow sources.** If only one node cannot reach the leader, that node is sent to another follower. A stream that
+delivers bytes is left only for a source that was just measured to be faster, which may be the registry.
 
 An agent that is short of CPU may lose its lease to a follower. It never sends its runtime to the registry in
 the middle of a blob: containerd asks one host for all of a layer's ranges, and may lack the agent's route.
@@ -72,7 +71,7 @@ itself.
 | `source` | carries out a plan |
 | `claims`, `batches` | send requests to the coordinators, several in one message |
 | `leading` | renews a lease with the blob's progress |
-| `pace` | answers a follower that asks whether this node is too slow |
+| `pace` | answers a follower that asks what limits this node's upload |
 | `overtaking` | moves a download from a slow peer to a faster source |
 | `anonymous_token` | lets a client without a token move to the registry |
 | `read_ahead` | starts the transfers that a runtime will ask for next |

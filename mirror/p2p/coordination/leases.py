@@ -102,8 +102,8 @@ NEARLY_S: Final = 1.0
 The heir is told to wait until the lease ends, and so claims it at the first possible moment. If it were sent to the
 leader once more, its next claim would come later.
 
-That saves a zone half a second when its leader is stuck. It can cost a second copy if the registry's first byte takes
-9 s (`python -m tests.benchmark.herd_simulation --nodes 150 --without heir`).
+That saves a zone 1.5 s when its leader is stuck. It can cost a second copy if the registry's first byte takes
+9 s (`python -m tests.benchmark.herd_simulation --nodes 60 --scenes late --without heir`).
 """
 AHEAD_BYTES: Final = 8_000_000
 """How far a leader has to be ahead of a follower that lost it, for the leader not to count as stuck.

@@ -142,10 +142,10 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """Asks the uploader of an object whether it considers itself too slow (`mirror.p2p.peers.health`).
+    """Asks the uploader of an object what limits its upload (`mirror.p2p.coordination.pace`).
 
     `rate` is the speed of this download, and `pace` the speed of the sender's other recent downloads, both in bytes per
-    second. The sender has reached `position`.
+    second. The sender has reached `position`. Agents after 0.5.0 send a `pace` of 0.
     """
 
     object: str

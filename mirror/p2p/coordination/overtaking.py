@@ -12,8 +12,9 @@ The alternatives depend on where the uploader gets the blob:
 | follows another node | that node, if it is ahead |
 | leads, or has the whole blob | another holder, the registry |
 
-A peer serves only a few downloaders at a time, but admits an extra one for a download that moves there. A download that
-moves to the registry takes the lease, so that other nodes, including a slow leader, follow this node.
+A download that moves to a peer first looks for a free upload slot there, or among that peer's readers. Only then does
+it demand an extra slot, which slows the peer's other readers. A download that moves to the registry takes the lease, so
+that other nodes, including a slow leader, follow this node.
 
 Samples cost bytes, so each needs one of these reasons:
 
@@ -49,7 +50,7 @@ from mirror.core.errors import SourceError
 from mirror.core.oci import ByteRange
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.coordination.anonymous_token import WithAnonymousToken
-from mirror.p2p.coordination.messages import Claim, Closed, Follow, Lead, Look, Scope
+from mirror.p2p.coordination.messages import Claim, Closed, Follow, Lead, Look, Scope, Seen
 from mirror.p2p.peers.ranking import Search
 from mirror.p2p.peers.rates import FACTOR, MEASURED_BYTES_MIN
 from mirror.p2p.peers.source import PeerBody
@@ -62,7 +63,6 @@ if TYPE_CHECKING:
     from mirror.p2p.cluster.members import Holder, Index
     from mirror.p2p.coordination.anonymous_token import GetToken
     from mirror.p2p.coordination.claims import Claims
-    from mirror.p2p.coordination.messages import Seen
     from mirror.p2p.coordination.pace import Pace
 
     Open = Callable[[Request], Awaitable[Content]]
@@ -78,16 +78,12 @@ GUESS_BYTES_MIN: Final = 64_000_000
 
 In a rollout it is usual that an uploader waits for bytes itself, so smaller blobs are not sampled for that.
 """
-REGISTRY_BYTES_MIN: Final = 16_000_000
-"""The size of the smallest blob that is sampled at the registry. A sample thus costs an eighth of a blob at most."""
 KEPT_UP_S: Final = 3.0
 """How long a download must run without waiting for this node's runtime before its source is judged."""
 PAUSE_S: Final = 1.0
 """The first pause between two comparisons. It doubles each time, and ends early if the download's rate halves."""
 PAUSE_S_MAX: Final = 16.0
 """The longest pause between two comparisons."""
-PEER_PAUSE_S: Final = 10.0
-"""The first pause between two samples from peers. It doubles each time."""
 REGISTRY_SAMPLES_MAX: Final = 3
 """The maximum number of samples from the registry for one request."""
 SAMPLE_SHARE: Final = 0.01
@@ -111,9 +107,10 @@ REGISTRY_S: Final = 3.0
 RECOVERED_FACTOR: Final = 2.0
 """The download stays with its uploader if its rate grows by this factor during a sample. The slowness was temporary."""
 FETCHED_TWICE_SHARE_MAX: Final = 0.15
-"""How far a slow leader may be ahead of the node that takes its lease, as a fraction of the blob.
+"""The fraction of a blob that may be requested twice in order to leave a slow uploader.
 
-A leader that is further ahead keeps the lease, because the registry would have to send those bytes again.
+A slow leader that is further ahead keeps its lease, because the registry would have to send those bytes again. Samples
+from peers stop at this total too, because they take bandwidth from a node whose own link is the bottleneck.
 """
 
 log = logging.getLogger("mirror.herd")
@@ -188,24 +185,22 @@ class Overtaking:
         self._received = (0, -inf)  # the total from all peers, and when it was read
         # The rate at the last comparison, the earliest time for the next one, and the pause after that.
         self._compared_rate, self._compare_at, self._pause_s = inf, -inf, PAUSE_S
-        # The earliest time for the next sample from a peer, and the pause after that.
-        self._peers_at, self._peer_pause_s = -inf, PEER_PAUSE_S
+        self._sampled_bytes = 0  # the size of the samples that peers began to send beside the present uploader
         self._registry_samples = 0
+        self._overtaken: set[str] = set()  # the download never moves back to these peers
         self._faster: Open | None = None  # opens the rest of the blob, once the slow download has been left
 
     def watch(self, content: Content) -> Content:
         """Return `content`, and have its rates reported to `compare` if the download can be moved.
 
-        It can be moved if it streams from a peer up to the blob's end, and is not going to continue in pieces.
+        It can be moved if it streams from a peer up to the blob's end.
         """
         self._content, self._size = None, content.descriptor.size or 0
         is_rest = bool(content.positions) and content.positions is not None and content.positions.stop == self._size
-        # If the peer is still downloading the blob itself, a request that accepts pieces may switch to them.
-        may_become_pieces = self._request.gaps is not None and content.source != "peer"
-        if content.stream is None or not is_rest or may_become_pieces:
+        if content.stream is None or not is_rest:
             return content
         self._content = replace(content)  # a copy, which keeps the `successor` that is replaced below
-        self._received, self._compared_rate = (0, -inf), inf
+        self._received, self._compared_rate, self._pause_s, self._sampled_bytes = (0, -inf), inf, PAUSE_S, 0
         content.successor = self._successor
         if isinstance(content.stream, PeerBody):
             content.stream.report_rates(self.compare)
@@ -215,9 +210,9 @@ class Overtaking:
         """Record that other nodes cannot follow this download, so its next source must not keep a lease."""
         self._is_shared = False
 
-    async def ask_uploader(self, name: str, position: int, rate: float, pace: float) -> bool | None:
-        """Return whether the uploader says that it is too slow. See `mirror.p2p.peers.download`."""
-        return await self._routes.claims.look(name, Look(self._name, position, rate, pace))
+    async def ask_uploader(self, name: str, position: int) -> bool | None:
+        """Return whether an uploader that sends nothing has bytes to send. See `mirror.p2p.peers.download`."""
+        return await self._routes.claims.look(name, Look(self._name, position, 0.0, 0.0))
 
     async def compare(self, position: int, rate: float, waits_for_peer: bool) -> None:
         """Receive the download's rate, and move the download if another source is much faster.
@@ -225,6 +220,7 @@ class Overtaking:
         `waits_for_peer` says that this node read the bytes as fast as they came, so the peer may be the bottleneck.
         """
         content, routes, now = self._content, self._routes, _now()
+        routes.pace.note(rate)
         if content is None or content.stream is None or rate * LEFT_S_MIN >= self._size - position:
             return
         node_rate = self._measure_node_rate(now)
@@ -236,10 +232,10 @@ class Overtaking:
         self._compared_rate, self._compare_at = rate, now + self._pause_s
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
         came = content.stream.came
-        if seen := await routes.claims.ask_uploader(content.holder, Look(self._name, position, rate, 0.0)):
-            download = _Comparison(content, content.stream, position, rate, node_rate, came, now, seen)
-            with suppress(SourceError, OSError):  # a timeout is an OSError too
-                await self._try_alternatives(download)
+        seen = await routes.claims.ask_uploader(content.holder, Look(self._name, position, rate, 0.0))
+        download = _Comparison(content, content.stream, position, rate, node_rate, came, now, seen or Seen(slow=False))
+        with suppress(SourceError, OSError):  # a timeout is an OSError too
+            await self._try_alternatives(download)
 
     def _measure_node_rate(self, now: float) -> float:
         """Return the rate from all peers since the last call, or 0 at the first call."""
@@ -254,7 +250,7 @@ class Overtaking:
         # The uploader has the rest of the blob, so it does not wait for a source of its own.
         has_all = content.source == "peer" or seen.ahead >= left or content.holder in _names(holders)
         # The three reasons for a sample, in the order of the rows of the module's second table.
-        holds_back = has_all or routes.pace.health.holds_back(seen.ahead, download.rate)
+        holds_back = has_all or seen.slow or routes.pace.health.holds_back(seen.ahead, download.rate)
         lacks_cpu = seen.short_of_cpu and not routes.pace.cpu.is_limited
         long_s = LONG_S if self._size * SAMPLE_SHARE >= MEASURED_BYTES_MIN else SMALL_LONG_S
         is_long = download.rate * long_s < left and (holds_back or self._size >= GUESS_BYTES_MIN)
@@ -293,32 +289,34 @@ class Overtaking:
         return self._rates.recent_registry_rate(self._registry, _now()) is None or self._was_registry_faster(download)
 
     def _may_sample_registry(self) -> bool:
-        is_allowed = self._registry_samples < REGISTRY_SAMPLES_MAX and self._routes.rate_limit_s(self._request) <= 0
-        return is_allowed and self._size >= REGISTRY_BYTES_MIN
+        return self._registry_samples < REGISTRY_SAMPLES_MAX and self._routes.rate_limit_s(self._request) <= 0
 
     async def _try_peers(self, peers: Sequence[Holder], download: _Comparison) -> bool:
         """Sample one of these peers, and move there if it is much faster. Return whether the sample was fast enough.
 
         The download stays despite a fast sample if its own rate has recovered meanwhile.
         """
-        slow = download.content.holder
-        peers = [peer for peer in peers if peer.target.name != slow]
-        if not peers or _now() < self._peers_at:
+        slow = self._overtaken | {download.content.holder}
+        peers = [peer for peer in peers if peer.target.name not in slow]
+        if not peers or self._sampled_bytes >= self._size * FETCHED_TWICE_SHARE_MAX:
             return False
-        self._peers_at, self._peer_pause_s = _now() + self._peer_pause_s, 2 * self._peer_pause_s
 
-        async def open_there(request: Request) -> Content:
-            search = Search(None, OVERTAKING_WAIT_S, ask_uploader=self.ask_uploader)
-            return await self._routes.open_from(peers, request.without([slow]), search)
+        async def open_there(request: Request, waited_s: float = OVERTAKING_WAIT_S) -> Content:
+            search = Search(None, waited_s, ask_uploader=self.ask_uploader)
+            return await self._routes.open_from(peers, request.without(slow), search)
 
         async def sample_there(request: Request) -> Content:
             nonlocal peers
             sample = await open_there(request)
+            self._sampled_bytes += len(sample.positions or ())
             # If the download moves, it should move to the peer that sent the sample.
             peers = [peer for peer in peers if peer.target.name == sample.holder] or peers
             return sample
 
         async def continue_there(request: Request) -> Content:
+            with suppress(SourceError, TimeoutError):
+                async with asyncio.timeout(PEER_S / 2):
+                    return self.watch(await open_there(request, 0.0))
             return self.watch(await open_there(request))
 
         ahead = min(int(download.rate * AHEAD_S), (self._size - download.position) // 2)
@@ -396,6 +394,7 @@ class Overtaking:
         name, digest, rate = download.content.holder, self._request.digest, download.rate
         log.info("%s sends %s at only %.1f MB/s; overtaking it through %s", name, digest, rate / 1e6, alternative)
         self._request.trace.note(StepKind.STALLED, "peer", name)
+        self._overtaken.add(name)
         self._rates.record_slow_peer(name, download.uploader_rate, _now())
 
     def _leave(self, download: _Comparison, faster: Open) -> None:

@@ -1,9 +1,10 @@
-"""Answers downloaders that ask whether this node uploads too slowly. The rules are in `mirror.p2p.peers.health`."""
+"""Answers downloaders that ask how far this node is ahead of them, and what else may limit its uploads."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.content.throughput import FLOOR_BYTES_S
 from mirror.core.cpu import CpuWatch
 from mirror.p2p.coordination.messages import Seen
 from mirror.p2p.peers.health import Health
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
 AHEAD_BYTES_MAX: Final = 2**62
 """The largest `Seen.ahead`. It stands for a complete blob, because a message cannot carry infinity."""
+PACE_FACTOR: Final = 4.0
+"""`Seen.slow` is true only if recent downloads were more than this many times as fast."""
 LAG_SHARE: Final = 0.3
 """The estimated delay of one request in this agent's event loop, as a fraction of `Health.allowance_s`.
 
@@ -23,7 +26,7 @@ With 1 % of a core, the allowance is at its maximum of 10 s, and the measured de
 
 
 class Pace:
-    """Answers downloaders' `Look` questions, and says whether this node is slow or overloaded.
+    """Answers downloaders' `Look` questions, and says whether this node is short of CPU.
 
     `ahead` takes an object's name (`mirror.p2p.cluster.keys.object_name`) and a position in the object. It returns how
     many bytes this node has beyond that position, or infinity if the object is complete.
@@ -38,19 +41,16 @@ class Pace:
         self.cpu = CpuWatch()
         self.count_downloaders: Callable[[], int] = int  # `int()` returns 0
         """Returns how many members are downloading from this node. The peer listener sets it when it is created."""
-
-    @property
-    def bytes_s(self) -> float:
+        self.bytes_s = 0.0
         """The average rate of this node's recent downloads, in bytes per second."""
-        return self.health.pace
 
     def note(self, rate: float) -> None:
         """Add a download's rate to the average `bytes_s`."""
-        self.health.measured(rate)
+        self.bytes_s = (self.bytes_s + rate) / 2 if self.bytes_s else rate
 
     def is_slow(self) -> bool:
-        """Whether downloaders should try other nodes first: this node recently proved slow, or is short of CPU."""
-        return self.health.is_slow_itself(self._clock()) or self.cpu.is_short
+        """Whether downloaders should try other nodes first, because this agent is short of CPU."""
+        return self.cpu.is_short
 
     def lag_s(self) -> float:
         """Estimate how long a request and its response wait for this agent's event loop. It is 3 s at most."""
@@ -63,5 +63,9 @@ class Pace:
         return Seen(self.too_slow(look), ahead, self.count_downloaders(), registry_rate, self.cpu.is_short)
 
     def too_slow(self, look: Look) -> bool:
-        """Whether the downloader should switch to another source. If so, this node may also mark itself as slow."""
-        return self.health.too_slow(self._ahead(look.object, look.position), look.rate, look.pace, self._clock())
+        """Whether this node holds back bytes, and sends far more slowly than either node has recently downloaded.
+
+        Agents up to 0.5.0 leave an uploader that says so. Later ones do that only if they receive nothing.
+        """
+        is_low = look.rate < (max(self.bytes_s, look.pace) / PACE_FACTOR or FLOOR_BYTES_S)
+        return is_low and self.health.holds_back(self._ahead(look.object, look.position), look.rate)

@@ -177,8 +177,6 @@ class Wanted:
     """The request accepts pieces in any order."""
     lost: frozenset[str] = frozenset()
     """The peers that have already failed this request."""
-    slow: frozenset[str] = frozenset()
-    """The peers in `lost` that were only too slow."""
     starved: bool = False
     """The request has already waited for pieces and got none. The plan then ignores reports of the leader's
     progress.
@@ -348,7 +346,7 @@ class Plan:
         # The part of `_waited_s` that is not held against the peers, such as the wait for a leader's first bytes or for
         # the end of a rate limit. It earns no extra upload slots, and does not bring the search in other zones closer.
         self._idle_s = 0.0
-        self._peers = _Peers(dict.fromkeys(sorted(wanted.lost), 0.0), set(wanted.slow))
+        self._peers = _Peers(dict.fromkeys(sorted(wanted.lost), 0.0))
         self._leases: list[Scope] = []
         self._renewed_s = 0.0  # when this node last heard that it leads its zone
         self._scope = Scope.CLUSTER  # where this round searches
@@ -395,7 +393,7 @@ class Plan:
                 return self._claim(State.CONFIRMING, Scope.ZONE)
             case State.SEEKING | State.FOLLOWING, PeersAnswered(holder=str()):
                 return self._accept()
-            # Prefer a busy or slow holder to the registry.
+            # Prefer a busy holder to the registry.
             case State.SEEKING, PeersAnswered() if self._peers.soon and self._waited_s < timing.patience_s:
                 return self._pause()
             case State.SEEKING, PeersAnswered() if (seconds := view.rate_limit_s()) > 0:
@@ -501,8 +499,6 @@ class Plan:
         match self.state, event:
             case State.WAITING, Tick():
                 peers.refresh(self._view.closed_s, self._waited_s, self._timing.lost_s)
-                # A connection that a firewall has cut looks slow at first.
-                peers.slow = {name for name in peers.slow if not self._view.is_dead(name)}
             case State.CLAIMING, _:
                 peers.absent.clear()
                 self._verdict_s = self._waited_s
@@ -524,7 +520,6 @@ class Plan:
                     peers.promised |= leader in search.absent  # the coordinator will find another leader
                     self._accepted = [] if holder is None else [Note(StepKind.FOLLOWED, "peer", holder)]
                 else:
-                    peers.soon |= any(each.target.name in peers.slow for each in self._holders())
                     self._accepted = []
 
     # The right-hand sides of the table. Each enters a state.
@@ -567,12 +562,9 @@ class Plan:
 
     def _claim(self, state: State, scope: Scope) -> list[Action]:
         peers = self._peers
-        # Reporting a lost peer makes the coordinator look for the follower with the most bytes. These are left out:
-        # - A peer that was only slow, because it may lead others well.
-        # - For a small object, a peer that this node was not told to follow. No node has only a part of such an object,
-        #   so there are no bytes to compare.
-        lost = [name for name in peers.lost if name not in peers.slow]
-        lost = [name for name in lost if name in peers.followed or not self._wanted.is_small]
+        # Reporting a lost peer makes the coordinator look for the follower with the most bytes. No node has only a part
+        # of a small object, so for one of those, only the peers that this node was told to follow are reported.
+        lost = [name for name in peers.lost if name in peers.followed or not self._wanted.is_small]
         waits_for_zones = scope is Scope.CLUSTER and self._view.roster().zoned
         is_barren = peers.barren and (not waits_for_zones or self._waited_s > self._timing.zones_barren_s)
         claim = Claim(
@@ -697,8 +689,6 @@ class _Peers:
 
     lost: dict[str, float]
     """The peers that broke off or did not answer, and when."""
-    slow: set[str]
-    """The peers that this request left only because they were too slow."""
     followed: set[str] = field(default_factory=set)
     """The nodes that a coordinator has told this plan to follow."""
     unreachable: set[str] = field(default_factory=set)
@@ -708,14 +698,13 @@ class _Peers:
     barren: str = ""
     """The last leader, if it answered and had nothing to serve."""
     soon: bool = False
-    """A peer is worth asking again, because it had no free slot or no bytes yet, or is only slow."""
+    """A peer is worth asking again, because it had no free slot or no bytes yet."""
     promised: bool = False
     """A slot, first bytes or another leader can be expected in this zone."""
 
     def record(self, search: Search, error: UnavailableError | None, now: float, lost_s: float) -> None:
         self.soon = self.promised = isinstance(error, FullError | NotYetError)
         self._lose(search.lost, now, lost_s)
-        self.slow -= search.lost
         self.absent |= search.absent
 
     def refresh(self, closed_s: Callable[[str], float], now: float, lost_s: float) -> None:

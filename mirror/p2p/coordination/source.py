@@ -29,7 +29,7 @@ from mirror.p2p.coordination import plan
 from mirror.p2p.coordination.anonymous_token import WithAnonymousToken
 from mirror.p2p.coordination.leading import led
 from mirror.p2p.coordination.messages import End, Release, Scope
-from mirror.p2p.coordination.overtaking import REGISTRY_BYTES_MIN, Overtaking, Routes
+from mirror.p2p.coordination.overtaking import Overtaking, Routes
 from mirror.p2p.coordination.pace import Pace
 from mirror.p2p.coordination.plan import Plan, State, Timing
 from mirror.p2p.peers.ranking import Search
@@ -48,6 +48,8 @@ if TYPE_CHECKING:
 
 PROGRESS_S: Final = 0.1
 """The minimum interval between `plan.Progress` events during a download from the registry."""
+LIMITED_BYTES_MIN: Final = 16_000_000
+"""The size of the smallest blob for which an agent with little CPU lets another node lead."""
 AVOIDING_S: Final = 5.0
 """How long a request looks for another source before it uses a holder that is known to be slow."""
 
@@ -191,7 +193,6 @@ class Herd:
             is_public=self._hands_over(registry),
             in_pieces=request.gaps is not None,
             lost=request.left_out | request.missed,
-            slow=request.slow,
             starved=request.gaps is not None and request.gaps.starved,
         )
         view = plan.View(
@@ -410,7 +411,7 @@ class _Driver:
         )
         patient = self._plan.state is State.CLAIMING and is_costly
         # Tell the coordinator if a CPU limit would slow this node's download of a large blob (`mirror.core.cpu`).
-        is_limited = self._pace.cpu.is_limited and (size or 0) >= REGISTRY_BYTES_MIN
+        is_limited = self._pace.cpu.is_limited and (size or 0) >= LIMITED_BYTES_MIN
         try:
             async with asyncio.timeout(ask.timeout_s):
                 claim = replace(ask.claim, limited=True) if is_limited else ask.claim

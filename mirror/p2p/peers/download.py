@@ -1,13 +1,13 @@
-"""Watches a download from a peer, and aborts (*cuts*) it if `mirror.p2p.peers.health` finds the peer down or too slow.
+"""Watches a download from a peer, and aborts (*cuts*) it if `mirror.p2p.peers.health` finds the peer down or silent.
 
 The watcher checks two things:
 
 - Progress. If only a few bytes arrive at the start, or the download stalls, the peer is probed. If it fails the probe,
   the download is cut. Callers ask for this check only if the peer has the whole blob, because a peer that is still
   downloading may be waiting for bytes itself.
-- The rate. If it is too low several times in a row, the download is cut. Callers ask for this check
-  (`DownloadWatch.judge_rate`) only if another source could take over. A low rate does not count against the peer while
-  the *reader*, which consumes the body on this node, is behind.
+- Silence. If no bytes arrive, the download is cut, unless the peer says that it is waiting for bytes too. Callers ask
+  for this check (`DownloadWatch.judge_rate`) only if another source could take over. Silence does not count against the
+  peer while the *reader*, which consumes the body on this node, is behind.
 
 The watcher also reports the rate to `mirror.p2p.coordination.overtaking`, which compares it with other sources: at once
 if it is steady, and otherwise as an average over `AVERAGE_S`.
@@ -34,12 +34,8 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.client import PeerResponse
     from mirror.p2p.peers.health import Health, Probe
 
-    AskUploader = Callable[[str, int, float, float], Awaitable[bool | None]]
-    """Asks an uploader whether it is too slow, and returns its answer, or None if there is none.
-
-    The arguments are the uploader's name, the position in the blob, the download's rate, and the average rate of this
-    node's recent downloads (`Health.pace`).
-    """
+    AskUploader = Callable[[str, int], Awaitable[bool | None]]
+    """Asks the uploader of this name whether it holds back bytes beyond a position. Returns None without an answer."""
     Doubt = Callable[[Probe, Callable[[str], None]], None]
     """Probes the peer. If the peer is down, calls the second argument with the reason."""
     Compare = Callable[[int, float, bool], Coroutine[Any, Any, None]]
@@ -68,7 +64,7 @@ class DownloadWatch:
 
     - `error`: why the watcher cut the download, or None.
     - `positions`: the byte range of the blob that the response carries. The caller sets it.
-    - `ask_uploader`: asks the peer whether it is too slow. If None, `Timing.floor_bytes_s` is the lowest accepted rate.
+    - `ask_uploader`: asks the peer why it is silent. If None, no silence is excused.
     - `compare`: receives the download's rates, once `judge_rate` has been called.
     """
 
@@ -91,9 +87,9 @@ class DownloadWatch:
         self._timer = None if answer.over else self._loop.call_later(health.timing.trickle_s, self._check)
 
     def judge_rate(self, piece: Callable[[], Chunk]) -> None:
-        """Judge the rate too, from now on. `piece` returns the chunk that the reader is consuming, or empty bytes."""
+        """Report rates and judge silence from now on. `piece` returns the reader's current chunk, or empty bytes."""
         self._current_chunk = piece
-        self._download.rate_since, self._download.rate_from = self._loop.time(), self._answer.came
+        self._download.quiet_since = self._loop.time()
 
     def close(self) -> None:
         """Stop watching."""
@@ -121,10 +117,8 @@ class DownloadWatch:
             self._report(self.compare, came, waits_for_peer=not (reader_is_behind or self._is_full(piece)))
         if self._judging and not self._judging.done():
             return
-        if (
-            rate := health.rate(download, now, reader_is_slow=reader_is_behind, can_ask=bool(self.ask_uploader))
-        ) is not None:
-            self._judging = asyncio.create_task(self._judge(rate, self.positions.start + came))
+        if health.is_silent(download, now, reader_is_slow=reader_is_behind, can_ask=bool(self.ask_uploader)):
+            self._judging = asyncio.create_task(self._judge(self.positions.start + came))
 
     def _is_full(self, piece: Chunk) -> bool:
         """Whether unread bytes pile up on this node, so that its runtime, disk or CPU limits the rate."""
@@ -156,17 +150,14 @@ class DownloadWatch:
         has_waited = self._waiting_checks >= len(checks)
         self._comparing = asyncio.create_task(compare(self.positions.start + came, rate, has_waited))
 
-    async def _judge(self, rate: float, position: int) -> None:
-        """Ask the uploader about the rate, if it can be asked, and cut the download if `Health` says to leave."""
-        says_slow, pace = None, self._health.pace
-        if self.ask_uploader is not None:
-            self._health.measured(rate)
-            says_slow = await self.ask_uploader(self._download.name, position, rate, pace)
-        if self._health.should_leave(self._download, rate, says_slow, self._loop.time()):
-            self._cut(f"it sent only {rate / 1000:.0f} kB/s", hopeless=says_slow is None)
+    async def _judge(self, position: int) -> None:
+        """Ask the uploader about its silence, if it can be asked, and cut the download if `Health` says to leave."""
+        holds_back = await self.ask_uploader(self._download.name, position) if self.ask_uploader else None
+        if self._health.should_leave(self._download, holds_back, self._loop.time()):
+            self._cut("it stopped sending")
 
-    def _cut(self, reason: str, *, hopeless: bool = True) -> None:
+    def _cut(self, reason: str) -> None:
         if not self._answer.over:  # otherwise its connection may carry another response by now
-            self.error = TooSlowError(reason, hopeless=hopeless)
+            self.error = TooSlowError(reason)
             self._answer.cut()
             self.close()

@@ -13,9 +13,8 @@ early, and accepts one that is down only for trickling.
 `mirror.p2p.coordination.claims` reports on coordinators.
 
 A low rate alone does not show that a peer is slow: a whole rollout may wait for its registry, or share a slow network.
-So in a rollout the downloader reports its rate to the uploader, which decides (`Health.too_slow`). The uploader is too
-slow if it has many bytes that it has not sent yet, and recent downloads of either node were much faster. If there is no
-rate to compare with, or the uploader does not answer, the fixed minimum `Timing.floor_bytes_s` applies.
+So only `mirror.p2p.coordination.overtaking` judges rates, by measuring another source. The rules here end a download
+only if its peer is down, or if it is *silent*: it delivers no bytes at all.
 
 An agent that gets little CPU reads responses late, and the other nodes of a busy pool are usually just as late. So the
 deadlines for responses and probes grow with the recent lag of this agent's own event loop. The extra time is the
@@ -65,8 +64,8 @@ class Timing:
     """
     body_silence_s: float = 15.0
     """How long a response body may deliver no bytes. The limit is long because the peer may be waiting for bytes
-    itself, and dropping it would affect all nodes that follow this node. `mirror.p2p.peers.download` drops a stopped or
-    slow peer much sooner.
+    itself, and dropping it would affect all nodes that follow this node. `mirror.p2p.peers.download` drops a stopped
+    peer much sooner.
     """
 
     hedge_s_min: float = 0.05
@@ -131,30 +130,16 @@ class Timing:
     needed_s: float = 60.0
     """How long a peer may trickle without going down, once a request had no other source."""
 
-    rate_s: float = 1.5
-    """The interval over which a download's rate is measured."""
-    slow_rates: int = 2
-    """The number of low rates in a row after which a download is ended. One low rate is not enough, because a
-    connection on a saturated link has bad moments.
+    silent_s: float = 1.5
+    """The interval without bytes after which the uploader is asked whether it has any to send."""
+    silences_max: int = 2
+    """The number of such intervals in a row after which a download is ended. One is not enough, because a connection on
+    a saturated link has bad moments.
     """
-    pace_factor: float = 4.0
-    """A rate is too low when recent downloads (`Health.pace`) were more than this many times as fast.
-
-    In a healthy rollout, rates differ by a factor of two at most. Raising this value keeps slow nodes at the head of a
-    chain; lowering it makes nodes switch sources all the time.
-    """
-    floor_bytes_s: float = 256_000
-    """The lowest accepted rate if there is no rate to compare with. Raising it abandons more busy peers."""
     buffered_bytes: int = 1_000_000
     """How many bytes may be in buffers between two nodes. They do not count as held back by the uploader."""
     steady_factor: float = 3.0
     """A rate is steady enough to compare if two measurements in a row differ by less than this factor."""
-    fair_s: float = 5.0
-    """How long an uploader does not mark itself as slow after it served some downloader fast enough.
-
-    A downloader that reports a low rate in this time probably has a bad route or a saturated link. That downloader
-    leaves, and the uploader keeps accepting others. Each downloader reports its rate at least twice in this time.
-    """
 
     answer_s: float = 0.5
     """How long a coordinator may take before the next in rank is asked. After a fifth to a half of this time its answer
@@ -172,7 +157,7 @@ class Timing:
     """The interval at which an unresponsive coordinator is checked for recovery."""
 
     avoid_s: float = 10.0
-    """How long a peer counts as slow after a failed download. Also how long `Health.is_slow_itself` stays true."""
+    """How long a peer counts as slow after a failed download."""
     avoid_corrupt_s: float = 300.0
     """How long a peer counts as slow after a download with wrong bytes."""
     forget_s: float = 60.0
@@ -212,18 +197,15 @@ class Download:
 
     - `came`: the number of bytes that have arrived.
     - `moved_at`: when a check last found new bytes; infinite once the current stall has caused a probe.
-    - `rate_since`, `rate_from`: the time and the value of `came` at the start of the current rate measurement.
-    - `reader_was_slow`: whether this node's reader fell behind during that measurement.
-    - `slow_rates`: the number of low rates in a row.
+    - `quiet_since`: the start of the current interval in which the reader has waited in vain for bytes.
+    - `silences`: the number of silent intervals in a row for which the uploader had no excuse.
     """
 
     name: str
     came: int = 0
     moved_at: float = NEVER
-    rate_since: float | None = None
-    rate_from: int = 0
-    reader_was_slow: bool = False
-    slow_rates: int = 0
+    quiet_since: float = NEVER
+    silences: int = 0
 
 
 @dataclass(slots=True)
@@ -250,11 +232,7 @@ class Health:
         self._needed_until: dict[str, float] = {}
         self._probed_at: dict[tuple[str, int], float] = {}  # by name and size
         self._down_in_a_row = 0
-        # When evidence was last dropped, when a downloader was last served fast enough, and until when this node
-        # counts as a slow uploader.
-        self._swept_at = self._fair_at = self._slow_until = NEVER
-        self.pace = 0.0
-        """The moving average of this node's download rates in rollouts, in bytes per second. It starts at 0."""
+        self._swept_at = NEVER  # when evidence was last dropped
 
     def verdict(self, name: str, now: float) -> Verdict:
         """The verdict on a peer."""
@@ -391,7 +369,7 @@ class Health:
         """
         is_first = download.moved_at == NEVER
         if is_first or came != download.came:
-            download.came, download.moved_at = came, now
+            download.came, download.moved_at, download.quiet_since, download.silences = came, now, now, 0
         if is_first and came < Probe.COMPARE and not self._is_needed(download.name, now):
             return Probe.COMPARE
         if now - download.moved_at < self.timing.stall_s + self.allowance_s(now):
@@ -399,40 +377,28 @@ class Health:
         download.moved_at = float("inf")  # one probe for each stall: the reader may have stopped
         return Probe.SAMPLE
 
-    def rate(self, download: Download, now: float, *, reader_is_slow: bool, can_ask: bool) -> float | None:
-        """Return the download's rate once every `Timing.rate_s`, and None in between.
+    def is_silent(self, download: Download, now: float, *, reader_is_slow: bool, can_ask: bool) -> bool:
+        """Return True once for every `Timing.silent_s` in which this node's reader waited and no bytes arrived.
 
-        A rate that says nothing about the peer is dropped, and the result is None too. That happens in two cases:
-
-        - This node's reader was slow during the measurement.
-        - This agent lags. But a rate of 0 is still returned if the uploader can be asked about it (`can_ask`), so that
-          even a lagging agent leaves an uploader that neither sends nor answers.
+        While this agent lags, silence says little about the peer, so it counts only if the uploader can be asked.
         """
-        download.reader_was_slow |= reader_is_slow
-        if download.rate_since is None or now - download.rate_since < self.timing.rate_s:
-            return None
-        rate, usable = (download.came - download.rate_from) / (now - download.rate_since), not download.reader_was_slow
-        download.rate_since, download.rate_from, download.reader_was_slow = now, download.came, False
-        if self.is_lagging(now) and (rate or not can_ask):
-            download.slow_rates, usable = 0, False
-        return rate if usable else None
+        if reader_is_slow or (self.is_lagging(now) and not can_ask):
+            download.quiet_since, download.silences = now, 0
+        if now - download.quiet_since < self.timing.silent_s:
+            return False
+        download.quiet_since = now
+        return True
 
-    def measured(self, rate: float) -> None:
-        """Add the rate of a download in a rollout to the average `pace`."""
-        self.pace = (self.pace + rate) / 2 if self.pace else rate
+    def should_leave(self, download: Download, holds_back: bool | None, now: float) -> bool:
+        """Record the uploader's answer after a silent interval, and return whether to end the download.
 
-    def should_leave(self, download: Download, rate: float, says_slow: bool | None, now: float) -> bool:
-        """Record a measured rate. Return whether to end the download, because too many rates in a row were too low.
-
-        `says_slow` is the uploader's judgement of the rate, from its `too_slow`:
-
-        - True: the rate counts as too low, unless this agent lags.
-        - False: the rate is accepted.
-        - None: the uploader was not asked or did not answer. A rate below `Timing.floor_bytes_s` is too low.
+        - True: the uploader has bytes that do not arrive. That counts against it, unless this agent lags.
+        - False: the uploader is waiting for bytes itself.
+        - None: the uploader was not asked or did not answer, which counts against it.
         """
-        is_slow = rate < self.timing.floor_bytes_s if says_slow is None else says_slow and not self.is_lagging(now)
-        download.slow_rates = download.slow_rates + 1 if is_slow else 0
-        return download.slow_rates >= self.timing.slow_rates
+        counts = holds_back is None or (holds_back and not self.is_lagging(now))
+        download.silences = download.silences + 1 if counts else 0
+        return download.silences >= self.timing.silences_max
 
     def download_failed(self, name: str, reason: str, now: float, *, corrupt: bool = False) -> None:
         """Record that a download was refused, broke off or was too slow. `corrupt` says that it had wrong bytes."""
@@ -446,40 +412,12 @@ class Health:
         until, reason = self._avoided.get(name, (NEVER, ""))
         return (until - now, reason) if until > now else (0.0, "")
 
-    # This node as an uploader.
-
-    def too_slow(self, ahead: float, rate: float, their_pace: float, now: float) -> bool:
-        """Return whether a downloader should leave this node for another source.
-
-        It should if its `rate` is too low and this node is the bottleneck (`holds_back`). The rate is compared with
-        this node's `pace` or the downloader's (`their_pace`), whichever is higher. `ahead` is the number of bytes that
-        this node has and the downloader has not received.
-
-        If the result is True and no downloader was served fast enough within `Timing.fair_s`, this node also marks
-        itself as slow (`is_slow_itself`).
-        """
-        timing, pace = self.timing, max(self.pace, their_pace)
-        if rate >= (pace / timing.pace_factor if pace else timing.floor_bytes_s):
-            self._fair_at = now
-            return False
-        holds_back = self.holds_back(ahead, rate)
-        if holds_back and now - self._fair_at > timing.fair_s:
-            self._slow_until = now + timing.avoid_s
-        return holds_back
-
     def holds_back(self, ahead: float, rate: float) -> bool:
         """Whether the uploader, and not its own source, is the bottleneck.
 
-        That is so if it has more unsent bytes (`ahead`) than it sends at `rate` in `Timing.rate_s`, plus the buffers.
+        That is so if it has more unsent bytes (`ahead`) than it sends at `rate` in `Timing.silent_s`, plus buffers.
         """
-        return ahead > rate * self.timing.rate_s + self.timing.buffered_bytes
-
-    def is_slow_itself(self, now: float) -> bool:
-        """Whether this node recently proved to be a slow uploader, and should send new downloaders elsewhere.
-
-        Otherwise the downloaders that leave one slow node would gather at other slow nodes.
-        """
-        return now < self._slow_until
+        return ahead > rate * self.timing.silent_s + self.timing.buffered_bytes
 
     def _is_needed(self, name: str, now: float) -> bool:
         return now < self._needed_until.get(name, NEVER)

@@ -45,7 +45,7 @@ class Search:
 
     - `zone`: the zone to search in, or None for any zone.
     - `waited_s`: how long the request has already waited. Peers allow extra upload slots for a request that has waited.
-    - `ask_uploader`: asks the sending peer whether the download from it is too slow.
+    - `ask_uploader`: asks the sending peer why it sends nothing.
     - `progress`: whether, according to the blob's coordinator, the leader has finished or is receiving bytes that this
       node lacks.
     - `referred`: whether the coordinator sent this node to an earlier follower instead of the leader.
@@ -117,7 +117,7 @@ class PeerRanking:
 
     def hear(self, holder: Holder, load: Load) -> None:
         """Record the load that a holder reported in a response. Call this before `begin` for that response."""
-        others = max(0, load.uploads - self._busy[holder.target.name])
+        others = max(0, load.uploads - (holder.target.name in self._busy))
         self._reports[holder.target.name] = _Report(others, load.slots, self._clock())
         self._sweep()
 
@@ -145,7 +145,7 @@ class PeerRanking:
         for _, group in sorted(groups.items()):
             while group:
                 pair = self._rng.sample(group, min(2, len(group)))
-                choice = min(pair, key=lambda holder: self._load(holder, now))
+                choice = min(pair, key=lambda holder: (self._load(holder, now), self._busy[holder.target.name]))
                 group.remove(choice)
                 yield choice
 
@@ -162,7 +162,7 @@ class PeerRanking:
 
     def _load(self, holder: Holder, now: float) -> float:
         """The share of the holder's upload slots that is known to be in use."""
-        busy = self._busy[holder.target.name]
+        busy = holder.target.name in self._busy  # all downloads of this node share one slot
         report = self._reports.get(holder.target.name)
         if report is None or now - report.at > LOAD_FRESH_S:
             return busy / (report.slots if report else SLOTS)

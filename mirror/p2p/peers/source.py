@@ -546,7 +546,7 @@ class PeerBody(ObservedBody):
     """A download from a peer (a `mirror.core.content.source.Stream`). It counts as that peer's load until it is closed.
 
     `note` records a failure, and returns the error to raise. `watch` monitors the download, and may cut it off because
-    the peer is too slow. The body then raises `TooSlowError`.
+    the peer is down or silent. The body then raises `TooSlowError`.
     """
 
     def __init__(
@@ -584,7 +584,7 @@ class PeerBody(ObservedBody):
             self._body.cut()
 
     def leave_if_slow(self) -> None:
-        """From now on, end the download if its rate is too low."""
+        """From now on, end the download if it is silent, and report its rates."""
         if self._watch is not None:
             self._watch.judge_rate(lambda: self._piece)
 
@@ -597,7 +597,7 @@ class PeerBody(ObservedBody):
         if self.left:
             return
         if self._watch is not None and (slow := self._watch.error):
-            raise TooSlowError(str(self._note(slow)), hopeless=slow.hopeless) from error
+            raise TooSlowError(str(self._note(slow))) from error
         raise self._note(error) from error
 
     async def aclose(self) -> None:

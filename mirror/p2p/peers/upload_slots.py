@@ -1,7 +1,8 @@
-"""Upload slots: how many blobs a node serves to its peers at a time. ASGI middleware of the peer listener.
+"""Upload slots: to how many members a node serves blobs at a time. ASGI middleware of the peer listener.
 
 More uploads would only slow each other down. So a node without a free slot answers 503 at once, and names other nodes
-to ask. The status is never 429, which runtimes retry at once.
+to ask. The status is never 429, which runtimes retry at once. A member takes one slot, however many blobs it reads, so
+one slow member cannot take them all.
 
 A blob's *readers* are the members that are downloading it from this node. They can forward the blob while it arrives,
 so a refusal names them before other holders.
@@ -14,7 +15,7 @@ For the same reason, the number of readers per blob is limited, even while slots
 
 The first reader of a stored blob is told that it is the *only reader*. It then keeps no copy for others.
 
-A node that is slow refuses a request whenever it can name another node, unless the reader has earned an extra slot.
+A node that is short of CPU refuses a request if it can name another node, unless the reader has earned an extra slot.
 
 These requests are treated differently:
 
@@ -112,7 +113,7 @@ class SlotDependencies:
     near: Callable[[str], bool]
     """Whether a member is in this node's zone."""
     slow: Callable[[], bool]
-    """Whether this node recently uploaded too slowly, or is short of CPU. New readers then try other nodes first."""
+    """Whether this node is short of CPU. New readers then try other nodes first."""
     chains: Callable[[], bool] = lambda: False
     """Whether this node's zone is small enough to form chains (`goes_in_chains`)."""
     holds: Callable[[Digest], bool] = lambda _digest: True
@@ -120,7 +121,7 @@ class SlotDependencies:
 
 
 class UploadSlots:
-    """Admits `slots` uploads at a time, apart from the module's exceptions, and reports the load in each response."""
+    """Admits `slots` members at a time, apart from the module's exceptions, and reports the load in each response."""
 
     def __init__(self, app: ASGIApp, observer: SlotsObserver, slots: int, surroundings: SlotDependencies) -> None:
         self._app = app
@@ -133,7 +134,12 @@ class UploadSlots:
     @property
     def load(self) -> Load:
         """How many slots are taken."""
-        return Load(sum(blob.slots for blob in self._blobs.values()), self._slots)
+        readers = self._readers_with_slots()
+        return Load(len({*readers} - {""}) + readers.count(""), self._slots)
+
+    def _readers_with_slots(self) -> list[str]:
+        """The reader's name for each open response that needs a slot."""
+        return [reader for blob in self._blobs.values() for reader in blob.readers[blob.is_forwarded :]]
 
     def count_downloaders(self) -> int:
         """Return how many members are downloading blobs from this node."""
@@ -190,9 +196,10 @@ class UploadSlots:
     def _has_slot(self, blob: _Blob, reader: str, extra: int) -> bool:
         if blob.is_forwarded and not blob.readers:
             return True
-        if sum(len(each.readers) - each.is_forwarded for each in self._blobs.values()) >= max(ANSWERS_MAX, self._slots):
+        readers = self._readers_with_slots()
+        if len(readers) >= max(ANSWERS_MAX, self._slots):
             return False
-        return (reader != "" and reader in blob.readers) or self.load.uploads < self._slots + extra
+        return (reader != "" and reader in readers + blob.readers) or self.load.uploads < self._slots + extra
 
     def _has_enough(self, blob: _Blob, reader: str, extra: int) -> bool:
         """Whether a blob already has its maximum number of readers. This limit never refuses a present reader."""
@@ -244,11 +251,6 @@ class _Blob:
     """The members that were refused and sent to other nodes, oldest first."""
     only_reader: str | None = None
     """The member that was told that it is the only reader, and so keeps no copy for others."""
-
-    @property
-    def slots(self) -> int:
-        """The number of slots in use: one for each member, however many ranges it reads, less one if `is_forwarded`."""
-        return len({*self.readers} - {""}) + self.readers.count("") - self.is_forwarded
 
 
 def goes_in_chains(zone_size: int) -> bool:

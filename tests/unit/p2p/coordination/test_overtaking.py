@@ -8,15 +8,17 @@ from dataclasses import replace
 
 import pytest
 
+from mirror.core.content.gaps import PieceMap
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import read_all
 from mirror.core.cpu import CpuWatch, Limits, Usage
-from mirror.core.errors import NotFoundError, RefusedError, UnavailableError
+from mirror.core.errors import FullError, NotFoundError, RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import object_name
 from mirror.p2p.coordination import Claims, Herd, Holders, overtaking
 from mirror.p2p.coordination.leases import TRIAL_S, Leases
 from mirror.p2p.coordination.messages import Claim, Closed, End, Follow, Lead, Release, Renewal, Scope, Wait
 from mirror.p2p.peers.rates import RECENT_S
+from mirror.p2p.peers.upload_slots import OVERTAKING_WAIT_S
 from tests.support.fakes import BLOB, CHUNK_BYTES, DATA, FakeCluster, FakePeer, FakeRegistry
 from tests.support.simulated_time import run
 
@@ -32,7 +34,6 @@ REGISTRY = BLOB.repository.registry
 @pytest.fixture(autouse=True)
 def small_blobs(monkeypatch):
     monkeypatch.setattr(overtaking, "GUESS_BYTES_MIN", len(DATA))
-    monkeypatch.setattr(overtaking, "REGISTRY_BYTES_MIN", len(DATA))
 
 
 def sending(rate, kind=FakeRegistry, **options):
@@ -53,7 +54,7 @@ class Scene:
         self.lineage, self.registry, self.other = lineage, registry, other
         self.slow = FakePeer(name=lineage[0] if lineage else "a-1")
         self.uploader, self.pace = cluster.paces[self.slow.name], cluster.paces[name]
-        self.node_rate = 0
+        self.node_rate, self.is_full, self.waits, self.request = 0, False, [], REQUEST
         self.herd = Herd(
             self,
             registry,
@@ -68,7 +69,10 @@ class Scene:
     async def get_token(self, _registry, _challenge):
         return "anonymous"
 
-    async def open_from(self, holders, request, _search):
+    async def open_from(self, holders, request, search):
+        self.waits.append(search.waited_s)
+        if self.is_full and search.waited_s < OVERTAKING_WAIT_S:
+            raise FullError(())
         if holders[0].target.name == self.slow.name:
             return await self.slow.open(request)
         if self.other is None:
@@ -82,7 +86,7 @@ class Scene:
         if self.lineage:
             assert await self.cluster.claims_of("a-1").claim(Claim(*IT)) == Lead()
             content.source, content.lineage = "peer_in_flight", self.lineage
-        watcher = overtaking.Overtaking(REQUEST, self.herd._routes)
+        watcher = overtaking.Overtaking(self.request, self.herd._routes)
         watcher.watch(content)
         await watcher.compare(position, rate, False)
         for _ in range(6):
@@ -129,6 +133,29 @@ async def test_one_sample_from_another_peer_decides(options, factor, expected):
     other = sending(factor * RATE, FakePeer, name="a-2")
     assert await Scene(sending(RATE), other, **options).moves() == expected
     assert len(other.opened) == other.closed == (2 if expected else 1)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@simulated
+async def test_a_download_demands_an_extra_slot_only_if_none_is_free(is_full):
+    scene = Scene(FakeRegistry(), FakePeer(name="a-1"), lineage=("a-2", "a-1"))
+    scene.is_full = is_full
+    assert await scene.moves() == "peer"
+    assert scene.waits[1:] == [0, OVERTAKING_WAIT_S][: 1 + is_full]
+
+
+@simulated
+async def test_a_stream_that_could_become_pieces_leaves_a_slow_leader():
+    scene = Scene(FakeRegistry(), lineage=("a-1",))
+    scene.request = replace(REQUEST, gaps=PieceMap(None, len(DATA)))
+    assert await scene.moves() == "upstream"
+
+
+@simulated
+async def test_a_slow_holder_that_answers_no_questions_is_overtaken():
+    scene = Scene(FakeRegistry(), FakePeer(name="a-2"), holders=("a-1", "a-2"))
+    scene.cluster.silent = {"a-1"}
+    assert await scene.moves() == "peer"
 
 
 @simulated

@@ -1,7 +1,8 @@
-"""An uploader is too slow if it holds back bytes and sends much less than other peers do."""
+"""An uploader tells agents up to 0.5.0 to leave if it holds back bytes, and sends much less than other peers do."""
 
 from __future__ import annotations
 
+from mirror.core.content.throughput import FLOOR_BYTES_S
 from mirror.p2p.coordination import Pace
 from mirror.p2p.coordination.messages import Look
 from mirror.p2p.peers.health import TIMING
@@ -44,32 +45,12 @@ def test_bytes_in_network_buffers_do_not_count_as_held_back() -> None:
 
 def test_no_uploader_is_left_in_a_slow_network() -> None:
     assert not Uploader(WHOLE, pace=MEGABYTE).is_left(MEGABYTE / 2, pace=MEGABYTE)
-    assert not Uploader(WHOLE, pace=TIMING.floor_bytes_s / 2).is_left(TIMING.floor_bytes_s / 4)
+    assert not Uploader(WHOLE, pace=FLOOR_BYTES_S / 2).is_left(FLOOR_BYTES_S / 4)
 
 
 def test_the_floor_rate_applies_when_no_other_rate_is_known() -> None:
-    assert Uploader(WHOLE).is_left(TIMING.floor_bytes_s - 1)
-    assert not Uploader(WHOLE).is_left(TIMING.floor_bytes_s)
-
-
-def test_an_uploader_that_was_left_is_slow_for_a_while() -> None:
-    uploader = Uploader(WHOLE, pace=60 * MEGABYTE)
-    assert not uploader.is_left(60 * MEGABYTE)
-    assert not uploader.pace.is_slow()
-    uploader.now += TIMING.fair_s + 1
-    assert uploader.is_left(MEGABYTE)
-    assert uploader.pace.is_slow()
-    uploader.now += TIMING.avoid_s
-    assert not uploader.pace.is_slow()
-
-
-def test_an_uploader_that_serves_others_well_is_left_by_one_downloader_but_is_not_slow() -> None:
-    uploader = Uploader(WHOLE, pace=60 * MEGABYTE)
-    for _ in range(5):
-        uploader.now += TIMING.fair_s / 2
-        assert not uploader.is_left(20 * MEGABYTE)
-        assert uploader.is_left(MEGABYTE)
-        assert not uploader.pace.is_slow()
+    assert Uploader(WHOLE).is_left(FLOOR_BYTES_S - 1)
+    assert not Uploader(WHOLE).is_left(FLOOR_BYTES_S)
 
 
 def test_recent_rates_have_most_weight() -> None:

@@ -144,13 +144,6 @@ ROWS = {
     "a holder that serves ends the plan": ({}, [Tick(), OPENED], State.DONE, []),
     "a full holder is waited for": ({}, [Tick(), FULL], State.WAITING, [Sleep]),
     "but not for ever": ({}, [Tick(), TIMING.patience_s, FULL], State.CLAIMING, [AskCoordinator]),
-    "a slow holder is preferred to the registry": (
-        {"holders": ["a-ann"], "wanted": {"lost": {"a-ann"}, "slow": {"a-ann"}}}, TO_CLAIMING, State.WAITING, [Sleep],
-    ),
-    "unless it turns out to be unreachable": (
-        {"holders": ["a-ann"], "dead": {"a-ann"}, "wanted": {"lost": {"a-ann"}, "slow": {"a-ann"}}},
-        TO_CLAIMING, State.CLAIMING, [AskCoordinator],
-    ),
     "a known rate limit is waited out without a claim": (
         {"rate_limit_s": 2.0}, TO_CLAIMING, State.WAITING, [RateLimited(2.0), Sleep(2.0)],
     ),
@@ -316,10 +309,8 @@ def test_a_claim_reports_progress_and_a_successful_probe() -> None:
     assert (claim.known, claim.offset, claim.waited_s) == (True, 7, 1.0)
 
 
-@pytest.mark.parametrize(
-    ("wanted", "lost"), [({}, ("a-ann",)), ({"slow": {"a-ann"}}, ()), ({"is_small": True}, ())], ids=str
-)
-def test_a_claim_reports_a_lost_holder_unless_it_was_slow_or_the_object_is_small(wanted: dict, lost: tuple) -> None:
+@pytest.mark.parametrize(("wanted", "lost"), [({}, ("a-ann",)), ({"is_small": True}, ())], ids=str)
+def test_a_claim_reports_a_lost_holder_unless_the_object_is_small(wanted: dict, lost: tuple) -> None:
     assert Node(wanted={"lost": {"a-ann"}, **wanted}).after(*TO_CLAIMING)[0].claim.lost == lost
 
 

@@ -223,37 +223,6 @@ def test_a_rate_limit_on_manifests_does_not_stop_blobs() -> None:
     play(scene)
 
 
-def test_a_leader_that_was_left_for_being_slow_is_not_reported_as_lost() -> None:
-    async def scene() -> None:
-        cluster = await settled(["a-1", "a-2"])
-        leading = asyncio.create_task(cluster.pull("a-1"))
-        await asyncio.sleep(0.2)
-        for left, lost in (
-            (LARGE_REQUEST.without(["a-1"], slow=["a-1"]), ()),
-            (LARGE_REQUEST.without(["a-1"]), ("a-1",)),
-        ):
-            following = asyncio.create_task(cluster.herd("a-2").open(left))
-            await asyncio.sleep(0.05)
-            assert cluster.claims[-1].lost == lost
-            assert not cluster.asked
-            following.cancel()
-        await leading
-
-    play(scene)
-
-
-def test_the_only_holder_is_kept_unless_the_registry_was_measured_to_be_faster() -> None:
-    async def scene() -> None:
-        cluster = await settled(["a-1", "a-2"])
-        cluster.holding, cluster.giving = {"a-1"}, {"a-1"}
-        content = await cluster.herd("a-2").open(LARGE_REQUEST.without(["a-1"], slow=["a-1"]))
-        assert content.holder == "a-1"
-        cluster.giving.clear()
-        assert (await cluster.herd("a-2").open(LARGE_REQUEST.without(["a-1"]))).origin == "upstream"
-
-    play(scene)
-
-
 def test_a_leader_that_cannot_be_followed_releases_its_lease() -> None:
     async def scene() -> None:
         cluster = await settled(["a-1", "a-2", "a-3"])

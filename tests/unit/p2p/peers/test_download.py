@@ -1,4 +1,4 @@
-"""A download that is too slow is ended, unless its reader is the cause or it has no other source."""
+"""A download that delivers no bytes is ended, unless its reader is the cause or it has no other source."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from mirror.floor import Watch, below_floor
 
 from mirror.core.content.chunks import read_piece
 from mirror.core.content.resuming import resuming
-from mirror.core.content.socket_to_file import GATHER_S
 from mirror.core.content.source import read_all
 from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.errors import TooSlowError
@@ -29,7 +28,7 @@ from tests.support.serving import scripted
 from tests.support.simulated_time import run
 from tests.waiting import until
 
-QUICK = Timing(trickle_s=0.05, check_s=0.05, rate_s=0.2, lag_factor=0.0)
+QUICK = Timing(trickle_s=0.05, check_s=0.05, silent_s=0.2, lag_factor=0.0)
 SIZE = 10**11
 
 
@@ -73,55 +72,44 @@ async def read_for(content, seconds, pause_s=0.0, *, replaceable=True):
 
 
 def saying(*answers):
-    """Return an uploader that repeats these answers, and the list of positions and rates that it receives."""
+    """Return an uploader that repeats these answers, and the list of positions that it receives."""
     heard, answers = [], itertools.cycle(answers)
 
-    async def ask(_name, position, rate, _pace):
-        heard.append((position, rate))
+    async def ask(_name, position):
+        heard.append(position)
         return next(answers)
 
     return ask, heard
 
 
-@pytest.mark.parametrize("pause_s", [0.02, 30], ids=["it trickles", "it is silent"])
-@pytest.mark.parametrize("ask", [None, saying(None)[0]], ids=["not asked", "no answer"])
-async def test_a_peer_below_the_floor_rate_is_hopeless(pause_s, ask):
-    async with download(1000, pause_s, ask) as (content, health):
-        assert (await read_for(content, 5)).hopeless
+@pytest.mark.parametrize("ask", [None, saying(None)[0], saying(True)[0]], ids=["not asked", "no answer", "has bytes"])
+async def test_a_silent_peer_is_left(ask):
+    async with download(1000, 30, ask) as (content, health):
+        assert await read_for(content, 20)
         assert health.verdict("bob", asyncio.get_running_loop().time()) is Verdict.SLOW
 
 
-async def test_a_reader_that_lets_bytes_gather_is_not_slow():
-    async with download(1000, 0.01, timing=replace(QUICK, check_s=TIMING.check_s)) as (content, _):
-        assert await read_for(content, 5, pause_s=GATHER_S)
-
-
 @pytest.mark.parametrize(
-    ("chunk_bytes", "answers", "options"),
+    ("chunk_bytes", "source_s", "answers", "options"),
     [
-        (100_000, [None], {}),
-        (2**20, [True], {"pause_s": 0.05}),
-        (1000, [False], {}),
-        (1000, [True, False], {}),
-        (1000, [True], {"replaceable": False}),
+        (10, 0.02, [True], {}),
+        (2**20, 0.02, [True], {"pause_s": 2}),
+        (1000, 30, [False], {}),
+        (1000, 30, [True, False], {}),
+        (1000, 30, [True], {"replaceable": False}),
     ],
-    ids=["above the floor rate", "a slow reader", "the peer only waits", "one bad moment", "no other source"],
+    ids=["a low rate", "a slow reader", "the peer only waits", "one bad moment", "no other source"],
 )
-async def test_a_download_goes_on(chunk_bytes, answers, options):
-    async with download(chunk_bytes, 0.02, saying(*answers)[0]) as (content, _):
+async def test_a_download_goes_on(chunk_bytes, source_s, answers, options):
+    async with download(chunk_bytes, source_s, saying(*answers)[0]) as (content, _):
         assert await read_for(content, 1.2, **options) is None
 
 
-async def test_the_uploader_receives_the_rate_and_the_position_and_is_not_hopeless():
+async def test_a_silent_uploader_is_asked_about_the_position_in_the_blob():
     ask, heard = saying(False, True, True)
-    async with download(100_000, 0.02, ask, start=10**9) as (content, health):
-        assert not (await read_for(content, 5)).hopeless
-    positions, rates = zip(*heard, strict=True)
-    assert 10**9 < positions[0] < positions[1] < positions[2] == positions[-1]
-    came = [after - before for before, after in itertools.pairwise((10**9, *positions))]
-    assert all(0 < rate <= size / QUICK.rate_s for rate, size in zip(rates, came, strict=True))
-    assert max(rates) > 500_000, "a pause of this process lowers only one of them"
-    assert min(rates) <= health.pace <= max(rates)
+    async with download(1000, 30, ask, start=10**9) as (content, _):
+        assert await read_for(content, 20)
+    assert heard == [10**9 + 1000] * 3
 
 
 @pytest.mark.parametrize(
@@ -135,7 +123,7 @@ async def test_a_steady_rate_is_reported_with_the_side_that_limits_it(chunk_byte
     async def compare(_position, _rate, waits_for_peer):
         reports.append(waits_for_peer)
 
-    timing = replace(QUICK, check_s=0.2, floor_bytes_s=0)
+    timing = replace(QUICK, check_s=0.2)
     async with download(chunk_bytes, source_s, timing=timing) as (content, _):
         content.stream.report_rates(compare)
         reading = asyncio.create_task(read_for(content, 60, reader_s))
@@ -152,7 +140,7 @@ async def test_a_peer_that_sends_in_bursts_is_reported_with_its_average_rate(mon
         reports.append((rate, waits_for_peer))
 
     monkeypatch.setattr("mirror.p2p.peers.download.AVERAGE_S", 0.5)
-    timing = replace(QUICK, check_s=0.05, floor_bytes_s=0, steady_factor=0)  # no rate counts as steady
+    timing = replace(QUICK, check_s=0.05, steady_factor=0)  # no rate counts as steady
     async with download(1000, 0.2, timing=timing) as (content, _):
         content.stream.report_rates(compare)
         reading = asyncio.create_task(read_for(content, 60))
@@ -164,19 +152,18 @@ async def test_a_peer_that_sends_in_bursts_is_reported_with_its_average_rate(mon
 
 async def test_a_closed_download_is_no_longer_watched():
     ask, heard = saying(False)
-    async with download(1000, 0.02, ask) as (content, _):
+    async with download(1000, 30, ask) as (content, _):
         await read_for(content, 0.1)
         await content.body.aclose()
-        await asyncio.sleep(3 * QUICK.rate_s)
+        await asyncio.sleep(3 * QUICK.silent_s)
     assert not heard
 
 
-@pytest.mark.parametrize(("answer", "slow"), [(True, {"bob"}), (None, set())])
-async def test_the_resume_loop_leaves_a_slow_peer_and_names_it_to_the_next_source(answer, slow):
+async def test_the_resume_loop_leaves_a_silent_peer_and_names_it_to_the_next_source():
     registry, request = FakeRegistry(), replace(BLOB, trace=RequestTrace())
-    async with download(1000, 0.02, saying(answer)[0], size=len(DATA)) as (content, _):
+    async with download(1000, 30, size=len(DATA)) as (content, _):
         assert await read_all(resuming(registry, request, content).body, len(DATA)) == DATA
-    assert (registry.opened[0].left_out, registry.opened[0].slow) == ({"bob"}, slow)
+    assert registry.opened[0].left_out == {"bob"}
     assert (StepKind.STALLED, "peer", "bob") in request.trace.steps
 
 
@@ -209,7 +196,7 @@ def test_a_download_in_chunks_is_left_only_while_its_reader_waits(piece, size, i
         watch = Paths(None).carries("bob", answer := Chunks(), complete=False)
         watch.positions = range(size)
         watch.judge_rate(lambda: piece)
-        await asyncio.sleep((TIMING.slow_rates + 1) * TIMING.rate_s)
+        await asyncio.sleep((TIMING.silences_max + 1) * TIMING.silent_s)
         assert (answer.over, watch.error is not None) == (is_left, is_left)
 
     run(scene())

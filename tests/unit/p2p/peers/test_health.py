@@ -97,9 +97,12 @@ def test_the_jitter_of_an_idle_agent_and_one_short_pause_are_no_lag():
 @pytest.mark.parametrize(
     ("lag_s", "rate", "answer", "is_left"),
     [
-        (0, 1000, "not asked", True),
-        (0, 1000, None, True),
-        (0, 1000, True, True),
+        (0, 1, "not asked", False),
+        (0, 1, None, False),
+        (0, 1, True, False),
+        (0, 0, "not asked", True),
+        (0, 0, None, True),
+        (0, 0, True, True),
         (0, 0, False, False),
         (0, 1e6, None, False),
         (5, 1000, "not asked", False),
@@ -110,14 +113,15 @@ def test_the_jitter_of_an_idle_agent_and_one_short_pause_are_no_lag():
         (5, 0, None, True),
     ],
 )
-def test_a_lagging_agent_leaves_only_an_uploader_that_neither_sends_nor_answers(lag_s, rate, answer, is_left):
-    health, download, can_ask = Health(TIMING), Download("ann", rate_since=0.0), answer != "not asked"
+def test_an_uploader_is_left_only_if_it_sends_nothing_and_has_no_excuse(lag_s, rate, answer, is_left):
+    health, download, can_ask = Health(TIMING), Download("ann"), answer != "not asked"
     health.lagged(lag_s, 0.0)
+    health.progressed(download, 0, 0.0)
     verdicts = []
     for now in (2.0, 4.0):
         health.progressed(download, int(rate * now), now)
-        measured = health.rate(download, now, reader_is_slow=False, can_ask=can_ask)
-        verdicts.append(measured == rate and health.should_leave(download, rate, answer if can_ask else None, now))
+        is_silent = health.is_silent(download, now, reader_is_slow=False, can_ask=can_ask)
+        verdicts.append(is_silent and health.should_leave(download, answer if can_ask else None, now))
     assert verdicts == [False, is_left]
 
 

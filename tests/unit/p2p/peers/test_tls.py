@@ -202,27 +202,27 @@ async def test_a_body_fails_when_the_peer_stops_sending_or_breaks_off(tmp_path: 
         await client.aclose()
 
 
-async def test_a_slow_peer_is_left_in_the_middle_of_a_body(tmp_path: Path, authority: trustme.CA) -> None:
+async def test_a_silent_peer_is_left_in_the_middle_of_a_body(tmp_path: Path, authority: trustme.CA) -> None:
     files, given = write(tmp_path / "a", authority), 0
 
-    async def serve(_: Scope, __: Receive, send: Send) -> None:
+    async def serve(_: Scope, receive: Receive, send: Send) -> None:
         nonlocal given
         headers = [(b"content-length", str(len(DATA)).encode()), (b"skvaller-source", b"upstream")]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
-        while given < len(DATA):
+        while given < 5000:
             await send({"type": "http.response.body", "body": DATA[given : given + 1000], "more_body": True})
             given += 1000
-            await asyncio.sleep(0.02)
+        while (await receive())["type"] != "http.disconnect":
+            pass
 
     async with serving(serve, tls=PeerTls(files).server_context()) as url:
         holder = Holder(Target("slow", "1.1"), url.replace("http", "https"), "")
-        timing = Timing(check_s=0.05, rate_s=0.3, lag_factor=0.0)
+        timing = Timing(check_s=0.05, silent_s=0.3, lag_factor=0.0)
         ranking = PeerRanking("", random.Random(1), asyncio.get_running_loop().time, Health(timing))
         request = Request(Repository("registry.test", "lib/app"), Kind.BLOB, DIGEST, trace=RequestTrace(), hashes=True)
         async with Peers(Listed([holder]), None, ranking, tls=PeerTls(files)) as peers, asyncio.timeout(HANG_S):
             content = await peers.open(request)
             assert await read_all(resuming(One(tmp_path / "blob"), request, content).body, len(DATA)) == DATA
-        assert 0 < given < len(DATA) / 10
         assert (StepKind.STALLED, "peer", "slow") in request.trace.steps
 
 

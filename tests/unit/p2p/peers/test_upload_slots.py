@@ -347,3 +347,15 @@ async def test_the_first_reader_of_a_blob_that_is_still_downloading_takes_no_slo
         store.may_end.set()
         assert {await answer.read() for answer in answers} == {DATA}
     assert (app.load.uploads, app._blobs) == (0, {})
+
+
+async def test_a_member_takes_one_slot_for_all_its_blobs() -> None:
+    async with node(Slow(), Metrics()) as url, aiohttp.ClientSession() as session:
+        answers = [
+            await session.get(blob(url).replace(str(DIGEST), str(Digest.of(b"%d" % number))), headers=asked_by(name))
+            for number, name in enumerate(["ann"] * 6 + ["bob", "ann", "cyd"])
+        ]
+        assert [answer.status for answer in answers] == [200] * 8 + [503]
+        assert answers[-1].headers[LOAD_HEADER] == "2/2"
+        for answer in answers:
+            answer.close()
