@@ -33,6 +33,7 @@ from mirror.p2p.coordination.overtaking import Overtaking, Routes
 from mirror.p2p.coordination.pace import Pace
 from mirror.p2p.coordination.plan import Plan, State, Timing
 from mirror.p2p.peers.ranking import Search
+from mirror.p2p.peers.upload_slots import OVERTAKING_WAIT_S
 from mirror.p2p.transfers.single_flight import WINDOW_FROM_BYTES
 
 if TYPE_CHECKING:
@@ -150,7 +151,20 @@ class Herd:
 
         If some holders are known to be much slower than the registry, a first plan leaves them out. If that plan fails
         or takes `AVOIDING_S`, a second one may use them.
+
+        If the registry is unavailable, a busy holder is better than none, so the holders are asked for an extra slot.
         """
+        try:
+            return await self._open_best(request)
+        except UnavailableError:
+            failed = request.left_out | request.missed
+            if holders := [each for each in self._index.holders(request.digest) if each.target.name not in failed]:
+                with suppress(SourceError, TimeoutError):
+                    async with asyncio.timeout(self._timing.switch_s):
+                        return await self._peers.open_from(holders, request, Search(None, OVERTAKING_WAIT_S))
+            raise
+
+    async def _open_best(self, request: Request) -> Content:
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
             return await self._alone.open(request)
         if slow := self._slow_holders(request):
