@@ -135,6 +135,7 @@ class Herd:
         roster = self._claims.roster()
         return 2 * sum(holder.zone == roster.me.zone for holder in holders) <= roster.size
 
+    is_crowded = has_few_holders
     crowded = released.Method("first_release.crowded")
 
     def expect(self, request: Request, digests: Iterable[Digest]) -> None:
@@ -144,10 +145,11 @@ class Herd:
         """Describe an object. This costs the registry little, so it needs no lease."""
         return await self._alone.resolve(request)
 
-    async def open(self, request: Request) -> Content:
+    async def open(self, request: Request, *, overtakes: bool = True) -> Content:
         """Open an object. For the whole object, or its rest from an offset, a plan picks the source.
 
-        Any other range needs no lease, and comes from a holder or the registry.
+        Any other range needs no lease, and comes from a holder or the registry. With `overtakes=False`, the download
+        stays with its peer even if another source is faster.
 
         If some holders are known to be much slower than the registry, a first plan leaves them out. If that plan fails
         or takes `AVOIDING_S`, a second one may use them.
@@ -155,7 +157,7 @@ class Herd:
         If the registry is unavailable, a busy holder is better than none, so the holders are asked for an extra slot.
         """
         try:
-            return await self._open_best(request)
+            return await self._open_best(request, overtakes=overtakes)
         except UnavailableError:
             failed = request.left_out | request.missed
             if holders := [each for each in self._index.holders(request.digest) if each.target.name not in failed]:
@@ -164,16 +166,17 @@ class Herd:
                         return await self._peers.open_from(holders, request, Search(None, OVERTAKING_WAIT_S))
             raise
 
-    async def _open_best(self, request: Request) -> Content:
+    async def _open_best(self, request: Request, *, overtakes: bool) -> Content:
         if request.range is not None and (request.range.last is not None or request.range.suffix is not None):
             return await self._alone.open(request)
         if slow := self._slow_holders(request):
             with suppress(SourceError, TimeoutError):
                 async with asyncio.timeout(AVOIDING_S):
-                    return await self._open(request, WithAnonymousToken(self._upstream, self._routes.get_token), slow)
+                    registry = WithAnonymousToken(self._upstream, self._routes.get_token)
+                    return await self._open(request, registry, slow, overtakes=overtakes)
             # No other source worked in time, so stop preferring the registry to the slow holders.
             self._rates.record_registry(request.repository.registry, 0.0, _now())
-        return await self._open(request, self._upstream)
+        return await self._open(request, self._upstream, (), overtakes=overtakes)
 
     async def open_at_holder(self, holders: Source, request: Request) -> Content:
         """Open the object at one of the `holders`, without a coordinator. Switch to another source if that one is slow.
@@ -197,7 +200,7 @@ class Herd:
         names = (holder.target.name for holder in self._index.holders(request.digest))
         return {name for name in names if self._rates.prefers_registry(registry, name, size, now)}
 
-    async def _open(self, request: Request, upstream: Source, avoided: Collection[str] = ()) -> Content:
+    async def _open(self, request: Request, upstream: Source, avoided: Collection[str], *, overtakes: bool) -> Content:
         offset, registry = request.range.first if request.range else 0, request.repository.registry
         wanted = plan.Wanted(
             object_name(registry, request.digest),
@@ -241,7 +244,7 @@ class Herd:
             # blob and one that comes in pieces.
             follows_rival = not offset or wanted.in_pieces or content.positions.stop >= WINDOW_FROM_BYTES
             content.successor = partial(_switch, driver, overtaking, content.positions.stop, follows_rival)
-        else:
+        elif overtakes:
             overtaking.watch(content)
         start = content.positions.start if content.positions else offset
 

@@ -297,6 +297,19 @@ async def test_a_holder_without_a_free_slot_serves_when_the_registry_is_unavaila
     assert scene.registry.opened
 
 
+@pytest.mark.parametrize("overtakes", [True, False])
+@simulated
+async def test_a_caller_can_turn_overtaking_off(overtakes):
+    content = await Scene(FakeRegistry()).herd.open(REQUEST, overtakes=overtakes)
+    assert (content.successor is not None) == overtakes
+
+
+@pytest.mark.parametrize(("holders", "expected"), [(("a-1",), True), (("a-1", "a-2"), False)])
+@simulated
+async def test_is_crowded_says_whether_few_nodes_hold_a_blob(holders, expected):
+    assert Scene(FakeRegistry(), holders=holders).herd.is_crowded(REQUEST) == expected
+
+
 def coordinator():
     return Leases(lambda _: True, lambda: False)
 
