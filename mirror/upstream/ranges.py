@@ -143,13 +143,14 @@ class Downloads:
         decides. Without a rule, ranges are used in any of these cases:
 
         - The operator has set a number of connections.
-        - A redirect led to another server, such as a blob store.
+        - A redirect led to another server, such as a blob store, or to a download path outside the registry API.
         - The client would request ranges from this registry anyway.
         """
         registry = request.repository.registry
         is_wanted = self._rule(registry)
         if is_wanted is None:
-            is_wanted = self._is_on_everywhere or bool(response.other_origin) or request.in_ranges
+            is_api = response.target.partition("?")[0].rpartition("/")[0].endswith("/blobs")
+            is_wanted = self._is_on_everywhere or bool(response.other_origin) or not is_api or request.in_ranges
         accepts_ranges = response.status == 206 or response.headers.get("Accept-Ranges", "").lower() == "bytes"
         return is_wanted and accepts_ranges and self.may_split(registry)
 

@@ -36,6 +36,7 @@ class RangedRegistry:
     rate: float
     one_link: bool = False
     redirects: bool = True
+    own_path: str = ""
     token: str | None = None
     is_public: bool = True
     signature: int = 0
@@ -81,15 +82,16 @@ class RangedRegistry:
     async def _reply(self, path: str, headers: dict[str, str]) -> Reply:
         if path.startswith("/token"):
             return Reply(200, body=b'{"token": "%b"}' % (self.token if self.is_public else "anonymous").encode())
+        download = f"{self.own_path or '/blob'}?signature={self.signature}{self.query}"
         if path.startswith("/v2/"):
             self.api_requests += 1
             if self.token and headers.get("Authorization") != f"Bearer {self.token}":
                 return Reply(401, {"WWW-Authenticate": f'Bearer realm="{self.url}/token"'})
             if self.redirects:
-                return Reply(307, {"Location": f"{self.store_url}/blob?signature={self.signature}{self.query}"})
+                return Reply(307, {"Location": download if self.own_path else self.store_url + download})
         else:
             self.store_headers.update(headers)
-            if path != f"/blob?signature={self.signature}{self.query}":
+            if path != download:
                 return Reply(403)
         reply = Reply(200, {"Accept-Ranges": "bytes"}, memoryview(self.blob), ByteRange.parse(headers.get("Range")))
         self.parts.append(reply.part)

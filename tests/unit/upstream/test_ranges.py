@@ -269,6 +269,13 @@ def test_a_configured_mirror_gets_ranges_only_if_it_redirects(redirects):
     assert (len(registry.parts) > 1) == redirects
 
 
+@pytest.mark.parametrize(("path", "is_split"), [("/downloads/abc", True), ("/cache/v2/app/blobs/sha256:abc", False)])
+def test_a_redirect_on_the_same_host_gets_ranges_if_it_leaves_the_registry_api(path, is_split):
+    registry = RangedRegistry(BLOB, RATE, own_path=path)
+    download(registry)
+    assert (len(registry.parts) > 1) == is_split
+
+
 def test_a_server_that_does_not_accept_ranges_gets_one_request():
     async def change(reply):
         reply.headers["Accept-Ranges"] = "none"
