@@ -40,8 +40,13 @@ class FailingServer:
         self.host, self.port, self.url = host, port, f"https://{host}:{port}"
         self.handle = handle
         self.requests: list[Served] = []
+        self._authority = authority
         self._certificate = authority.issue_cert(host)
         self._runners: dict[bool, web.ServerRunner] = {}
+
+    def at(self, port: int, handle) -> FailingServer:
+        """Another server on this host, with a certificate from the same authority."""
+        return FailingServer(self.host, port, self._authority, handle)
 
     def bytes_sent(self, digest: object = "") -> int:
         """Return the body bytes sent for one object, or by default for all requests."""

@@ -1,0 +1,118 @@
+"""Pods that start while their registry is in trouble, on the ordinary cluster.
+
+Each story has a registry name with its own front and token server, so that many can run at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+import time
+from contextlib import AsyncExitStack, asynccontextmanager
+from math import inf
+
+from aiohttp import web
+
+from mirror.pull.policy import TAG_MOMENT_S
+from tests.integration.agents import all_agree, all_see_tag
+from tests.integration.ordinary import ordinary_cluster
+from tests.lab import Node, PullError
+from tests.lab.failing_server import fail
+from tests.lab.hosted_registry import LOGIN, HostedRegistry
+from tests.support.troubles import Trouble, kubelet
+
+FIRST_PORT = 14000
+NOBODY = "a-token-that-opens-nothing"
+
+
+class Story:
+    """Another name for a registry. `held` has the image that a node holds for each of the `names`."""
+
+    def __init__(self, registry: HostedRegistry, number: int, trouble: Trouble, images: int) -> None:
+        self.trouble, self.held = trouble, {}
+        self.registry = own = copy.copy(registry)
+        own.front = registry.front.at(FIRST_PORT + 2 * number, self._api)
+        own.tokens = registry.tokens.at(FIRST_PORT + 2 * number + 1, self._token)
+        own.name, own.url = f"story-{number}.test", own.front.url
+        self.names = [f"{own.name}/team/app-{each}:v1" for each in range(images)]
+        self._begun_at, self._dice = None, random.Random(number)
+
+    async def start_pods(self, node: Node, within_s: float) -> dict[str, str]:
+        """Pull all names as a kubelet does, and return the IDs of the images that arrived in time."""
+
+        async def pull(name: str) -> str | None:
+            try:
+                await node.pull(name, auth=LOGIN if self.trouble.is_private else None, timeout_s=within_s)
+            except PullError:
+                return None
+            return (await node.images())[name]
+
+        return await kubelet(pull, self.names, within_s)
+
+    async def begin(self) -> None:
+        self._begun_at = time.monotonic()
+        if self.trouble.how == "refused":
+            await self._server.stop()
+
+    async def end_in_time(self) -> None:
+        """Reopen the port after a short trouble. Other troubles end by themselves."""
+        if self.trouble.how == "refused" and self.trouble.lasts_s < inf:
+            await asyncio.sleep(self._begun_at + self.trouble.lasts_s - time.monotonic())
+            await self._server.start()
+
+    @property
+    def _server(self):
+        return self.registry.tokens if self.trouble.which == "tokens" else self.registry.front
+
+    async def _api(self, request, served):
+        is_anonymous = NOBODY in request.headers.get("Authorization", NOBODY)
+        kind = "anonymous" if is_anonymous else "tag" if request.path.endswith("/v1") else "authorized"
+        return await (self._fail(request) if self._meets(kind) else self.registry._serve_api(request, served))
+
+    async def _token(self, request, served):
+        if self._meets("token"):
+            return await self._fail(request)
+        if self.trouble.is_private and request.method == "GET" and "Authorization" not in request.headers:
+            return web.json_response({"token": NOBODY})
+        return await self.registry._serve_token(request, served)
+
+    def _meets(self, kind: str) -> bool:
+        return self._begun_at is not None and self.trouble.meets(kind, time.monotonic() - self._begun_at, self._dice)
+
+    async def _fail(self, request) -> web.Response:
+        await asyncio.sleep(self.trouble.late_s)
+        return await fail(request, self.trouble.how)
+
+
+@asynccontextmanager
+async def stories_in(lab, troubles: list[Trouble], images: int, sides: list[str]):
+    """Yields a story for each trouble, and an empty node for each side. Another node holds the images.
+
+    The tags have moved since that node pulled them.
+    """
+    async with ordinary_cluster(lab, nodes=0) as cluster, AsyncExitStack() as stack:
+        registry = cluster.registry
+        stories = [Story(registry, number, trouble, images) for number, trouble in enumerate(troubles)]
+        for story in stories:
+            for server in (story.registry.front, story.registry.tokens):
+                stack.push_async_callback(server.stop)
+                await server.start()
+
+        async def connect(node: Node) -> None:
+            await HostedRegistry.connect(registry, node)
+            for story in stories:
+                node.add_registry(story.registry.name, story.registry.url)
+
+        async def publish() -> list:
+            return [await registry.publish(name.partition("/")[2], [1000]) for name in stories[0].names]
+
+        registry.connect = connect
+        [holder], published = await asyncio.gather(cluster.add_nodes(), publish())
+        for story in stories:
+            story.held = await story.start_pods(holder, 120)
+            assert len(story.held) == images
+        nodes = [(await cluster.add_nodes(side=side))[0] for side in sides]
+        await all_see_tag(cluster.agents, stories[-1].names[-1], published[-1].root.digest)
+        await asyncio.gather(all_agree(cluster.agents), publish(), asyncio.sleep(TAG_MOMENT_S))
+        yield stories, nodes
