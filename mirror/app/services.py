@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from mirror.admin.api.prefetch import Prefetching
@@ -13,6 +14,7 @@ from mirror.app.listeners import create_client_listeners, create_page_server, cr
 from mirror.app.prefetch import create_automatic, create_prefetching
 from mirror.app.sources import Sources, create_sources
 from mirror.app.status import status_routes
+from mirror.p2p.cluster.outage_reports import publish_outages
 
 if TYPE_CHECKING:
     from contextlib import AsyncExitStack
@@ -50,4 +52,5 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
     if settings.page_token_file is not None:
         listeners.append(create_page_server(settings, read_token(settings.page_token_file), status, agent.metrics))
     tasks = [*tasks, *push.tasks, sources.pace.cpu.run, coverage.run]
+    tasks.append(partial(publish_outages, agent.node, sources.upstream.condition.states))
     return Services(sources, listeners, tasks=tasks, before_leaving=[*push.before_leaving])

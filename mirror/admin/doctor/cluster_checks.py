@@ -268,6 +268,15 @@ def check_outages(facts: NodeFacts) -> Iterator[Finding]:
             "pulled, and by default neither can those of a protected registry.",
             _tls_remedy(status["reason"]) or _OUTAGE_REMEDIES[status["state"]],
         )
+    for name, report in (facts.agent or {}).get("outages_elsewhere", {}).items():
+        if name != PROBE_REGISTRY and name not in _outages(facts):
+            yield Finding(
+                "registries",
+                Level.WARNING,
+                f"{report['node']} reports that {name} is {report['state'].replace('_', ' ')}.",
+                "Tags resolve to their last known image there. A node notices an outage only when it pulls a tag.",
+                f"Run `skvaller status` on {report['node']} for the reason.",
+            )
 
 
 def _tls_remedy(reason: str) -> str:

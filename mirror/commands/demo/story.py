@@ -88,6 +88,8 @@ async def _pull_everywhere(agents: Sequence[Agent], registry: DemoRegistry, view
             view.say("The registry is stopped")
             view.say("  each node's first request retries it for 10 s, so that a short failure gives no old image")
             await notice_outage(agents)
+            pairs += len(agents)  # each agent reports the outage
+            await known_everywhere(agents, pairs)
         if agent.name == AHEAD:
             view.say(f"{agent.name} prefetches it: skvaller prefetch --nodes {agent.name}")
             await prefetch(agents[0], agent)

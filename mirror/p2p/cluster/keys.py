@@ -22,10 +22,11 @@ seconds, as 8 big-endian bytes.
   the pod names the digest. The flags in `UseFlag` are in the same group.
 - *update*: begins with `R`. A rollout is under way: see `mirror.p2p.cluster.image_updates`.
 - *push*: begins with `H`, `h` or `m`. Describes images that were pushed to the cluster: see `mirror.push.catalog`.
+- *outage*: `O<state> <registry>`. The owner finds the registry down: see `mirror.p2p.cluster.outage_reports`.
 - *proof*: begins with `J`. A registry served an object anonymously: see `mirror.ci.proofs`.
 
-Switch, switcher, protection, use and update keys each form one group, and so do the push keys that begin with `H`. An
-agent ignores keys with an unknown first byte, so a new kind of key does not disturb earlier releases.
+Switch, switcher, protection, use, update and outage keys each form one group, and so do the push keys that begin with
+`H`. An agent ignores keys with an unknown first byte, so a new kind of key does not disturb earlier releases.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ contains a slash and a colon.
 SWITCHER_GROUP: Final = b"W"
 PROTECTION_GROUP: Final = b"P"
 USE_GROUP: Final = b"U"
+OUTAGE_GROUP: Final = b"O"
 UPDATE_GROUP: Final = b"R"
 PUSH_GROUP: Final = b"H"
 """The first byte and the group of the keys about pushed images (`mirror.push.catalog`)."""
@@ -336,6 +338,6 @@ def group_of(key: bytes) -> bytes | None:
         return element.group
     if parsed := parse_fact(key):
         return parsed[0]
-    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, UPDATE_GROUP, PUSH_GROUP}:
+    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, UPDATE_GROUP, OUTAGE_GROUP, PUSH_GROUP}:
         return key[:1]
     return SWITCH_GROUP if SwitchKey.parse(key) else None

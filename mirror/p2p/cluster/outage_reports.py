@@ -1,0 +1,51 @@
+"""Tells all nodes which registries this node finds down or rate limited, so that `skvaller status` shows it anywhere.
+
+Reports are only displayed. No pull depends on another node's report, because that node alone may have the problem.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.registry_state import State
+from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.keys import OUTAGE_GROUP
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from gossip import Node
+    from mirror.core.registry_state import Status
+
+INTERVAL_S: Final = 2.0
+REPORTS_MAX: Final = 16
+"""The number of reports that a node publishes or shows. Clients could otherwise name endless registries."""
+
+_REPORTED: Final = frozenset({State.DOWN.value, State.RATE_LIMITED.value})
+
+
+async def publish_outages(node: Node, states: Callable[[], Mapping[str, Status]]) -> None:
+    """Advertise the outages in `states`, and withdraw those that have ended. Runs until it is cancelled."""
+    published: set[bytes] = set()
+    while True:
+        reports = sorted(
+            f"{each.state.value} {name}" for name, each in states().items() if each.state.value in _REPORTED
+        )
+        current = {OUTAGE_GROUP + each.encode() for each in reports[:REPORTS_MAX]}
+        for key in published - current:
+            node.remove(key)
+        for key in current - published:
+            node.add(key)
+        published = current
+        await asyncio.sleep(to_tick(INTERVAL_S))
+
+
+def outages_elsewhere(node: Node) -> dict[str, dict[str, str]]:
+    """For each registry that another node reports, its `state` and the name of one such `node`."""
+    found = {}
+    for key in node.keys_in_group(OUTAGE_GROUP)[:REPORTS_MAX]:
+        state, _, registry = key[1:].decode(errors="replace").partition(" ")
+        if state in _REPORTED and (holders := node.holders(key)):
+            found[registry] = {"state": state, "node": min(each.name for each in holders)}
+    return found
