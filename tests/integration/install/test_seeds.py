@@ -51,7 +51,7 @@ async def test_a_cluster_survives_the_loss_of_the_seed_through_which_it_formed(
     await agents[0].process.kill()
     await until(lambda: have_met(*agents[1:]))
     await registry.stop()
-    await nodes[2].pull(image.name)
+    await nodes[2].pull(image.pinned)
     assert nodes[2].content() == image.objects()
     # The seed returns and must rejoin through the other members: the page is gone, and its own seed is itself.
     await agents[0].start()

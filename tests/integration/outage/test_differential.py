@@ -2,6 +2,7 @@
 
 Both meet the same trouble. If the direct pull works, the pull through the mirror gives the same image. In a lasting
 outage it works, if the image's previous pull did. A failure names its seed, which is the test's parameter.
+These stories compare single attempts, also behind caches. `test_pods.py` compares pods.
 """
 
 from __future__ import annotations

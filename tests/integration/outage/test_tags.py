@@ -201,7 +201,7 @@ async def test_deleted_tags_are_kept_until_they_are_invalidated_and_only_from_no
     await api(agents[1], f"find?what={packed.name}", '"name":"n1"')
     await asyncio.sleep(max(0, shared_until - time.monotonic()))
 
-    with registry.refusing(404, {}):
+    with registry.refusing(404, {"Docker-Distribution-Api-Version": "registry/2.0"}):
         await other.pull(packed.name)
         assert await meaning(other, packed.name) == packed.digest
         assert await agents[1].metric("skvaller_deleted_tags_served_total") >= 1

@@ -35,10 +35,10 @@ async def test_after_a_full_disk_the_only_holder_serves_the_layer_again(lab: Lab
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={LAYER_BYTES - 200_000}", "tmpfs", disk], check=True)
     (disk / "ingest").mkdir()
     with pytest.raises(PullError, match="no space left"):
-        await agent.node.pull(image.name)
+        await agent.node.pull(image.pinned)
     subprocess.run(["mount", "-o", f"remount,size={3 * LAYER_BYTES}", disk], check=True)
     await agent.node.back_off()
-    await agent.node.pull(image.name)
+    await agent.node.pull(image.pinned)
     assert layer in agent.node.content()
     assert await agent.metric("skvaller_blamed_deliveries_total") == 0
 

@@ -41,7 +41,7 @@ async def test_layers_fetched_in_parallel_ranges_come_from_upstream_and_then_fro
     await all_see_image(agents, image, "n1")
     assert sum(registry.bytes_sent(layer) for layer in image.layers()) < 1.05 * image.size(), "once for all ranges"
     await registry.stop()
-    await nodes[1].pull(image.name)
+    await nodes[1].pull(image.pinned)
     assert nodes[1].content() == image.objects()
 
     for agent, source in zip(agents, ("upstream", "peer"), strict=True):

@@ -142,12 +142,12 @@ async def test_pulls_go_on_when_an_agent_dies_and_when_one_hangs(cluster: Cluste
     await cluster.registry.stop()
 
     cluster.agents[0].process.pause()
-    await three.pull(first.name)
+    await three.pull(first.pinned)
     assert three.content() == first.objects()
     cluster.agents[0].process.resume()
 
     await cluster.agents[0].process.kill()
-    await three.pull(second.name)
+    await three.pull(second.pinned)
     assert three.content() == first.objects() | second.objects()
     await cluster.holds(first, "n2", "n3")
 
@@ -185,8 +185,8 @@ async def test_an_agent_carries_on_when_containerd_restarts(cluster: Cluster) ->
     await cluster.holds(after, "n1")
     assert cluster.agents[0].process.running
     await cluster.registry.stop()
-    await two.pull(after.name)
-    await two.pull(before.name)
+    await two.pull(after.pinned)
+    await two.pull(before.pinned)
     assert two.content() == before.objects() | after.objects()
 
 

@@ -246,7 +246,7 @@ async def test_touching_an_old_image_in_containerd_does_not_make_the_clusters_ta
     await one.ctr("images", "label", old.name, "looked=at")
     await asyncio.sleep(1)
     await registry.stop()
-    assert [await resolved_digest(node, new) for node in nodes] == [new.root.digest] * 3
+    assert await asyncio.gather(*(resolved_digest(node, new) for node in nodes)) == [new.root.digest] * 3
     await three.pull(new.name, via="cri")
     assert three.content() == new.objects()
 
