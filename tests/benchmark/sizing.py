@@ -1,11 +1,14 @@
 """Measures the total memory of one agent process for each cluster size.
 
-    python -m tests.benchmark.sizing [--cluster NODESxOBJECTS ...]
+    python -m tests.benchmark.sizing [--cluster NODESxOBJECTS ...] [--running IMAGES]
 
 The agent has all features on, and no running containerd. It is fed the records and sets of the other members as gossip
 would deliver them, but those members do not run. So only memory is measured. `idle --agents` measures the cost of
 running gossip with real agents, and `skvaller simulate` does for larger clusters. Objects are drawn as in
 `gossip_index`, from twenty times as many as each node has.
+
+With `--running`, the objects form that many images on each node. Each cluster is then measured without and with the
+keys that say which images run, followed by the CPU time for checking those images. Their manifests are in memory.
 """
 
 from __future__ import annotations
@@ -14,20 +17,27 @@ import argparse
 import asyncio
 import gc
 import os
+import random
 import signal
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
+from starlette.datastructures import QueryParams
+
 from gossip import Node
+from mirror.admin.coverage.report import COUNT_INTERVAL_S
+from mirror.app.coverage import create_coverage
 from mirror.app.lifecycle import LISTING_S_MAX, run_agent
 from mirror.config.settings.settings import load
 from tests.benchmark.figures import figure, memory_bytes
 from tests.benchmark.gossip_join import feed
 from tests.support.ports import free_ports
+from tests.support.running_images import AMD, Manifests, add_member
 
 if TYPE_CHECKING:
     from gossip import Config
@@ -40,7 +50,7 @@ SETTLE_S: Final = 2.0
 FACES: Final = ("client", "peer", "publish", "router", "metrics")
 
 
-async def measure(nodes: int, objects: int, directory: Path) -> None:
+async def measure(nodes: int, objects: int, directory: Path, images: int, *, advertised: bool) -> None:
     """Run the agent, feed it the other members, and print its memory."""
     ports = dict(zip((f"{face}_port" for face in FACES), free_ports(len(FACES)), strict=True))
     secret = directory / "secret"
@@ -60,31 +70,74 @@ async def measure(nodes: int, objects: int, directory: Path) -> None:
         made.append(Node(config, **options))
         return made[0]
 
-    with patch("mirror.app.membership.Node", make):
+    manifests, reports = Manifests(), []
+
+    def make_report(agent, sources):
+        reports.append((agent.cluster.uses, create_coverage(agent, sources)))
+        return reports[0][1]
+
+    with (
+        patch("mirror.app.membership.Node", make),
+        patch("mirror.app.services.create_coverage", make_report),
+        patch("mirror.app.coverage.FirstOf", lambda _: manifests),
+    ):
         agent = asyncio.create_task(run_agent(settings, lambda: settings, None))
         await asyncio.sleep(LISTING_S_MAX + SETTLE_S)
     [node] = made
     alone = memory_bytes()
-    await feed(node, nodes - 1, objects, objects * VARIETY)
+    [(uses, report)] = reports
+    if images:
+        rng = random.Random(1)
+        built = [
+            manifests.build(f"registry.test/team/app-{n}:1.0", objects // images - 3) for n in range(images * VARIETY)
+        ]
+        for number in range(1, nodes):
+            held = rng.sample(built, images)
+            keys = [key for each in held for key in (each.tag(), *each.objects[AMD], *[each.use.key] * advertised)]
+            add_member(node, f"member{number:04}", keys, reports=advertised)
+            await asyncio.sleep(0)
+        uses.tell([each.use for each in held] if advertised else None)
+    else:
+        await feed(node, nodes - 1, objects, objects * VARIETY)
     gc.collect()
     await asyncio.sleep(SETTLE_S)
     pairs = node.gauges().pairs
-    assert pairs == (nodes - 1) * objects
+    assert pairs >= (nodes - 1) * objects
     print(f"{nodes} nodes, {objects} objects on each, {pairs} pairs", flush=True)
     figure("memory of the agent, resident", memory_bytes() / 1e6, "MB", LIMIT_BYTES / 1e6)
     figure("before it knew any members", alone / 1e6, "MB", 75)
+    if images and advertised:
+        await measure_report(report)
     os.kill(os.getpid(), signal.SIGTERM)
     await agent
 
 
-def main(clusters: list[str]) -> None:
+async def measure_report(report) -> None:
+    """Print the cost of the periodic check of this node's images, and of a report on all running images."""
+    await report._count_here()
+    began = time.thread_time()
+    await report._count_here()
+    figure("idle CPU for the running images", 100 * (time.thread_time() - began) / COUNT_INTERVAL_S, "%", 0.03)
+    began = time.thread_time()
+    while (answer := await report.answer(QueryParams()))["unchecked"]:
+        pass
+    figure(f"CPU for a report on {answer['total']} images", time.thread_time() - began, "s")
+    figure("memory after the report", memory_bytes() / 1e6, "MB")
+
+
+def main(clusters: list[str], running: int) -> None:
     for cluster in clusters:
-        subprocess.run([sys.executable, "-m", "tests.benchmark.sizing", "--one", cluster], check=True)
+        command = [sys.executable, "-m", "tests.benchmark.sizing", "--one", cluster, f"--running={running}"]
+        subprocess.run(command, check=True)
+        if running:
+            subprocess.run([*command, "--advertised"], check=True)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cluster", nargs="+", default=CLUSTERS, help="default: %(default)s")
+    parser.add_argument("--running", type=int, default=0, metavar="IMAGES", help="the running images on each node")
+    parser.add_argument("--advertised", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--one", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.one:
@@ -92,6 +145,6 @@ if __name__ == "__main__":
 
         with tempfile.TemporaryDirectory(prefix="skvaller-sizing-") as work:
             nodes, objects = options.one.split("x")
-            uvloop.run(measure(int(nodes), int(objects), Path(work)))
+            uvloop.run(measure(int(nodes), int(objects), Path(work), options.running, advertised=options.advertised))
     else:
-        main(options.cluster)
+        main(options.cluster, options.running)

@@ -38,6 +38,7 @@ from mirror.prefetch.cluster_wide import Rollouts
 from mirror.prefetch.jobs import JobQueue
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
+from tests.support.running_images import Scene
 from tests.support.serving import serving
 
 if TYPE_CHECKING:
@@ -110,8 +111,8 @@ async def answer(name: str, path: str) -> dict[str, Any]:
     return {"bytes": 5 * 10**9, "upstream_bytes": 10**7, "pulls": 40, "upstream_pulls": 1}
 
 
-def simulated_agent(directory: Path, members: int, services: int = 0) -> ASGIApp:
-    """The client listener's app of a simulated node, with its page."""
+def simulated_agent(directory: Path, members: int, services: int = 0, running: Scene | None = None) -> ASGIApp:
+    """The client listener's app of a simulated node, with its page. `running` has the images that containers use."""
     node = simulated_node(members, services)
     settings = load({"name": node.me.name, "zone": ZONES[0], "layout_dir": str(directory)}, {}, None)
     metrics, journal = Metrics(ZONES[0]), Journal()
@@ -125,6 +126,7 @@ def simulated_agent(directory: Path, members: int, services: int = 0) -> ASGIApp
     answers = views.answers() | {
         "pushed": nothing_pushed,
         "images": Images(node, cluster, FirstOf([]), answer).answer,
+        "running": (running or Scene()).coverage.answer,
         "savings": Savings(node, metrics, answer).answer,
         "prefetch": Prefetching(node, JobQueue(time.monotonic), Rollouts(), lambda: True).answer,
     }

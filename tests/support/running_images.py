@@ -1,6 +1,7 @@
 """A gossip node with simulated members that run and hold images, and the report on them."""
 
 import json
+from functools import partial
 from typing import NamedTuple
 
 from starlette.datastructures import QueryParams
@@ -66,6 +67,15 @@ class Manifests:
         return Digest.of(data)
 
 
+def add_member(node, name, keys, platform=AMD, *, reports=True):
+    """Let `node` know a member with these keys. With `reports`, the member can see its containers."""
+    keys = list(dict.fromkeys([*keys, *[UseFlag.TOLD.value] * reports]))
+    replica = node._replica
+    replica.membership.learn(Member(name, EPOCH, "127.0.0.1", 9, 9, attributes={PLATFORM: platform}), 0.0)
+    replica.set.apply(Snapshot(name, EPOCH, len(keys), tuple(enumerate(keys, 1))))
+    replica.lookup.outdated(name)
+
+
 class Scene:
     """The view of the node `me`. A test may set `policy`, `bypassed` and `pushed`. `exported` is the metric."""
 
@@ -73,19 +83,12 @@ class Scene:
         self.node = Node(Config(name="me", attributes={PLATFORM: AMD}), group_of=group_of)
         self.manifests, self.uses = Manifests(), ClusterUses(self.node)
         self.policy, self.bypassed, self.pushed, self.exported = Policy(), set(), {}, []
-        self.build = self.manifests.build
+        self.build, self.add = self.manifests.build, partial(add_member, self.node)
         self.uses.tell([])
         assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get)
         self.coverage = CoverageReport(
             self.node, self.uses, assessor, bypassing=self.bypassed.intersection, export=self.exported.append
         )
-
-    def add(self, name, keys, platform=AMD, *, reports=True):
-        keys = list(dict.fromkeys([*keys, *[UseFlag.TOLD.value] * reports]))
-        replica = self.node._replica
-        replica.membership.learn(Member(name, EPOCH, "127.0.0.1", 9, 9, attributes={PLATFORM: platform}), 0.0)
-        replica.set.apply(Snapshot(name, EPOCH, len(keys), tuple(enumerate(keys, 1))))
-        replica.lookup.outdated(name)
 
     async def report(self):
         return await self.coverage.answer(QueryParams())

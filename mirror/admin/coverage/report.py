@@ -79,7 +79,7 @@ class CoverageReport:
         self._expires_at = float("-inf")
 
     async def answer(self, query: QueryParams) -> dict[str, Any]:
-        """Return the report. `docs/guides/outages.md` describes its keys."""
+        """Return the report: the keys of `_totals`, and under `images` a `_row` for each image and platform."""
         async with self._lock:
             if time.monotonic() >= self._expires_at:
                 began = time.thread_time()

@@ -29,13 +29,21 @@ class Risk(StrEnum):
     """The only risk of an image that is covered."""
 
 
-_PREFETCH: Final = (
-    "Prefetch the image while the registry is up. A private image needs prefetch_auth_file, and a node that discards "
-    "layers needs space for pins (containerd_pin_bytes_max)."
-)
 _TEXTS: Final = {
-    Risk.MISSING_LAYERS: ("No node has all layers.", _PREFETCH),
-    Risk.TAG_MOVED: ("The tag now points to another image, of which no node has all layers.", _PREFETCH),
+    Risk.MISSING_LAYERS: (
+        "No node has all layers.",
+        (
+            "Prefetch the image while the registry is up. A private image needs prefetch_auth_file, and a node that "
+            "discards layers needs space for pins (containerd_pin_bytes_max)."
+        ),
+    ),
+    Risk.TAG_MOVED: (
+        "The tag now points to another image, of which no node has all layers.",
+        (
+            "Update the pods, or name their image by its digest. Until then, prefetch the new image on a node whose "
+            "disk is below prefetch_disk_percent_max."
+        ),
+    ),
     Risk.TAG_UNKNOWN: (
         "The tag was invalidated, or no node knows which image it points to.",
         "Pull the tag on any node while the registry is up, or name the image by its digest.",

@@ -33,7 +33,7 @@ export function showRunning(place, report) {
   drawn = content;
   if (!report.total) return redraw(place);
   const rows = shown.map((image) => [
-    element("span", { title: image.digest }, image.name.replace(image.digest, shortDigest(image.digest))),
+    [image.name.split("@")[0], element("p", { class: "mono why", title: image.digest }, shortDigest(image.digest))],
     image.platform.replace("linux/", ""),
     nodesText(image.running_on),
     nodesText(image.holders) || (image.covered ? "several nodes together" : "no node"),
