@@ -145,6 +145,8 @@ class Pull:
             return await FirstOf([self._store, self._peers]).resolve(request)
         except (NotFoundError, UnavailableError):
             content = await self._shared.open(request.in_part(None))
+            if content.source != "in_flight":
+                self._transfers.unread(request)
             await content.body.aclose()
             return content.descriptor
 

@@ -168,6 +168,8 @@ class Upstream:
     ) -> None:
         self._registries = registries
         self._fetched = fetched
+        self.pulls = 0
+        """The number of image manifests that registries have sent. Registries count each as a pull."""
         self.condition = RegistryHealth(time.monotonic)
         self._proxies = Proxies()
         self._guard = AddressGuard(lambda: (*registries.configured_urls, *self._proxies.urls))
@@ -215,6 +217,7 @@ class Upstream:
             self._fetched(registry, len(content.body.data))
             if request.kind is Kind.MANIFEST:
                 _check_manifest(request, content.body.data)
+                self.pulls += content.descriptor.media_type not in {OCI_INDEX, DOCKER_LIST}
         else:
             fetched = self._fetched if isinstance(content.body, ParallelBody) else self._streamed
             content.body = _CountedBody(content.body, fetched, self.condition, registry)
