@@ -37,6 +37,7 @@ from mirror.pull.docker_referrers import DockerReferrersMiddleware
 from mirror.pull.node_logins import NodeLogins
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.oci_api.middleware import LoopbackMiddleware, PeerMacMiddleware
+from mirror.pull.retention import WatchedPulls
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -60,7 +61,8 @@ def create_client_listeners(
     settings, counters = agent.settings, agent.metrics.face("client")
     observer = sources.pods.face(sources.journal.face("client", counters))
     admitted = NodeLogins(sources.admission, sources.upstream.bypasses, agent.policy)
-    push, mirror = sources.push, AllOrNothing(admitted, sources.upstream, sources.upstream.condition.is_down)
+    complete = AllOrNothing(admitted, sources.upstream, sources.upstream.condition.is_down)
+    push, mirror = sources.push, WatchedPulls(complete, sources.pull_reports)
     # `mirror` serves real registries, subject to the rules. Pushed images use `sources.pull`, which applies none.
     source, lists = push.for_clients(sources.pull or mirror, mirror, sources.admission)
     loopback = [

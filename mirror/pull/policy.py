@@ -106,6 +106,7 @@ class RegistryPolicy:
     authorize_is_set: bool = field(default=False, compare=False)
     """Whether the operator chose `authorize`. Otherwise the agent warns when it shares private images."""
     parallel_ranges: bool | None = None
+    report_pulls: bool | None = None
 
     def mirrors(self, name: str, reference: Reference | None) -> bool:
         """Whether an object of the repository `name` is mirrored. A `reference` of None stands for its list of tags.

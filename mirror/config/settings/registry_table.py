@@ -474,6 +474,12 @@ POLICY_KEYS: Final[Mapping[str, Key]] = {
         "Whether large layers are downloaded from this registry over several connections. Default: only if it "
         "redirects to another server, if the runtime asks for ranges itself, or if registry_connections is set.",
     ),
+    "report_pulls": Key(
+        _read_flag,
+        _FLAG,
+        "Whether one agent downloads a manifest about once a day if the cluster serves it, so that the registry's "
+        "retention rules see the pull. Default: true, except for docker.io, which counts it against the pull limit.",
+    ),
     "authorize": Key(
         _member_of(Authorize),
         {"enum": _values(Authorize)},

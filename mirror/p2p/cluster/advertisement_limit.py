@@ -21,8 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SPARE_KEYS: Final = 1024
-"""The number of keys that are reserved for protection rules, the kill switch, flags, rollouts and pushed images. Only
-pushed images can need more, and a node whose keys no longer fit stops accepting copies of them (`mirror.push.reports`).
+"""The number of keys that are reserved for protection rules, the kill switch, flags, rollouts, pull reports and pushed
+images. Only pushed images can need more, and a node whose keys no longer fit stops accepting copies of them
+(`mirror.push.reports`).
 """
 ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - USES_MAX - SPARE_KEYS
 """The maximum number of keys that a node advertises for its store. The rest of gossip's limit for one member is

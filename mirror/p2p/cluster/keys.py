@@ -24,6 +24,7 @@ seconds, as 8 big-endian bytes.
 - *push*: begins with `H`, `h` or `m`. Describes images that were pushed to the cluster: see `mirror.push.catalog`.
 - *outage*: `O<state> <registry>`. The owner finds the registry down: see `mirror.p2p.cluster.outage_reports`.
 - *proof*: begins with `J`. A registry served an object anonymously: see `mirror.ci.proofs`.
+- *pull report*: begins with `G` or `g`. A registry has recently seen a pull: see `mirror.pull.retention`.
 
 Switch, switcher, protection, use, update and outage keys each form one group, and so do the push keys that begin with
 `H`. An agent ignores keys with an unknown first byte, so a new kind of key does not disturb earlier releases.
