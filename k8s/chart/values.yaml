@@ -226,6 +226,8 @@ prefetch:
   joinTimeoutSeconds: 300
   # The minimum number of nodes that hold each image in use, spread over zones. 0 disables this.
   copies: 0
+  # The nodes that get these copies first, such as ["aks-system-*"] or ["zone=eu-1"]. Set it if you have an autoscaler.
+  copiesNodes: []
 
 # Put images into the cluster without a registry, as skvaller.internal/NAME:TAG. See docs/guides/push.md.
 push:

@@ -41,7 +41,10 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     )
     prefetch.add_argument("images", nargs="*", metavar="IMAGE", help="such as nginx:1.27 or quay.io/team/app:v2")
     prefetch.add_argument(
-        "--nodes", default="all", metavar="NAME,...", help="only these nodes, or zone=ZONE for the nodes of a zone"
+        "--nodes",
+        default="all",
+        metavar="NAME,...",
+        help="only these nodes: names, patterns such as gpu-*, or zone=ZONE",
     )
     prefetch.add_argument(
         "--parallelism",
@@ -90,7 +93,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def _query(options: argparse.Namespace) -> dict[str, str]:
     zone = options.nodes.removeprefix("zone=")
-    where = {"nodes": options.nodes} if zone == options.nodes else {"zone": zone}
+    where = {"nodes": options.nodes} if zone == options.nodes or "," in zone else {"zone": zone}
     return {
         "images": ",".join(options.images),
         **where,

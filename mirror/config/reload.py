@@ -59,6 +59,7 @@ RELOADED: Final = frozenset(
         "prefetch_rollouts",
         "prefetch_join_percent",
         "prefetch_copies",
+        "prefetch_copies_nodes",
     }
 )
 """The names of the settings that take effect without a restart."""

@@ -26,6 +26,7 @@ from mirror.prefetch.copies import Copies
 from mirror.prefetch.following import RolloutFollower
 from mirror.prefetch.jobs import JobRequest, Source, State
 from mirror.prefetch.new_node import NEW_S, StartupWait, most_used, similar_members, usual_digests
+from mirror.prefetch.node_selection import is_selected
 from mirror.prefetch.update_checks import UpdateChecker
 
 if TYPE_CHECKING:
@@ -121,11 +122,6 @@ class Automatic:
         """Whether the prefetching for a new node has finished or timed out, so that the node is ready for pods."""
         return self._joined_at is not None
 
-    @property
-    def in_use(self) -> frozenset[Use] | None:
-        """The images that this node's containers run or mount; None if the runtime has not reported them."""
-        return self._in_use
-
     def used(self, uses: frozenset[Use]) -> None:
         """Record the images that this node's containers use now."""
         self._in_use = uses
@@ -220,20 +216,24 @@ class Automatic:
         An image is considered if the rules allow it, and a node of this node's platform uses it. This node fetches
         nothing while its store loses layers, because it could not keep a copy.
         """
-        copies = self._settings().prefetch_copies
-        # `images` has a name for the digest of each image that is considered.
+        copies, selectors, me = self._settings().prefetch_copies, self._settings().prefetch_copies_nodes, self._node.me
+        # For the digest of each image that is considered, `images` has a name, and `users` the nodes that run it.
         images: dict[Digest, str] = {}
+        users: dict[Digest, set[str]] = {}
+        lasting: set[str] = set()
         if copies:
-            platform = self._node.me.attributes.get(PLATFORM)
-            for use, users in self._uses.used().items():
-                if self._is_allowed(use.image) and any(each.attributes.get(PLATFORM) == platform for each in users):
+            platform = me.attributes.get(PLATFORM)
+            lasting = {each.name for each in (me, *self._node.members()) if is_selected(each, selectors)}
+            for use, members in [*self._uses.used().items(), *((use, [me]) for use in self._in_use or ())]:
+                names = [each.name for each in members if each.attributes.get(PLATFORM) == platform]
+                if names and self._is_allowed(use.image):
                     images.setdefault(use.digest, use.image)
-            images |= {use.digest: use.image for use in self._in_use or () if self._is_allowed(use.image)}
+                    users.setdefault(use.digest, set()).update(names)
         now = self._clock()
         to_fetch: dict[str, Digest] = {}
         # Jobs name their image by digest, because its tag may have moved on.
         digest_names = {digest: f"{parse_image_name(image)[0]}@{digest}" for digest, image in images.items()}
-        for digest in self._copies.look(await self._objects(images), copies, now):
+        for digest in self._copies.look(await self._objects(images), copies, now, lasting=lasting, users=users):
             if digest is not None and self._takes_copies():
                 to_fetch[digest_names[digest]] = digest
             await asyncio.sleep(0)

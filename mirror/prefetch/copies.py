@@ -1,17 +1,20 @@
 """Decides whether this node should fetch an image so that the cluster has enough copies of it.
 
-A node has a *copy* if it holds all objects of the image. There is a *shortage* in two cases:
+A node has a *copy* if it holds all objects of the image. There is a *shortage* in three cases:
 
 - The cluster has fewer copies than are wanted.
 - Several copies are wanted and there are enough, but all are in one zone. One copy then counts as missing, if a node in
   another zone could store it.
+- No copy is on a *lasting* node, and such a node could store one. The operator names these nodes, which an autoscaler
+  does not delete.
 
 No node acts before the shortage has lasted `PATIENCE_S`.
 
-Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first those whose zone
-has the fewest copies, then by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N
-nodes fetch the image. Those nodes may fail, for example with full disks. So after each *round* (a *turn* in the code)
-of `TURN_S` without a new copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
+Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first the lasting
+ones, then those whose zone has the fewest copies, then those that run the image and so lack only its layers, and then
+by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N nodes fetch the image. Those
+nodes may fail, for example with full disks. So after each *round* (a *turn* in the code) of `TURN_S` without a new
+copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
 
 This module deletes no copy. During a partition both sides make copies, which is harmless.
 
@@ -68,21 +71,30 @@ class Copies:
         self._here: set[Digest] = set()
         self._not_before: dict[Digest, float] = {}
         self.needed: set[Digest] = set()
-        """The images on this node that it should keep, as of the last `look`. An image is needed in two cases:
+        """The images on this node that it should keep, as of the last `look`. An image is needed in three cases:
 
         - The other nodes have too few copies of it.
         - Several copies are wanted, and those of the other nodes are all in one zone.
+        - This is a lasting node.
 
         In a cluster with a single zone, the second case keeps surplus copies for as long as the image is in use. That
         costs disk space, but the holders cannot all give up an image at the same moment.
         """
 
     def look(
-        self, images: Mapping[Digest, Collection[Digest]], copies: int, now: float
+        self,
+        images: Mapping[Digest, Collection[Digest]],
+        copies: int,
+        now: float,
+        *,
+        lasting: Collection[str] = (),
+        users: Mapping[Digest, Collection[str]] | None = None,
     ) -> Generator[Digest | None, None, None]:
         """Yield the images to fetch now.
 
         `images` maps each image in use to the objects of a complete copy, and `copies` is the wanted number of copies.
+        `lasting` has the names of the lasting nodes, and `users` those of the nodes that run each image.
+
         The generator yields None for each image that need not be fetched, so that the caller can let other tasks run:
         checking an image that has many holders can take a millisecond.
         """
@@ -91,20 +103,20 @@ class Copies:
         members = (self._node.me, *self._uses.who(UseFlag.COPIES))
         candidates = [LiveMember(each.name, each.zone) for each in members if self._has_same_platform(each)]
         self.needed = set()
+        me, many = self._node.me.name, max(MANY_HOLDERS, 2 * copies)
         for image, objects in images.items():
-            if image in self._here and self._is_short(self._holders(objects, max(MANY_HOLDERS, 2 * copies)), copies):
-                self.needed.add(image)
-            skip = not objects or image in self._here or now < self._not_before.get(image, now)
-            yield image if not skip and self._is_turn(image, objects, copies, candidates, now) else None
-
-    def _is_turn(
-        self, image: Digest, objects: Collection[Digest], copies: int, candidates: Collection[LiveMember], now: float
-    ) -> bool:
-        """Whether this node is among those that should fetch an image now."""
-        holders = self._holders(objects, max(MANY_HOLDERS, 2 * copies))
-        others = [each for each in candidates if each.name not in holders] if self._is_short(holders, copies) else []
-        spread = Spread(content_key(image), copies, list(holders.values()), others)
-        return self._shortages.is_turn(self._node.me.name, spread, now)
+            is_turn = False
+            if image in self._here:
+                if me in lasting or self._is_short(self._holders(objects, many), copies):
+                    self.needed.add(image)
+            elif objects and now >= self._not_before.get(image, now):
+                holders = self._holders(objects, many)
+                may_lack = self._is_short(holders, copies) or (lasting and holders.keys().isdisjoint(lasting))
+                others = [each for each in candidates if each.name not in holders] if may_lack else []
+                running = users.get(image, ()) if users else ()
+                spread = Spread(content_key(image), copies, list(holders.values()), others, lasting, running)
+                is_turn = self._shortages.is_turn(me, spread, now)
+            yield image if is_turn else None
 
     keeps_layers = released.Method("pins.keeps_layers")
 
@@ -160,34 +172,48 @@ class Spread:
     - `wanted` is the number of copies that the cluster should have.
     - `holders` are the members that have a complete copy.
     - `others` are the members that could make one.
+    - `lasting` and `users` are the names of the lasting members, and of those that run the image.
     """
 
     image: bytes
     wanted: int
     holders: Collection[LiveMember]
     others: Collection[LiveMember]
+    lasting: Collection[str] = ()
+    users: Collection[str] = ()
 
     def lacking(self) -> int:
-        """Return the number of missing copies.
-
-        If several are wanted and there are enough, one is still missing if all are in one zone and a node in another
-        zone could make one.
-        """
+        """Return the number of missing copies. If there are enough, one is still missing if they are badly placed."""
         if len(self.holders) < self.wanted:
             return self.wanted - len(self.holders)
+        return int(bool(self._better_placed()))
+
+    def _better_placed(self) -> list[LiveMember]:
+        """Return those `others` that would have the first copy on a lasting node, or the first in a second zone."""
         zones = {each.zone for each in self.holders}
-        return int(self.wanted > 1 and len(zones) == 1 and any(each.zone not in zones for each in self.others))
+        needs_zone = self.wanted > 1 and len(zones) == 1
+        needs_lasting = all(each.name not in self.lasting for each in self.holders)
+        return [
+            each
+            for each in self.others
+            if (needs_zone and each.zone not in zones) or (needs_lasting and each.name in self.lasting)
+        ]
 
     def in_turn(self) -> list[str]:
-        """Return the names of `others`, in the order in which they should make a copy."""
-        zones = {each.name: each.zone for each in self.others}
+        """Return the names of `others`, in the order in which they should make a copy.
+
+        If there are enough copies and they are badly placed, only the nodes that would improve on that are listed.
+        """
+        better = self._better_placed() if len(self.holders) >= self.wanted else []
+        zones = {each.name: each.zone for each in better or self.others}
         copies = Counter(each.zone for each in self.holders)
         # A node's rank is the number of copies that its zone would have before the node's own. So the zones take turns.
         ranks: dict[str, int] = {}
-        for name in by_weight(zones, self.image):
+        by_hash = by_weight(zones, self.image)
+        for name in sorted(by_hash, key=lambda name: (name not in self.lasting, name not in self.users)):
             ranks[name] = copies[zones[name]]
             copies[zones[name]] += 1
-        return sorted(ranks, key=ranks.__getitem__)
+        return sorted(ranks, key=lambda name: (name not in self.lasting, ranks[name]))
 
 
 class Shortages:

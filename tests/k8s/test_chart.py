@@ -218,13 +218,14 @@ def test_the_first_rule_restarts_no_pod() -> None:
 def test_with_images_to_fetch_the_taint_waits_for_them() -> None:
     taint = container("taint", "--set=startupTaint=key")["args"][0]
     assert "--prefetched" not in taint
-    warm = ("--set=startupTaint=key,prefetch.joinPercent=80,prefetch.copies=2",)
+    warm = ("--set=startupTaint=key,prefetch.joinPercent=80,prefetch.copies=2,prefetch.copiesNodes={db-*,zone=a}",)
     assert "--prefetched" in container("taint", *warm)["args"][0]
     given = {name: value for name, value in environment(*warm).items() if name.startswith("SKVALLER_PREFETCH")}
     assert given == {
         "SKVALLER_PREFETCH_JOIN_PERCENT": "80",
         "SKVALLER_PREFETCH_JOIN_TIMEOUT_S": "300",
         "SKVALLER_PREFETCH_COPIES": "2",
+        "SKVALLER_PREFETCH_COPIES_NODES": "db-*,zone=a",
     }
 
 

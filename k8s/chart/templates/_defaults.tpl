@@ -23,7 +23,7 @@ layoutBytesMax: 20G
 diskFreeMin: ""
 registryPullSecret: ""
 cachePullSecret: ""
-prefetch: {images: [], diskPercentMax: 75, pullSecret: "", rollouts: false, joinPercent: 0, joinTimeoutSeconds: 300, copies: 0}
+prefetch: {images: [], diskPercentMax: 75, pullSecret: "", rollouts: false, joinPercent: 0, joinTimeoutSeconds: 300, copies: 0, copiesNodes: []}
 push: {enabled: false, bytesMax: 10G, nodes: [], expiryDays: 0, registries: [], mirrorSets: false}
 jobs: {enabled: false, registries: [docker.io], pullSecret: "", replicas: 2, diskGigabytes: 20, pushNamespaces: [], resources: {}, nodeSelector: {}, tolerations: []}
 securityContextConstraints: ""

@@ -144,6 +144,10 @@
 - name: SKVALLER_PREFETCH_COPIES
   value: {{ .copies | quote }}
 {{- end }}
+{{- with .copiesNodes }}
+- name: SKVALLER_PREFETCH_COPIES_NODES
+  value: {{ join "," . | quote }}
+{{- end }}
 {{- end }}
 {{- if .Values.push.enabled }}
 - name: SKVALLER_PUSH

@@ -40,6 +40,7 @@ from mirror.p2p.cluster.index import JOBS
 from mirror.prefetch.cluster_wide import Rollout
 from mirror.prefetch.jobs import JOBS_MAX
 from mirror.prefetch.messages import Report, nothing_pushed, read_reports, write_question
+from mirror.prefetch.node_selection import is_selected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -163,7 +164,7 @@ def read_images(query: Mapping[str, str]) -> list[str]:
 
 
 def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Member]:
-    """Select the members in `zone` or, if that is None, those in the comma-separated `names`.
+    """Select the members in `zone` or, if that is None, those that the comma-separated `names` match.
 
     An empty `names` or "all" selects all members. Job agents are never selected. Raises `ValueError` if the zone has no
     nodes, or if a name is unknown or belongs to a job agent.
@@ -175,9 +176,11 @@ def choose(members: Sequence[Member], names: str, zone: str | None) -> list[Memb
             raise ValueError(f"there is no node in zone {zone!r}")
         return chosen
     wanted = set(filter(None, names.split(","))) - {"all"}
-    if missing := sorted(wanted - {member.name for member in members}):
+    known = {member.name for member in members}
+    patterns = sorted(wanted - known)
+    if missing := [each for each in patterns if not any(is_selected(member, [each]) for member in members)]:
         raise ValueError(f"there is no node {missing[0]!r} in the cluster")
-    return [member for member in members if member.name in wanted or not wanted]
+    return [member for member in members if not wanted or member.name in wanted or is_selected(member, patterns)]
 
 
 def read_parallelism(text: str, nodes: int) -> int:

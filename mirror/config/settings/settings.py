@@ -317,7 +317,7 @@ class Settings:
         read_size_or_share,
         "The space for layers that the agent pins for other nodes: a size such as 20G, or a share of the disk such as "
         "25%. Set it if containerd deletes layers after unpacking (discard_unpacked_layers), as on EKS and GKE. The "
-        "agent releases the oldest layers first. 0 releases all. Pins expire 24 to 30 hours after the agent last ran.",
+        "agent releases layers in use last. 0 releases all. Pins expire 24 to 30 hours after the agent last ran.",
         default=0,
     )
     kubelet_image_gc_percent: int = option(
@@ -445,6 +445,12 @@ class Settings:
         "The minimum number of nodes that hold each image in use. Set it to 2 or more if an image must survive the "
         "loss of a node during a registry outage. Nodes in other zones make the missing copies first. 0 disables it.",
         default=0,
+    )
+    prefetch_copies_nodes: tuple[str, ...] = option(
+        words,
+        "The nodes that get spare copies first, and together at least one of each image: names, patterns such as "
+        "system-*, or zone=ZONE. Set it if an autoscaler deletes nodes, and name those that stay.",
+        default=(),
     )
 
     push: bool = option(

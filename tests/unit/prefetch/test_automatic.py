@@ -166,3 +166,16 @@ async def test_a_node_restores_its_own_image_unless_its_store_loses_layers():
         await until(lambda: stage.wanted(Source.COPIES) and UseFlag.COPIES.value in stage.node.keys)
         stage.store.layers_not_kept = "the disk is full"
         await until(lambda: not stage.wishes.all() and UseFlag.COPIES.value not in stage.node.keys)
+
+
+@pytest.mark.parametrize("selector", ["new", "n*", "zone="])
+async def test_a_lasting_node_makes_and_keeps_a_copy_although_other_nodes_have_enough(selector):
+    stage = Stage(0, prefetch_copies=2, prefetch_copies_nodes=("absent", selector))
+    parts = [content_key(APP.digest), content_key(LAYER)]
+    for zone in "ab":
+        stage.cluster.add(f"spot-{zone}", zone=zone).add_all([*parts, APP.key])
+    async with stage.running():
+        await until(stage.wishes.all)
+        [name] = stage.wanted(Source.COPIES)
+        stage.node.add_all(parts)
+        await until(lambda: stage.automatic.is_needed(name))

@@ -23,7 +23,7 @@ def test_the_chosen_nodes_make_enough_copies_and_no_more(
 ) -> None:
     before = Spread(image, wanted, list(holders), list(others - holders))
     turn = before.in_turn()[: before.lacking()]
-    assert set(before.in_turn()) == {each.name for each in others - holders}
+    assert set(before.in_turn()) == {each.name for each in others - holders} or len(holders) >= wanted
     after = holders | {each for each in others if each.name in turn}
     assert not Spread(image, wanted, list(after), list(others - after)).lacking() or not others - after
     assert len(after) <= max(len(holders) + 1, wanted)
@@ -42,6 +42,22 @@ def test_zones_without_a_copy_come_first() -> None:
         "they are in one zone"
     )
     assert Spread(b"image", 1, [LiveMember("x", "a")], others).lacking() == 0
+
+
+def test_lasting_nodes_come_first_and_then_nodes_that_run_the_image() -> None:
+    others = [LiveMember(str(number), "") for number in range(20)]
+    assert Spread(b"image", 2, [], others, lasting={"7"}, users={"3"}).in_turn()[:2] == ["7", "3"]
+
+
+def test_with_enough_copies_only_a_node_that_places_them_better_makes_another() -> None:
+    one, two, three, four = (LiveMember(f"spot-{number}", zone) for number, zone in enumerate("aaab"))
+    first, second = (LiveMember(f"system-{number}", "a") for number in range(2))
+    lasting = {first.name, second.name}
+    none_lasts = Spread(b"image", 2, [one, four], [two, three, first], lasting)
+    assert (none_lasts.lacking(), none_lasts.in_turn()) == (1, [first.name])
+    one_zone = Spread(b"image", 2, [one, first], [two, four, second], lasting)
+    assert (one_zone.lacking(), one_zone.in_turn()) == (1, [four.name])
+    assert not Spread(b"image", 2, [four, first], [two, second], lasting).lacking()
 
 
 def test_the_first_node_acts_after_two_minutes_of_shortage_and_others_join_later() -> None:

@@ -93,6 +93,7 @@ def test_nodes_are_chosen_by_name_or_zone():
     members = [member("a"), member("b"), member("c")]
     assert choose(members, "all", None) == choose(members, "", None) == members
     assert [each.name for each in choose(members, "c,a", None)] == ["a", "c"]
+    assert [each.name for each in choose(members, "c*,a", None)] == ["a", "c"]
     assert choose(members, "", "") == members, "nodes without a zone are in one"
     assert choose([*members, replace(member("ci"), attributes={JOBS: "1"})], "all", None) == members
 
