@@ -63,8 +63,8 @@ def check_igzip(facts: NodeFacts) -> Iterator[Finding]:
             Level.HINT,
             "containerd does not find igzip.",
             "Unpacking takes most of the time of a pull from another node, and igzip speeds it up.",
-            "Install it (Debian and Ubuntu: apt install isal) and restart containerd. The erofs snapshotter is faster "
-            'still, but has drawbacks: see "Faster unpacking" in docs/reference/runtimes.md.',
+            "Install it (Debian and Ubuntu: apt install isal) and restart containerd. Further steps are in "
+            "docs/guides/start-pods-sooner.md.",
         )
 
 
