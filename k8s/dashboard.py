@@ -135,7 +135,7 @@ def savings() -> Iterator[Stat]:
     yield number(
         "Registry pulls saved",
         "Pulls whose manifest came from the cluster. They do not count against a registry's pull limit.",
-        f"{in_range('pulls')} - {in_range('upstream_pulls')}",
+        f"clamp_min({in_range('pulls')} - {in_range('upstream_pulls')}, 0)",
     )
     yield number(
         "Pulls served during outages",

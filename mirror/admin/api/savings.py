@@ -44,7 +44,7 @@ class Served:
 
     - `bytes` and `pulls` count what was served, from any source.
     - `upstream_bytes` counts what was downloaded from registries, whether it was served once, often or not at all.
-    - `upstream_pulls` counts the pulls whose manifest came from a registry, wherever their layers came from.
+    - `upstream_pulls` counts the image manifests that were downloaded from registries.
     """
 
     bytes: int = 0
@@ -123,10 +123,10 @@ class Savings:
 def _saved(totals: Served) -> dict[str, int]:
     """Return the totals as JSON, together with the saved bytes and pulls.
 
-    Bytes can be downloaded before they are served, so the saved bytes are clamped at zero.
+    Objects can be downloaded before they are served, so the savings are clamped at zero.
     """
     return {
         **asdict(totals),
         "saved_bytes": max(0, totals.bytes - totals.upstream_bytes),
-        "saved_pulls": totals.pulls - totals.upstream_pulls,
+        "saved_pulls": max(0, totals.pulls - totals.upstream_pulls),
     }

@@ -65,6 +65,7 @@ class Metrics:
         self.zone = zone
         self.repeats = Repeats()
         self._outage_pulls = 0
+        self._upstream_pulls: Callable[[], int] = int
         self._registries: set[str] = set()
         self._listeners: dict[str, ListenerObserver] = {}
         self.requests = self._counter(
@@ -221,6 +222,13 @@ class Metrics:
         """Export the number of downloads in progress. It is read at each scrape."""
         self.transfers.set_function(transfers)
 
+    def count_upstream_pulls(self, pulls: Callable[[], int]) -> None:
+        """Export the number of image manifests that were downloaded from registries.
+
+        The sources of responses do not tell that, because the agent may download a manifest before a client's GET.
+        """
+        self._upstream_pulls = pulls
+
     def prefetching(self, waiting: Callable[[], int]) -> PrefetchObserver:
         """The observer of prefetching. The number of `waiting` images is read at each scrape."""
         self.prefetch_waiting.set_function(waiting)
@@ -264,7 +272,7 @@ class Metrics:
             served_bytes=served - self.repeats.bytes,
             upstream_bytes=self.fetched_bytes(),
             pulls=sum(pulls.values()) - self.repeats.pulls,
-            upstream_pulls=pulls.get("upstream", 0),
+            upstream_pulls=self._upstream_pulls(),
             outage_pulls=self._outage_pulls,
             errors=int(sum(sample.value for sample in (*failed, *_samples(self.blamed)))),
         )
