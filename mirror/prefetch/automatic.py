@@ -22,7 +22,7 @@ from mirror.core.oci import parse_image_name
 from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.keys import UseFlag
-from mirror.prefetch.copies import Copies
+from mirror.prefetch.copies import AGAIN_S, Copies
 from mirror.prefetch.following import RolloutFollower
 from mirror.prefetch.jobs import JobRequest, Source, State
 from mirror.prefetch.new_node import NEW_S, StartupWait, most_used, similar_members, usual_digests
@@ -240,13 +240,13 @@ class Automatic:
         self._needed = {digest_names[digest]: digest for digest in self._copies.needed}
         self._keep_layers()
         # Compare `to_fetch` with the jobs for copies that are in the queue:
-        # - A job has succeeded, but its image is still to be fetched. It left no complete copy, so pause that image.
+        # - A recent job has succeeded, but its image is still to be fetched. It left no complete copy, so pause it.
         # - A job has not succeeded, and its image is no longer to be fetched. Withdraw it.
         for status in self._wishes.all():
             if Source.COPIES not in status.sources:
                 continue
             has_arrived = status.state in {State.PRESENT, State.DONE}
-            if status.image in to_fetch and has_arrived:
+            if status.image in to_fetch and has_arrived and now < status.since + AGAIN_S:
                 self._copies.leave(to_fetch.pop(status.image), now)
             elif status.image not in to_fetch and not has_arrived:
                 self._wishes.withdraw(JobRequest(status.image, Source.COPIES))

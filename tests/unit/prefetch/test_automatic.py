@@ -146,6 +146,17 @@ async def test_a_copy_that_is_incomplete_after_its_fetch_is_not_fetched_again():
         assert stage.wishes.get(wish.image).state is State.DONE
 
 
+async def test_a_lost_copy_is_made_again_after_the_pause(monkeypatch):
+    for module in (automatic, copies):
+        monkeypatch.setattr(module, "AGAIN_S", 0.05)
+    stage = Stage(1, prefetch_copies=2)
+    async with stage.running():
+        await until(stage.wishes.all)
+        [name] = stage.wanted(Source.COPIES)
+        stage.wishes.ends(name, seconds=1)
+        await until(lambda: stage.wishes.get(name).state is State.WAITING)
+
+
 async def test_a_copy_is_needed_while_the_other_nodes_have_too_few():
     stage = Stage(1, prefetch_copies=2)
     parts, name = [content_key(APP.digest), content_key(LAYER)], f"app.test/lib/app@{APP.digest}"
