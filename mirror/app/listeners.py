@@ -60,7 +60,7 @@ def create_client_listeners(
     """
     settings, counters = agent.settings, agent.metrics.face("client")
     observer = sources.pods.face(sources.journal.face("client", counters))
-    admitted = NodeLogins(sources.admission, sources.upstream.bypasses, agent.policy)
+    admitted = NodeLogins(sources.admission, sources.upstream.bypasses, agent.live.registries, agent.policy)
     complete = AllOrNothing(admitted, sources.upstream, sources.upstream.condition.is_down)
     push, mirror = sources.push, WatchedPulls(complete, sources.pull_reports)
     # `mirror` serves real registries, subject to the rules. Pushed images use `sources.pull`, which applies none.

@@ -80,10 +80,10 @@ def reason(text: str, *, has_login: bool) -> str:
     if not _REFUSED.search(text):
         return f"Docker says: {without_credentials(text)[:REASON_CHARACTERS_MAX]}"
     if has_login:
-        return "the registry refuses it with the credentials of prefetch_auth_file"
+        return "the registry refuses it with the login in the auth file"
     return (
         "the registry refuses it without credentials, so it is private or does not exist. Prefetching does not use "
-        "Docker's own login: copy ~/.docker/config.json to /etc/skvaller and name the copy in prefetch_auth_file"
+        "Docker's own login: copy ~/.docker/config.json to /etc/skvaller and name the copy in registry_auth_file"
     )
 
 

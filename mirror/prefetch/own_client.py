@@ -135,10 +135,10 @@ class OwnConnection:
         if response.status in {401, 403}:
             if other := response.headers.get(REDIRECTED_HEADER):
                 raise PullFailedError(
-                    f"the registry redirects to {other}, which requires a login. Credentials of prefetch_auth_file "
+                    f"the registry redirects to {other}, which requires a login. The agent's credentials "
                     "go only to the registry that they are for: name the image by the host that serves it"
                 )
-            login_text = "with the credentials of prefetch_auth_file" if self._login else "without credentials"
+            login_text = "with the login in the auth file" if self._login else "without credentials"
             raise PullFailedError(f"the registry refuses it {login_text}")
         if response.status == 404:
             raise PullFailedError("the registry does not have it")

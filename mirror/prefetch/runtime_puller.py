@@ -274,9 +274,7 @@ def reason(text: str, *, has_login: bool) -> str:
     """Turn containerd's error text into a short message for the user. An unknown error keeps containerd's wording."""
     for pattern, template in _REASONS:
         if re.search(pattern, text, re.IGNORECASE):
-            return template.format(
-                " with the credentials of prefetch_auth_file" if has_login else " without credentials"
-            )
+            return template.format(" with the login in the auth file" if has_login else " without credentials")
     return without_credentials(text.rpartition('": ')[2] or text)[:REASON_CHARACTERS_MAX]
 
 

@@ -7,56 +7,70 @@ is refused and the runtime does not come back for it, the runtime is downloading
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.core.errors import RefusedError
 from mirror.core.oci import Kind, Tag
 from mirror.upstream.bypasses import Cause
+from mirror.upstream.endpoints import read_host
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mirror.core.content.source import Content, Request, Source
-    from mirror.core.oci import Descriptor
+    from mirror.core.oci import Descriptor, Reference
     from mirror.pull.policy import Policy
     from mirror.upstream.bypasses import Bypasses
+    from mirror.upstream.endpoints import Registries
+
+LOGIN_S: Final = 5.0
+"""How long a runtime gets to come back with a login for a refused layer."""
+LAYERS_MAX: Final = 256
+"""The maximum number of refused layers that are watched."""
 
 
 class NodeLogins:
     """Passes the runtime's requests to `source`, and reports refused layers to `bypasses`."""
 
-    def __init__(self, source: Source, bypasses: Bypasses, policy: Callable[[], Policy]) -> None:
+    def __init__(
+        self, source: Source, bypasses: Bypasses, registries: Registries, policy: Callable[[], Policy]
+    ) -> None:
         self._source = source
         self._bypasses = bypasses
+        self._registries = registries
         self._policy = policy
+        self._reports: FIFOCache[Reference, asyncio.TimerHandle] = FIFOCache(LAYERS_MAX)
 
     async def resolve(self, request: Request) -> Descriptor:
-        """Describe an object. A resolved tag shows that its repository no longer lacks a login."""
-        self._came_back(request)
+        """Describe an object. A resolved tag shows that its repository no longer bypasses the mirror."""
         descriptor = await self._source.resolve(request)
         if isinstance(request.reference, Tag):
-            self._bypasses.clear(*self._bypass(request))
+            self._bypasses.mirrored(request.repository)
         return descriptor
 
     async def open(self, request: Request) -> Content:
         """Open an object."""
-        self._came_back(request)
+        if report := self._reports.pop(request.reference, None):
+            report.cancel()
         try:
-            return await self._source.open(request)
+            content = await self._source.open(request)
         except RefusedError as refusal:
             # Some registries hide a private repository from an anonymous token with a 404.
             is_hidden = refusal.status == 404 and request.authorization is not None
-            if request.kind is Kind.BLOB and (is_hidden or refusal.status in {401, 403}):
-                self._bypasses.expect_login(request.reference, *self._bypass(request))
+            is_denied = request.kind is Kind.BLOB and (is_hidden or refusal.status in {401, 403})
+            if is_denied and request.reference not in self._reports:
+                self._reports[request.reference] = asyncio.get_running_loop().call_later(LOGIN_S, self._report, request)
             raise
+        if report and request.authorization is not None:  # a slow login may have been reported
+            self._bypasses.mirrored(request.repository)
+        return content
 
-    def _came_back(self, request: Request) -> None:
-        """Record a retry here, because a peer may serve it, so that it never reaches the server that challenged it."""
-        self._bypasses.stop_expecting(request.reference)
-        if request.authorization is not None:
-            self._bypasses.stop_expecting(request.repository.registry)  # after a cache's challenge
-
-    def _bypass(self, request: Request) -> tuple[Cause, str, str]:
-        registry = request.repository.registry
+    def _report(self, request: Request) -> None:
+        repository, registry = request.repository, request.repository.registry
         cause = Cause.PROTECTED if self._policy().is_protected(registry) else Cause.NODE_LOGIN
-        return cause, registry, request.repository.name
+        route = self._registries.route(request)
+        hosts = (read_host(each.url) if self._registries.is_cache(registry, each) else registry for each in route)
+        self._bypasses.report(cause, " or ".join(dict.fromkeys(hosts)), str(repository), repository)

@@ -5,7 +5,6 @@ Such pulls succeed, so nothing else shows that a rollout costs a copy for each n
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from enum import Enum
@@ -14,18 +13,16 @@ from typing import TYPE_CHECKING, Final
 from cachetools import TTLCache
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable
+    from mirror.core.oci import Repository
 
 log = logging.getLogger("mirror.caches")
 
-LOGIN_S: Final = 5.0
-"""How long a runtime gets to come back with a login after a challenge."""
 REPORTED_S: Final = 3600.0
 """How long a bypass is reported after its last occurrence. It is logged at most once in that time."""
 ENTRIES_MAX: Final = 256
-"""The maximum number of reported bypasses, and likewise of challenges that wait for a login."""
+"""The maximum number of reported bypasses."""
 
-_GIVE_LOGIN: Final = (
+GIVE_LOGIN: Final = (
     "Give the agent a login that may pull these images: set registry_auth_file to a Docker config.json (in the chart: "
     "registryPullSecret). Every client on the node then gets what that login may pull."
 )
@@ -34,7 +31,7 @@ _GIVE_LOGIN: Final = (
 class Cause(Enum):
     """The causes of a bypass, each with its description and its remedy."""
 
-    CACHE_LOGIN = "The cache {host} refuses the agent for lack of a login.", _GIVE_LOGIN
+    CACHE_LOGIN = "The cache {host} refuses the agent for lack of a login.", GIVE_LOGIN
     CACHE_TLS = (
         "The agent cannot use the cache {host}: {detail}.",
         (
@@ -47,11 +44,11 @@ class Cause(Enum):
         "Correct the file or its permissions. If a mounted directory was replaced, restart the agent's pod.",
     )
     NODE_LOGIN = (
-        "The layers of {host}/{detail} bypass the mirror, because the agent gets no login for them.",
-        _GIVE_LOGIN,
+        "The layers of {detail} bypass the mirror, because the agent has no login for {host}.",
+        GIVE_LOGIN,
     )
     PROTECTED = (
-        "The layers of {host}/{detail} bypass the mirror, because the runtime sends it no login for them.",
+        "The layers of {detail} bypass the mirror, because the runtime sends it no login for {host}.",
         "The agent uses no login of its own for a protected registry. Give the pods a pull secret.",
     )
     LOGIN_FAILED = (
@@ -69,41 +66,31 @@ class Bypasses:
     """The current bypasses: at most one for each cause and host."""
 
     def __init__(self) -> None:
-        self._details: TTLCache[tuple[Cause, str], str] = TTLCache(ENTRIES_MAX, REPORTED_S, time.monotonic)
+        self._details: TTLCache[tuple[Cause, str], tuple[str, Repository | None]] = TTLCache(
+            ENTRIES_MAX, REPORTED_S, time.monotonic
+        )
         self._logged: TTLCache[tuple[Cause, str], bool] = TTLCache(ENTRIES_MAX, REPORTED_S, time.monotonic)
-        self._waiting: dict[Hashable, asyncio.TimerHandle] = {}
 
     def describe(self) -> list[dict[str, str]]:
         """Return each bypass with its remedy."""
-        return [cause.describe(host, detail) for (cause, host), detail in self._details.items()]
+        return [cause.describe(host, detail) for (cause, host), (detail, _) in self._details.items()]
 
     def hosts(self, cause: Cause) -> list[str]:
         """Return the hosts that are bypassed for this cause."""
         return [host for each, host in self._details if each is cause]
 
-    def report(self, cause: Cause, host: str, detail: str = "") -> None:
-        """Record a bypass."""
-        self._details[cause, host] = detail
+    def report(self, cause: Cause, host: str, detail: str = "", repository: Repository | None = None) -> None:
+        """Record a bypass. `repository` is the one whose request was left to the runtime, if any."""
+        self._details[cause, host] = detail, repository
         if (cause, host) not in self._logged:
             self._logged[cause, host] = True
             log.warning("%s %s", *cause.describe(host, detail).values())
 
-    def clear(self, cause: Cause, host: str, detail: str | None = None) -> None:
-        """Record that a bypass has ended. With `detail`, one that was reported with another detail stays."""
-        if detail in {None, self._details.get((cause, host))}:
-            self._details.pop((cause, host), None)
+    def clear(self, cause: Cause, host: str) -> None:
+        """Record that a bypass has ended."""
+        self._details.pop((cause, host), None)
 
-    def expect_login(self, key: Hashable, cause: Cause, host: str, detail: str = "") -> None:
-        """Report a bypass after `LOGIN_S`, unless `stop_expecting` is called with the same key before then."""
-
-        def report() -> None:
-            del self._waiting[key]
-            self.report(cause, host, detail)
-
-        if key not in self._waiting and len(self._waiting) < ENTRIES_MAX:
-            self._waiting[key] = asyncio.get_running_loop().call_later(LOGIN_S, report)
-
-    def stop_expecting(self, key: Hashable) -> None:
-        """Cancel the report that `expect_login` has scheduled, if any."""
-        if timer := self._waiting.pop(key, None):
-            timer.cancel()
+    def mirrored(self, repository: Repository) -> None:
+        """End the bypasses of a repository. A node that follows a peer never learns that from the server itself."""
+        for key in [key for key, (_, each) in self._details.items() if each == repository]:
+            self.clear(*key)

@@ -94,7 +94,7 @@ class Mirrors:
                     self._skip_or_raise(mirror, request, error)
                 else:
                     self._health.answered(registry)
-                    self._served(registry, mirror)
+                    self._served(mirror)
                     return answer
         if not (itself.resolves or isinstance(request.reference, Digest)):
             raise not_allowed(registry)
@@ -127,11 +127,11 @@ class Mirrors:
             answer = await ask(itself, request)
         except RefusedError as error:
             wants_login = itself.lets_log_in and error.status in {401, 403} and not request.all_or_nothing
-            if wants_login and not self._refused(request.repository.registry, itself, is_final=False):
+            if wants_login and itself.url not in self._have_served:
                 raise LoginMissingError(error.status, error.headers, error.body) from error
             raise
         if itself.lets_log_in:
-            self._served(request.repository.registry, itself)
+            self._served(itself)
         return answer
 
     def _skip_or_raise(self, mirror: Endpoint, request: Request, error: Exception) -> None:
@@ -145,36 +145,25 @@ class Mirrors:
         if isinstance(error, _LateError) or (refusal and refusal.status == 404 and is_signature_lookup(request)):
             raise error
         is_cache = self._registries.is_runtimes(registry, mirror)
+        left = request.repository if is_cache else None
         if why := _tls_problem(mirror, error):
-            self._bypasses.report(Cause.CACHE_TLS, host, why)
+            self._bypasses.report(Cause.CACHE_TLS, host, why, left)
             if is_cache:
                 raise NotFoundError(f"the agent cannot use the cache {host}: {why}")
         elif refusal and refusal.status in {401, 403}:
-            may_log_in = request.authorization is None and _offers_login(mirror, request, refusal)
             # Only a cache that has served the agent may be broken now, so that the rule `refused = "keep"` applies.
-            has_served = self._refused(registry, mirror, is_final=not may_log_in)
-            if may_log_in:
+            has_served = mirror.url in self._have_served
+            if request.authorization is None and _offers_login(mirror, request, refusal):
                 raise refusal if has_served else LoginMissingError(refusal.status, refusal.headers, refusal.body)
+            if not has_served:
+                self._bypasses.report(Cause.CACHE_LOGIN, host, repository=left)
             if is_cache:
                 raise refusal.without_challenge() if has_served else NotFoundError(f"the agent has no login for {host}")
 
-    def _served(self, registry: str, mirror: Endpoint) -> None:
+    def _served(self, mirror: Endpoint) -> None:
         self._have_served.add(mirror.url)
-        self._bypasses.stop_expecting(registry)
         for cause in (Cause.CACHE_LOGIN, Cause.CACHE_TLS):
             self._bypasses.clear(cause, read_host(mirror.url))
-
-    def _refused(self, registry: str, mirror: Endpoint, *, is_final: bool) -> bool:
-        """Record a mirror's 401 or 403, and return whether it has ever served a request.
-
-        `is_final` is true if the runtime will not retry with a login of its own.
-        """
-        has_served = mirror.url in self._have_served
-        if is_final and not has_served:
-            self._bypasses.report(Cause.CACHE_LOGIN, read_host(mirror.url))
-        else:
-            self._bypasses.expect_login(registry, Cause.CACHE_LOGIN, read_host(mirror.url))
-        return has_served
 
     async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
         """Ask a mirror, and give one of the runtime's caches more time if it is up.

@@ -33,6 +33,7 @@ TESTS: Final = tuple(
         "sha512",
         "doctor",
         "registries",
+        "company_registry",
     )
 )
 RUN_TIMEOUT_S: Final = 1800

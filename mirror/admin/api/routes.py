@@ -140,6 +140,7 @@ def describe_node(
             "name": settings.name,
             "cluster": settings.cluster,
             "secret": settings.secret_file is not None,
+            "has_login": settings.registry_auth_file is not None,
             "zone": settings.zone,
             "seeds": [without_credentials(seed) for seed in settings.seeds],
             "store": settings.store,

@@ -28,6 +28,7 @@ from mirror.config.runtimes.certs_dirs import split
 from mirror.config.runtimes.containerd_advice import RESTART
 from mirror.config.runtimes.containerd_config import IMAGES, OLDER
 from mirror.config.runtimes.toml_text import key_text
+from mirror.upstream.bypasses import GIVE_LOGIN
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -272,14 +273,14 @@ def check_config_path(facts: NodeFacts) -> Iterator[Finding]:
 
 def check_credentials(facts: NodeFacts) -> Iterator[Finding]:
     """Warn about credentials in containerd's configuration, which it never sends to a mirror."""
-    if facts.config is None or not facts.config.credentials_for:
+    if facts.config is None or not facts.config.credentials_for or (facts.agent or {}).get("has_login"):
         return
     yield Finding(
         "credentials",
         Level.WARNING,
         f"containerd's configuration has credentials for {', '.join(facts.config.credentials_for)}.",
         "containerd sends them only to the registry, so these private images bypass the mirror.",
-        "Use imagePullSecrets or a kubelet credential provider instead. Those credentials reach the mirror.",
+        f"{GIVE_LOGIN} Or use imagePullSecrets, which reach the mirror.",
     )
 
 

@@ -62,7 +62,7 @@ async def test_dockers_settings_apply_and_failures_name_their_cause(lab: Lab) ->
         assert PASSWORDS["tinyproxy"] not in await machine.run("systemctl show skvaller")
 
         await private.publish("team/secret:v1")
-        assert "prefetch_auth_file" in await refused(
+        assert "registry_auth_file" in await refused(
             machine, f"skvaller prefetch {private.address}/team/secret:v1 --wait"
         )
         assert "the name typo.test cannot be resolved" in await refused(machine, "docker pull typo.test/app")

@@ -31,5 +31,5 @@ def test_an_image_that_was_built_here_or_is_named_by_its_id_is_not_reported() ->
 )
 @pytest.mark.parametrize("has_login", [False, True])
 def test_a_refusal_names_the_setting_and_does_not_advise_docker_login(said: str, has_login: bool) -> None:
-    assert "prefetch_auth_file" in reason(said, has_login=has_login)
+    assert ("auth file" if has_login else "registry_auth_file") in reason(said, has_login=has_login)
     assert "docker login" not in reason(said, has_login=has_login)

@@ -77,7 +77,7 @@ async def test_an_expired_token_is_replaced(agent):
 @pytest.mark.parametrize(
     ("status", "error", "said"),
     [
-        (403, PullFailedError, "the registry refuses it with the credentials of prefetch_auth_file"),
+        (403, PullFailedError, "the registry refuses it with the login in the auth file"),
         (404, PullFailedError, "the registry does not have it"),
         (503, UnavailableError, "no source is available now"),
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from types import SimpleNamespace
@@ -11,10 +12,14 @@ import pytest
 
 from mirror.core.errors import NotFoundError, RefusedError
 from mirror.core.oci import Repository
+from mirror.pull import node_logins
+from mirror.pull.policy import Policy
 from mirror.upstream import bypasses
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries, read_host
 from mirror.upstream.source import Upstream
+from tests.support.ports import free_port
 from tests.support.serving import answering, scripted
+from tests.unit.push.agents import agents
 from tests.unit.upstream.test_registry_answers import LAYER, REGISTRY, blob, giving, read
 from tests.waiting import until
 
@@ -58,7 +63,7 @@ async def company(scheme="Bearer", *, password=PASSWORD, protected="", is_alone=
             hosts = ExistingHosts(
                 (Endpoint(scene.cache.url, lets_log_in=True),), Endpoint(scene.registry.url), is_alone
             )
-            registries = Registries({})
+            registries = scene.registries = Registries({})
             protected_name = {"registry": REGISTRY, "cache": scene.host}.get(protected)
             known = {"other.test": (Endpoint(scene.other.url),)}  # so the address guard allows it
             known[scene.host] = (Endpoint(scene.cache.url),)
@@ -101,12 +106,15 @@ async def test_without_a_login_the_runtime_takes_over_and_the_log_says_so_once(c
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
-async def test_a_challenge_that_the_runtime_does_not_answer_is_reported(is_alone, monkeypatch) -> None:
-    monkeypatch.setattr(bypasses, "LOGIN_S", 0.01)
+async def test_a_refused_layer_is_reported_until_the_runtime_logs_in(is_alone, monkeypatch) -> None:
+    monkeypatch.setattr(node_logins, "LOGIN_S", 0.01)
     async with company("Basic", password=None, is_alone=is_alone) as scene:
+        source = node_logins.NodeLogins(scene.upstream, scene.upstream.bypasses, scene.registries, Policy)
         with pytest.raises(RefusedError):
-            await scene.upstream.open(blob(LAYER))
-        await until(lambda: scene.upstream.bypasses.hosts(bypasses.Cause.CACHE_LOGIN) == [scene.host])
+            await source.open(blob(LAYER))
+        await until(lambda: f"no login for {scene.host}" in str(scene.upstream.bypasses.describe()))
+        assert await read(source, blob(LAYER, authorization=PASSWORD)) == LAYER
+        assert scene.upstream.bypasses.describe() == []
 
 
 @pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
@@ -224,3 +232,19 @@ async def test_podman_gets_what_a_cache_serves_with_an_anonymous_token_and_other
         scene.issue = answering("200 OK", ["Content-Length: 18"], b'{"token": "robot"}')
         assert await read(scene.upstream, request) == LAYER
     assert (logins_at(scene.cache), scene.registry.heard) == ([TOKEN], [])
+
+
+@pytest.mark.parametrize("is_for_jobs", [False, True])
+async def test_a_job_agent_does_not_use_the_registry_login(is_for_jobs, tmp_path) -> None:
+    async with company() as scene:
+        file = tmp_path / "config.json"
+        file.write_text(json.dumps({"auths": {scene.host: {"auth": PASSWORD.split()[1]}}}))
+        flags = {"registries": f"{REGISTRY}={scene.cache.url}", "registry_auth_file": file}
+        flags |= (
+            {"job_registries": REGISTRY, "job_mirror_port": free_port(), "job_push_port": free_port()}
+            if is_for_jobs
+            else {}
+        )
+        async with agents(tmp_path, push=False, **flags) as (agent,):
+            answer = await agent.send("GET", f"/v2/app/blobs/{blob(LAYER).digest}?ns={REGISTRY}", token="")
+    assert (answer.status, PASSWORD in logins_at(scene.cache)) == ((401, False) if is_for_jobs else (200, True))
