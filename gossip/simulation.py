@@ -87,7 +87,7 @@ class Simulation(Network):
         *,
         check_every: int = CHECK_EVERY,
         decode_every: int = 1,
-        config: Mapping[str, float] | None = None,
+        config: Mapping[str, object] | None = None,
         zones: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(seed, faults or Faults(), decode_every)

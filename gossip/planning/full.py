@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from gossip.planning.record import DeathOutcome, PartitionOutcome, Record
 from gossip.planning.scenario import SHARING
+from gossip.planning.sizes import AGENT_SETTINGS
 from gossip.protocol.outputs import Publish
 from gossip.simulated_network import Change, Faults
 from gossip.simulation import Simulation
@@ -248,7 +249,7 @@ class _Watched(Simulation):
         zones: dict[str, str],
         on_claim: Callable[[str, Claim], None],
     ) -> None:
-        super().__init__(seed, seeds, faults, check_every=0, decode_every=100, zones=zones)
+        super().__init__(seed, seeds, faults, check_every=0, decode_every=100, config=AGENT_SETTINGS, zones=zones)
         self._on_claim = on_claim
 
     def perform(self, host: Machine, output: Output, asker: tuple[Machine, int] | None) -> None:

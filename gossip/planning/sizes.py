@@ -6,7 +6,7 @@ sizes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gossip.config import Config
 from gossip.state.membership import Claim, Membership
@@ -32,6 +32,12 @@ if TYPE_CHECKING:
 KEY_BYTES = 33
 EPOCH = Epoch(1, 2**63)
 SEQUENCE = 10_000
+AGENT_SETTINGS: dict[str, Any] = {
+    "advertise_address": "10.10.10.10",
+    "secret": bytes(range(32)),
+    "attributes": {"peer_port": "29991", "pieces": "1", "platform": "linux/amd64", "protects": "1", "batches": "1"},
+}
+"""Settings that make a member's record as large as an agent's. Every heartbeat carries the record."""
 
 
 class Sizes:
@@ -39,7 +45,7 @@ class Sizes:
 
     def __init__(self, name: str, zone: str) -> None:
         self._sender = Sender(name, EPOCH, SEQUENCE)
-        me = Membership(Config(name, zone=zone, advertise_address="10.10.10.10"), EPOCH).me
+        me = Membership(Config(name, zone=zone, **AGENT_SETTINGS), EPOCH).me
         delta = Interval(name, EPOCH, 20, 21, ((21, bytes(KEY_BYTES)),), ())
         version = Version(name, EPOCH, 20, me.life, me.status)
         self.heartbeat = self._of(Heartbeat(me, Head(name, EPOCH, 20, 2**63, 20, bytes(16))))
