@@ -22,7 +22,8 @@ the default `Config`.
    successor on every ring, which are its *neighbours*. Up to 9 members form a full mesh.
 3. *Dissemination.* A member forwards each update to its subscribers, immediately if it has been idle and otherwise in
    batches ten times a second. Member records go first. Changes to a set follow as one delta, or above 8 KiB as an
-   announcement that makes the subscribers pull them. An update reaches 1,000 members in about five hops.
+   announcement that makes the subscribers pull them. While many sets change, deltas are collected four times as long.
+   An update reaches 1,000 members in about five hops.
 4. *Anti-entropy.* A gap in the sequence numbers of a connection or of a set is noticed at the next message, and pulled.
    Every two seconds a member also compares a hash tree of its state with another member, and pulls the differences.
    Each heartbeat carries a hash of the sender's keys, and a copy that contradicts it is dropped and pulled again.

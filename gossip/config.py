@@ -111,7 +111,8 @@ class Config:
 
     coalesce_s: float = 0.1
     """The time after a publication during which further changes are collected into one batch. Raising it saves messages
-    in a burst, and delays the batched changes by as much. A change after an idle period is published at once.
+    in a burst, and delays the batched changes by as much. A change after an idle period is published at once. While
+    the keys of many members change, they are collected about four times as long (`gossip.protocol.pacing`).
     """
 
     sync_s: float = 2.0

@@ -40,8 +40,8 @@ REDUCED_NODES: Final = 10_000
 """The cluster size at which a message in the reduced model costs twice as much as in a small cluster."""
 FLOODS_PER_DEATH: Final = 4.0
 """The number of records that one failure spreads to all nodes in the reduced model."""
-BATCHES_PER_S: Final = 10.0
-"""The maximum number of publications of one node in a second."""
+BATCHES_PER_S: Final = 3.0
+"""The number of publications of one node in a second while many sets change (`gossip.protocol.pacing`)."""
 
 
 def estimate(scenario: Scenario) -> list[float]:

@@ -5,8 +5,8 @@ publication. An update is an added key or a claim about a failed member. A set o
 thousands costs as much as one.
 
 Batching and forwarding follow `gossip.protocol.dissemination`, and repair follows `gossip.protocol.anti_entropy`.
-`gossip.planning.reduced_deaths` models failure detection. Intervals come from `gossip.config`, and message sizes from
-the real codec.
+`gossip.planning.reduced_deaths` models failure detection. Intervals come from `gossip.config` and
+`gossip.protocol.pacing`, and message sizes from the real codec.
 
 The model omits pauses, stalls, partitions, random probes, other membership messages, removals and the initial keys. It
 also omits the immediate repair of a gap on a connection, so another neighbour or the next anti-entropy round repairs a
@@ -19,12 +19,14 @@ import math
 import random
 from functools import partial
 from heapq import heappop, heappush
+from itertools import count, islice
 from typing import TYPE_CHECKING, Final
 
 from gossip.config import Config
 from gossip.planning.record import Record
 from gossip.planning.reduced_deaths import Deaths
 from gossip.planning.sizes import Sizes
+from gossip.protocol.pacing import OWNERS_MIN, Pacing
 from gossip.simulated_network import Change
 from gossip.state import overlay
 from gossip.wire.messages import BUCKETS
@@ -65,8 +67,12 @@ class ReducedRun:
         self._pending = [0] * scenario.nodes
         """For each node, the updates that wait for its next publication."""
         self._flush_at = [0.0] * scenario.nodes
-        self._due = bytearray(scenario.nodes)
-        """For each node, whether a publication is scheduled at `_flush_at`."""
+        self._held_until = [0.0] * scenario.nodes
+        """For each node, the earliest time for a publication without claims. One with claims waits for `_flush_at`."""
+        self._due_at = [math.inf] * scenario.nodes
+        """For each node, the time for which a publication is scheduled."""
+        self._pacing = [Pacing(self._config.coalesce_s, self._rng) for _ in range(scenario.nodes)]
+        self._owners = count()  # in a large cluster, nearly every addition has another owner
         self._bytes_in = [0] * scenario.nodes
         self._messages_in = 0
         self._changes: list[Change] = []
@@ -206,20 +212,28 @@ class ReducedRun:
         if not bits:
             return
         self._pending[node] |= bits
-        if self.now >= self._flush_at[node]:
+        at_s = self._flush_at[node] if bits & self._claim_bits else self._held_until[node]
+        if self.now >= at_s:
             self._flush(node)
-        elif not self._due[node]:
-            self._due[node] = True
-            self.at(self._flush_at[node], partial(self._flush, node))
+        elif at_s < self._due_at[node]:
+            self._due_at[node] = at_s
+            self.at(at_s, partial(self._flush_if_due, node))
+
+    def _flush_if_due(self, node: int) -> None:
+        if self.now >= self._due_at[node]:  # a claim may have brought the publication forward
+            self._flush(node)
 
     def _flush(self, node: int) -> None:
-        self._due[node] = False
+        self._due_at[node] = math.inf
         bits, self._pending[node] = self._pending[node], 0
         if not bits or not self.alive[node]:
             return
         self._flush_at[node] = self.now + self._config.coalesce_s
         claims = (bits & self._claim_bits).bit_count()
-        size = self._sizes.news(bits.bit_count() - claims, claims)
+        additions = bits.bit_count() - claims
+        self._pacing[node].record(islice(self._owners, min(additions, OWNERS_MIN)), self.now)
+        self._held_until[node] = self.now + self._pacing[node].pause_s(self.now)
+        size = self._sizes.news(additions, claims)
         for other in self._neighbours[node]:
             self._send(node, other, bits, size)
 

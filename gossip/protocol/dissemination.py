@@ -98,6 +98,10 @@ class Dissemination:
         """Whether any member records are pending."""
         return bool(self._claims)
 
+    def has_change(self, owner: str) -> bool:
+        """Return whether a change of an owner's set is pending."""
+        return owner in self._changes
+
     def pause_s(self, coalesce_s: float) -> float:
         """Return the delay until the next publication. The delay is shorter if updates are still pending."""
         return coalesce_s * (REST_SHARE if self.pending else 1)

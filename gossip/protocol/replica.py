@@ -23,6 +23,7 @@ from gossip.protocol.links import Links
 from gossip.protocol.member_records import MemberRecords
 from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, SaveKeys, Send, Unlink
 from gossip.protocol.owner_sets import OwnerSets
+from gossip.protocol.pacing import Pacing
 from gossip.protocol.replica_state import State
 from gossip.protocol.ticks import next_tick
 from gossip.state.event_queue import EVENTS_MAX, EventQueue
@@ -129,9 +130,10 @@ class Replica:
         self._former: Sequence[bytes] | None = former
         self._running, self._sequence = False, 0
         self._links = Links(self.membership)
+        self._pacing = Pacing(config.coalesce_s, rng)
         # The times that follow:
         # - `_flush_at` is the earliest time for the next publication.
-        # - `_hold_s` is how much longer deltas wait while the node is short of CPU.
+        # - `_hold_s` is how much longer deltas wait, during a rollout or while the node is short of CPU.
         # - `_late_s` is the average delay of ticks (`LATE_S`).
         self._joining_until = self._flush_at = self._hold_s = self._heartbeat_at = self._visibility_at = (
             self._late_s
@@ -393,6 +395,8 @@ class Replica:
         soon = now + TICK_S_MIN
         visibility_due = soon >= self._visibility_at
         if soon >= self._heartbeat_at:
+            if self._owner_sets.dissemination.has_change(self.me.name):
+                self._flush(now)  # or the heartbeat would announce a version that every neighbour then pulls
             self._send_heartbeat(now)
         if visibility_due:
             self._update_visibility(now)
@@ -446,14 +450,17 @@ class Replica:
     def _flush(self, now: float) -> None:
         for message in self._owner_sets.dissemination.take():
             self._publish(message)
+            if isinstance(message, Deltas):
+                self._pacing.record((delta.owner for delta in message.deltas), now)
         pause_s = self._owner_sets.dissemination.pause_s(self.config.coalesce_s)
         self._flush_at, self._hold_s = now + pause_s, (self._anti_entropy.slowdown - 1) * pause_s
+        if not self._owner_sets.dissemination.pending:  # a backlog is not paced
+            self._hold_s = max(self._hold_s, self._pacing.pause_s(now) - pause_s)
 
     def _publish_at(self) -> float:
         """Return when to publish next.
 
-        A node that is short of CPU delays its deltas. It does not delay records, because a late refutation would get a
-        member declared DOWN.
+        Only deltas wait for `_hold_s`. Records do not, because a late refutation would get a member declared DOWN.
         """
         dissemination = self._owner_sets.dissemination
         if not dissemination.pending:

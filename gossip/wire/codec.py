@@ -25,6 +25,7 @@ support, which allows rolling upgrades.
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
@@ -76,6 +77,10 @@ if TYPE_CHECKING:
 
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 FRAMES_MAX: Final = 3 + DELTAS_PER_MESSAGE_MAX + PIECES_PER_PART_MAX
+DELTAS_KEPT: Final = 1024
+"""The size of the cache of decoded deltas. It covers the second in which the copies of a delta arrive in a rollout."""
+DELTA_BYTES_KEPT: Final = 512
+"""The maximum size of a delta's frame that this cache keeps."""
 
 TOPICS: Final[Mapping[type[Message], bytes]] = {
     Heartbeat: b"H",
@@ -228,7 +233,7 @@ def _heads(header: Header, payload: Payload, _sender: Sender) -> Heads:
 
 def _deltas(header: Header, payload: Payload, _sender: Sender) -> Deltas:
     entries = fields.array(header.get("d"), DELTAS_PER_MESSAGE_MAX)
-    return Deltas(tuple(_delta(entry, frame) for entry, frame in _paired(entries, payload)))
+    return Deltas(tuple(_published_delta(entry, frame) for entry, frame in _paired(entries, payload)))
 
 
 def _compare(header: Header, payload: Payload, sender: Sender) -> Compare:
@@ -331,6 +336,21 @@ def _head(owner: str, epoch: Epoch, version: object, base_count: object, frame: 
     if head.base_count > (head.version if head.base_hash else 0):
         raise DecodeError("a base of more keys than there were changes")
     return head
+
+
+def _published_delta(entry: object, frame: bytes) -> Delta:
+    """Decode a published delta. A small one is cached, because every neighbour forwards it."""
+    if len(frame) > DELTA_BYTES_KEPT:
+        return _delta(entry, frame)
+    try:
+        return _known_delta(frame, *fields.listed(entry, 6))
+    except TypeError as error:  # the cache cannot hash the entry
+        raise DecodeError("a delta's entry contains an array or an object") from error
+
+
+@lru_cache(DELTAS_KEPT, typed=True)  # typed, because `true` and `1.0` are invalid where `1` is valid
+def _known_delta(frame: bytes, *entry: object) -> Delta:
+    return _delta(list(entry), frame)
 
 
 def _delta(entry: object, frame: bytes) -> Delta:

@@ -58,13 +58,14 @@ def life(nodes: int, digests: int, seed: int) -> None:
     quiet, burst, parted, _ = report.propagation
     figure("single add visible everywhere, p99", milliseconds(quiet.p99_s), "ms", 100)
     figure("single add visible everywhere, max", milliseconds(quiet.max_s), "ms")
-    figure(f"burst of {scenario.rollout_rate:g} adds/s, p99", milliseconds(burst.p99_s), "ms", 500)
+    figure(f"burst of {scenario.rollout_rate:g} adds/s, p99", milliseconds(burst.p99_s), "ms", 1000)
     figure("burst, max", milliseconds(burst.max_s), "ms")
     figure("changes that never arrived, of (change, node)", sum(part.missing for part in report.propagation), "", 0)
     idle, rolling, _ = report.traffic
     figure("idle traffic in, with one add a second", idle.bytes_in / 1000, "KB/s", 10)
     figure("idle messages in", idle.messages_in, "1/s")
     figure("burst traffic in", rolling.bytes_in / 1000, "KB/s")
+    figure("burst messages in", rolling.messages_in, "1/s")
     crash, power_loss = report.detections
     figure("crash: hidden everywhere", or_never(crash.hidden_everywhere_s), "s", 10)
     figure(f"power loss of {power_loss.nodes}: hidden everywhere", or_never(power_loss.hidden_everywhere_s), "s", 13)

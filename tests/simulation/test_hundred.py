@@ -54,8 +54,26 @@ def test_a_change_is_everywhere_at_once_when_it_is_quiet_and_soon_in_a_burst(see
         cluster.add(NAMES[number % NODES], b"burst%d" % number, tracked=number % 10 == 0)
         cluster.run(0.005)
     cluster.run(1.0)
-    assert late(cluster) < 0.5
+    assert late(cluster) < 1.0
     assert not cluster.differences()
+
+
+def test_a_rollout_takes_few_messages_and_no_pulls_and_does_not_delay_a_record_or_a_later_change() -> None:
+    cluster = hundred(8)
+    node, counters = cluster.hosts["node050"], [cluster.replica(name).counters for name in NAMES]
+    messages, pulls = node.messages_in, sum(each.pulls for each in counters)
+    for number in range(160):
+        cluster.add(NAMES[number % 90], b"layer%d" % number)
+        cluster.run(0.025)
+    assert (node.messages_in - messages) / 4 / len(node.listens_to) < 5, "ten deltas and a heartbeat without pacing"
+    assert sum(each.pulls for each in counters) == pulls
+    cluster.leave("node099")
+    cluster.run(0.2)
+    assert set(cluster.views("node099")) == {Visibility.HIDDEN}
+    cluster.run(2.0)
+    cluster.add("node007", b"alone", tracked=True)
+    cluster.run(0.1)
+    assert late(cluster) < 0.01
 
 
 def test_removals_travel_through_relays_as_surely_as_additions() -> None:
