@@ -19,6 +19,7 @@ class Counters:
     - part: a part of a state transfer that was not expected, or was inconsistent;
     - unsent: the send queue to a member was full, or too many connections were in use;
     - question: the application could not parse the request, or has set no handler;
+    - handler: the application's handler failed, or returned an invalid response;
     - answer: a response without a pending request.
     """
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import logging
 import random
@@ -230,9 +231,16 @@ class Node:
         If the consumer falls more than `limit` events behind, further changes are not queued. The consumer then gets
         `Missed`, followed by events for the net effect of those changes.
         """
-        if limit < 1:
-            raise ValueError(f"limit is {limit}, but must be at least 1")
         return Subscription(self._replica, self._waiters, limit)
+
+    def watch(self, key: bytes, limit: int = EVENTS_MAX) -> Subscription:
+        """Return an async iterator like `events`, over the changes of `holders(key)`, however many holders there are.
+
+        A member that adds the key causes `Joined`, and one that removes it causes `Left`. Each watch adds one lookup to
+        every change of a member or of its keys.
+        """
+        _require_bytes("key", key)
+        return Subscription(self._replica, self._waiters, limit, key)
 
     async def wait_for_holder(self, key: bytes, timeout_s: float | None = None) -> list[Member]:
         """Wait until another member holds `key`, and return `holders(key)`.
@@ -426,8 +434,13 @@ class Node:
     def answer_with(self, answer: Callable[[str, bytes], bytes]) -> None:
         """Set the handler for requests from `ask`. It receives the sender's name and the payload.
 
-        If the handler raises `ValueError`, the request is counted as dropped and gets no response.
+        The handler runs on the event loop, and returns at most `QUESTION_BYTES_MAX` bytes. An `async` handler is
+        refused with `TypeError`. To decline a request, the handler raises `ValueError`. Any other exception, and an
+        invalid result, is logged. Either way the request gets no response, and is counted in `Counters.dropped`.
         """
+        handler: object = answer
+        if not callable(handler) or any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__))):
+            raise TypeError(f"the handler must be a function that returns bytes and is not async, not {answer!r}")
         self._questions.answer = answer
 
     # Driving the replica.

@@ -44,16 +44,18 @@ class Waiters:
 
 
 class Subscription:
-    """An async iterator over a node's events, from `Node.events`.
+    """An async iterator over a node's events, from `Node.events`, or with a `key` from `Node.watch`.
 
     The iteration ends when the node or the subscription is closed, and raises the node's error if it has failed. Events
     that are already queued come first. Cancelling a wait loses no event. A subscription that is no longer referenced
     closes itself.
     """
 
-    def __init__(self, replica: Replica, waiters: Waiters, limit: int) -> None:
+    def __init__(self, replica: Replica, waiters: Waiters, limit: int, key: bytes | None = None) -> None:
+        if limit < 1:
+            raise ValueError(f"limit is {limit}, but must be at least 1")
         self._waiters = waiters
-        self._queue = replica.subscribe(limit)
+        self._queue = replica.subscribe(limit, key)
         self._unsubscribe = weakref.finalize(self, replica.unsubscribe, self._queue)
 
     def __aiter__(self) -> Self:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from gossip import released
-from gossip.wire.messages import Answer, Question
+from gossip.wire.messages import QUESTION_BYTES_MAX, Answer, Question
 
 if TYPE_CHECKING:
     import random
@@ -22,12 +23,14 @@ if TYPE_CHECKING:
 else:
     __getattr__ = released.FORMER.names_of(__name__)  # names of earlier releases
 
+log = logging.getLogger("gossip")
+
 
 class PendingQuestions:
     """Tracks a node's pending requests, and passes incoming requests to the application's handler `answer`.
 
-    The handler takes the sender's name and the payload, and returns the response. If it raises ValueError, the request
-    is dropped without a response.
+    The handler takes the sender's name and the payload, and returns the response. If it fails, the request is dropped
+    without a response.
     """
 
     def __init__(self, counters: Counters, rng: random.Random) -> None:
@@ -54,16 +57,27 @@ class PendingQuestions:
         """Handle a request or a response from `sender`, and return the replies to send."""
         if isinstance(message, Question):
             try:
-                return [Answer(message.number, self.answer(sender, message.payload))]
+                return [Answer(message.number, _checked(self.answer(sender, message.payload)))]
             except ValueError:
                 self._counters.dropped["question"] += 1
-                return []
+            except Exception:
+                self._counters.dropped["handler"] += 1
+                log.exception("the handler failed on a request from %s", sender)
+            return []
         name, response = self._open.get(message.number, ("", None))
         if response is None or name != sender or response.done():
             self._counters.dropped["answer"] += 1
         else:
             response.set_result(message.payload)
         return []
+
+
+def _checked(response: bytes) -> bytes:
+    """Return a handler's response if it can be sent. ZeroMQ accepts any buffer."""
+    view = memoryview(response)
+    if view.nbytes > QUESTION_BYTES_MAX:
+        raise OverflowError(f"the response has {view.nbytes} bytes, and the limit is {QUESTION_BYTES_MAX}")
+    return view.tobytes()
 
 
 def _no_answer(_name: str, _payload: bytes) -> bytes:

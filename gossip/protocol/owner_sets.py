@@ -66,11 +66,13 @@ class OwnerSets:
     """Replicates the other members' sets.
 
     `disputes` lists the owner, epoch and version of each local copy whose audit hash (a hash of its keys) differed from
-    the owner's. The replica reports each dispute to the owner.
+    the owner's. The replica reports each dispute to the owner. It also empties `changed`, the owners whose copies have
+    changed.
     """
 
     def __init__(self, state: State) -> None:
         self.disputes: list[Standing] = []
+        self.changed: dict[str, None] = {}
         self.gaps = Gaps(state.rng)
         self.dissemination = Dissemination(state.set)
         self._membership = state.membership
@@ -179,6 +181,7 @@ class OwnerSets:
         self.dissemination.forget(owner)
         self._lookup.outdated(owner)
         self._hash.touch(owner)
+        self.changed[owner] = None
 
     def _accepts(self, owner: str, epoch: Epoch) -> bool:
         """Return whether this replica accepts an owner's set for this epoch.
@@ -200,6 +203,7 @@ class OwnerSets:
     ) -> None:
         """After a set has moved on from the version `before`, update the state's hash and queue the change."""
         self._hash.touch(owner)
+        self.changed[owner] = None
         self.dissemination.change(owner, before, delta, heard_by_all=heard_by_all)
 
     def _repair(self, owner: str, epoch: Epoch, version: int, source: str, now: float) -> None:

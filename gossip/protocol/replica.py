@@ -26,7 +26,7 @@ from gossip.protocol.owner_sets import OwnerSets
 from gossip.protocol.pacing import Pacing
 from gossip.protocol.replica_state import State
 from gossip.protocol.ticks import next_tick
-from gossip.state.event_queue import EVENTS_MAX, EventQueue
+from gossip.state.event_queue import EVENTS_MAX, EventQueue, HolderQueue
 from gossip.state.lookup import Lookup
 from gossip.state.membership import Claim, Member, Membership, Status
 from gossip.state.or_set import Epoch, ORSet
@@ -263,9 +263,13 @@ class Replica:
         busy = not self.set.swept or self._owner_sets.rebasing or self._links.busy
         return 0.0 if busy and self._running else self._due()
 
-    def subscribe(self, limit: int = EVENTS_MAX) -> EventQueue:
-        """Return a queue that starts with the current members, and receives all changes until `unsubscribe`."""
-        queue = EventQueue(self.membership, limit)
+    def subscribe(self, limit: int = EVENTS_MAX, key: bytes | None = None) -> EventQueue:
+        """Return a queue that starts with the current members, and receives all changes until `unsubscribe`.
+
+        With a `key`, the queue covers only its holders.
+        """
+        members = self.membership
+        queue = EventQueue(members, limit) if key is None else HolderQueue(members, self.set, key, limit)
         self._event_queues = (*self._event_queues, queue)
         return queue
 
@@ -500,6 +504,12 @@ class Replica:
             queue.record(self.membership.changed)
         self.membership.changed.clear()
 
+    def _report_changed_sets(self) -> None:
+        for queue in self._event_queues:
+            if isinstance(queue, HolderQueue):
+                queue.record_sets(self._owner_sets.changed)
+        self._owner_sets.changed.clear()
+
     def _settle(self, now: float) -> None:
         """Act on the results of the components, such as the failure detector, and collect their messages."""
         claims, self._detector.claims = self._detector.claims, []
@@ -518,6 +528,8 @@ class Replica:
         self._owner_sets.work(now)
         if self.membership.changed:
             self._report_changed_members()
+        if self._owner_sets.changed:
+            self._report_changed_sets()
         if now >= self._publish_at():
             self._flush(now)
         moved, self._records.moved = self._records.moved, []  # neighbours with a new epoch, address or key

@@ -7,7 +7,8 @@ When the queue is full, it only counts further changes. Once the consumer has em
 that count, and then one or two events for each member in which the view is out of date. The initial events are produced
 in the same way, from an empty view.
 
-Invariant: when `pop` returns None, applying all events so far gives exactly the visible members.
+Invariant: when `pop` returns None, applying all events so far gives exactly the visible members, or for a
+`HolderQueue` those of them that hold its key.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from gossip.state.events import Event
-    from gossip.state.membership import Member, Membership
+    from gossip.state.membership import KnownMember, Member, Membership
+    from gossip.state.or_set import ORSet
 
 EVENTS_MAX: Final = 1024
 """The default number of events that wait for one consumer."""
@@ -55,7 +57,7 @@ class EventQueue:
         for name in names:
             if self._missed or len(self._events) - self._catching_up >= self._limit:
                 # A member that is hidden both in the view and now would cause no event, so it is not counted.
-                self._missed += name in self._view or self._is_visible(name)
+                self._missed += name in self._view or self._listed(name) is not None
             else:
                 self._compare(name)
 
@@ -75,18 +77,18 @@ class EventQueue:
             self._compare(name)
         self._catching_up = len(self._events)
 
-    def _is_visible(self, name: str) -> bool:
+    def _listed(self, name: str) -> KnownMember | None:
+        """Return a member if it belongs in the view."""
         other = self._membership.others.get(name)
-        return other is not None and other.visibility is not Visibility.HIDDEN
+        return None if other is None or other.visibility is Visibility.HIDDEN else other
 
     def _compare(self, name: str) -> None:
         """Queue the events that bring the consumer's view of one member up to date."""
-        other, in_view = self._membership.others.get(name), self._view.get(name)
-        if other is None or other.visibility is Visibility.HIDDEN:
+        other, in_view = self._listed(name), self._view.get(name)
+        if other is None:
             if in_view is not None:
                 del self._view[name]
-                member = in_view[0] if other is None else other.member
-                self._events.append(Left(member) if member.status is Status.LEFT else Failed(member))
+                self._events.append(self._departure(in_view[0]))
             return
         member, visibility = self._view[name] = other.member, other.visibility
         if in_view is None:
@@ -96,3 +98,25 @@ class EventQueue:
             self._events.append(Suspected(member) if visibility is Visibility.LAST else Recovered(member))
         elif member != in_view[0]:
             self._events.append(Updated(member))
+
+    def _departure(self, last_seen: Member) -> Failed | Left:
+        other = self._membership.others.get(last_seen.name)
+        member = last_seen if other is None else other.member
+        return Failed(member) if other is None or member.status is Status.DOWN else Left(member)
+
+
+class HolderQueue(EventQueue):
+    """The events about the holders of one key. Also call `record_sets` with the owners of all sets that changed."""
+
+    def __init__(self, membership: Membership, sets: ORSet, key: bytes, limit: int) -> None:
+        self._sets = sets
+        self._key = key
+        super().__init__(membership, limit)
+
+    def record_sets(self, owners: Iterable[str]) -> None:
+        """Queue the events for those of these owners that have gained or lost the key."""
+        self.record(name for name in owners if (name in self._view) != (self._listed(name) is not None))
+
+    def _listed(self, name: str) -> KnownMember | None:
+        cell = self._sets.cells.get(name)
+        return super()._listed(name) if cell is not None and self._sets.index.holds(cell.slot, self._key) else None

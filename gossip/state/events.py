@@ -6,6 +6,9 @@ follow this sequence, which starts again if the member comes back:
     Joined, then any number of Updated, Suspected and Recovered, then Failed or Left
 
 `Suspected` and `Recovered` alternate. Every event carries the member's record at the time of the change.
+
+`Node.watch` yields the same events for the list that `Node.holders` returns. A member also joins that list when it adds
+the key, and leaves it when it removes the key.
 """
 
 from __future__ import annotations

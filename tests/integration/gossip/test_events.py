@@ -36,6 +36,18 @@ async def test_a_subscription_reports_joins_and_leaves_and_ends_with_the_node() 
     assert seen == [(Joined, "node1"), (Left, "node1")]
 
 
+async def test_a_watch_reports_that_a_key_gains_and_loses_a_holder() -> None:
+    async with cluster(configs(2)) as (node, other), asyncio.timeout(PATIENCE_S):
+        watch = node.watch(b"key")
+        node.add(b"key")
+        other.add(b"key")
+        assert await anext(watch) == Joined(other.me)
+        assert node.watch(b"key").pending() == [Joined(other.me)]
+        other.remove(b"key")
+        assert await anext(watch) == Left(other.me)
+        assert node.holders(b"key") == []
+
+
 async def test_a_cancelled_wait_loses_no_event() -> None:
     first, second = configs(2)
     async with Node(first) as node:
@@ -114,7 +126,7 @@ async def test_a_failure_that_run_reports_is_not_logged_and_queries_keep_working
     assert not caplog.messages
 
 
-@pytest.mark.parametrize("call", ["add", "remove", "holds", "holders", "keys_in_group"])
+@pytest.mark.parametrize("call", ["add", "remove", "holds", "holders", "keys_in_group", "watch"])
 def test_a_key_that_is_not_bytes_raises(call: str) -> None:
     with pytest.raises(TypeError, match="must be bytes, not str"):
         getattr(Node(Config("a")), call)("text")

@@ -9,6 +9,7 @@ import socket
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,7 +18,7 @@ import pytest
 from gossip import BindError, ClusterSecret, Config, EpochFileError, Node, UnansweredError
 from gossip.state.or_set import Epoch
 from gossip.wire.codec import encode
-from gossip.wire.messages import More, Sender
+from gossip.wire.messages import QUESTION_BYTES_MAX, More, Sender
 from tests.integration.gossip.nodes import SECRET, WAIT_S, cluster, configs, listens_to, names
 from tests.waiting import until
 
@@ -277,6 +278,29 @@ async def test_an_application_sends_requests_to_another_member() -> None:
         assert three.counters.dropped["question"] == 1, "what the application cannot read is counted"
         with pytest.raises(UnansweredError, match="node9 is not a member"):
             await one.ask("node9", b"", 0.2)
+
+
+async def test_a_failing_handler_fails_only_that_request(caplog: pytest.LogCaptureFixture) -> None:
+    responses = {b"web": b"8080", b"text": "8080", b"none": None, b"large": bytes(QUESTION_BYTES_MAX + 1)}
+    async with cluster(configs(2, SECRET)) as (one, two):
+        two.answer_with(lambda _name, payload: responses[payload])
+        for payload in (b"missing", b"text", b"none", b"large"):
+            with pytest.raises(UnansweredError):
+                await one.ask("node1", payload, 0.05)
+        assert await one.ask("node1", b"web", WAIT_S) == b"8080"
+        assert two.add(b"key")
+        assert two.counters.dropped["handler"] == 4
+    assert [record.exc_info[0] for record in caplog.records] == [KeyError, TypeError, TypeError, OverflowError]
+
+
+def test_a_handler_that_cannot_return_bytes_is_refused() -> None:
+    class Service:
+        async def __call__(self, name: str, payload: bytes) -> bytes:
+            return payload
+
+    for handler in (Service(), Service().__call__, partial(Service.__call__, None), b"bytes"):
+        with pytest.raises(TypeError, match="not async"):
+            Node(Config("a")).answer_with(handler)
 
 
 async def test_a_late_response_is_dropped() -> None:
