@@ -19,6 +19,7 @@ from gossip.config import Config
 from gossip.state.lookup import Lookup
 from gossip.state.membership import Member, Membership
 from gossip.state.or_set import Epoch, Interval, ORSet, Outcome, Snapshot
+from mirror.p2p.cluster.keys import group_of
 from tests.benchmark.figures import figure, memory_bytes, quantile
 
 if TYPE_CHECKING:
@@ -37,11 +38,11 @@ T = TypeVar("T")
 
 def main(members: int, keys_per_member: int, distinct: int) -> None:
     rng = random.Random(1)
-    keys = [rng.randbytes(KEY_BYTES) for _ in range(distinct)]
+    keys = [content_key(rng) for _ in range(distinct)]
     shares = [sample(rng, distinct, keys_per_member) for _ in range(members)]
     gc.collect()
     before = memory_bytes()
-    held = ORSet("me", Epoch(1, 1), lambda _key: None)
+    held = ORSet("me", Epoch(1, 1), group_of)
     # Each snapshot has its own bytes objects, like one that was decoded.
     snapshots = (snapshot(name_of(number), [bytes(bytearray(keys[i])) for i in s]) for number, s in enumerate(shares))
     filling = timed(lambda delta: assert_applied(held, delta), snapshots)
@@ -53,12 +54,14 @@ def main(members: int, keys_per_member: int, distinct: int) -> None:
     figure(f"applying a snapshot of {keys_per_member} keys in one call, p99", quantile(filling, 0.99) / 1000, "ms")
 
     lookup = Lookup(membership(members), held)
-    lookup.holders(keys[0])
+    for number in range(members):
+        lookup.outdated(name_of(number))
+    assert len(lookup.holders(keys[0])) == len(held.index.slots(keys[0])) > 0
     by_holders = sorted(keys, key=lambda key: len(held.index.slots(key)))
     cases = {
         "a key like any": rng.choices(keys, k=LOOKUPS),
         f"a key of {len(held.index.slots(by_holders[-1]))} holders": [by_holders[-1]] * LOOKUPS,
-        "a key of nobody": [rng.randbytes(KEY_BYTES) for _ in range(LOOKUPS)],
+        "a key of nobody": [content_key(rng) for _ in range(LOOKUPS)],
     }
     for what, asked in cases.items():
         times = timed(lambda key: lookup.holders(key, LIMIT, rng.getrandbits(16)), asked)
@@ -80,13 +83,17 @@ def change(held: ORSet, rng: random.Random, members: int) -> None:
             epoch, version = held.at(name)
             key = rng.choice(known)
             if what == "new" or held.index.holds(held.cells[name].slot, key):
-                key = rng.randbytes(KEY_BYTES)
+                key = content_key(rng)
             delta = Interval(name, epoch, version, version + 1, ((version + 1, key),), ())
             times += timed(lambda delta: assert_applied(held, delta), [delta])
             again += timed(held.apply, [delta])
         figure(f"applying one fresh addition, a {what} key, p50", quantile(times, 0.5), "us", 10)
         figure(f"applying one fresh addition, a {what} key, p99", quantile(times, 0.99), "us")
         figure("the same delta once more, p50", quantile(again, 0.5), "us")
+
+
+def content_key(rng: random.Random) -> bytes:
+    return b"\x01" + rng.randbytes(KEY_BYTES - 1)
 
 
 def sample(rng: random.Random, distinct: int, count: int) -> list[int]:

@@ -25,12 +25,16 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+import uvloop
+
 from gossip import ClusterSecret, Config, Member, Node
+from gossip.planning.sizes import AGENT_SETTINGS
 from gossip.state.membership import Claim
 from gossip.state.or_set import Epoch, Snapshot
 from gossip.wire.messages import Deltas, Members, Sender
+from mirror.p2p.cluster.keys import group_of
 from tests.benchmark.figures import figure, memory_bytes, quantile
-from tests.benchmark.gossip_index import KEY_BYTES, sample
+from tests.benchmark.gossip_index import content_key, sample
 from tests.support.ports import free_ports
 
 if TYPE_CHECKING:
@@ -83,7 +87,7 @@ async def join(ports: list[int], pairs: int) -> None:
     async with stalls() as idle:
         await asyncio.sleep(IDLE_S)
     before, started = memory_bytes(), time.monotonic()
-    async with Node(config) as node:
+    async with Node(config, group_of=group_of) as node:
         run = asyncio.create_task(node.run())
         async with stalls() as joining, asyncio.timeout(JOIN_S_MAX):
             while node.gauges().pairs < pairs:
@@ -105,7 +109,7 @@ async def join(ports: list[int], pairs: int) -> None:
 async def hold(publish_port: int, router_port: int, members: int, keys_per_member: int, distinct: int) -> None:
     """Run the holder. When stdin closes, print how its event loop stalled."""
     config = Config(name="holder", publish_port=publish_port, router_port=router_port, secret=SECRET)
-    async with Node(config) as node:
+    async with Node(config, group_of=group_of) as node:
         await feed(node, members, keys_per_member, distinct)
         async with stalls() as measured:
             print(node.gauges().pairs, flush=True)
@@ -116,10 +120,11 @@ async def hold(publish_port: int, router_port: int, members: int, keys_per_membe
 async def feed(node: Node, members: int, keys_per_member: int, distinct: int) -> None:
     """Feed member records and snapshots to a node. The messages that it would forward are discarded."""
     rng = random.Random(1)
-    keys = [b"\x01" + rng.randbytes(KEY_BYTES - 1) for _ in range(distinct)]  # like the mirror's content keys
+    keys = [content_key(rng) for _ in range(distinct)]
     feeder = Sender("feeder", EPOCH)
     for number in range(members):
-        member = Member(f"member{number:04}", EPOCH, "127.0.0.1", NOBODY_PORT, NOBODY_PORT)
+        record = {"attributes": dict(AGENT_SETTINGS["attributes"]), "server_key": node.me.server_key}
+        member = Member(f"member{number:04}", EPOCH, "127.0.0.1", NOBODY_PORT, NOBODY_PORT, **record)
         node._replica.receive(feeder, Members((Claim(member),)), node._now())
         adds = tuple(enumerate((keys[key] for key in sample(rng, distinct, keys_per_member)), 1))
         node._replica.receive(feeder, Deltas((Snapshot(member.name, EPOCH, len(adds), adds),)), node._now())
@@ -176,6 +181,6 @@ if __name__ == "__main__":
     parser.add_argument("--holder", type=int, nargs=5, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.holder:
-        asyncio.run(hold(*options.holder))
+        uvloop.run(hold(*options.holder))
     else:
-        asyncio.run(main(options.members, options.keys_per_member, options.keys))
+        uvloop.run(main(options.members, options.keys_per_member, options.keys))

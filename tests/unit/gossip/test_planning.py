@@ -9,6 +9,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from gossip import Config
 from gossip.errors import ConfigError
 from gossip.planning import Death, Partition, Pause, Report, Scenario, begin, to_svg, to_text
 from gossip.planning.estimate import estimate
@@ -16,8 +17,10 @@ from gossip.planning.full import FullRun
 from gossip.planning.record import DeathOutcome, PartitionOutcome, Record
 from gossip.planning.reduced import ReducedRun
 from gossip.planning.report import quantile
-from gossip.planning.sizes import Sizes
+from gossip.planning.sizes import AGENT_SETTINGS, Sizes
 from gossip.simulated_network import Change
+from mirror import Settings
+from mirror.app.membership import gossip_config
 
 
 @pytest.mark.parametrize(
@@ -172,3 +175,9 @@ def test_a_report_renders_as_text_json_and_svg() -> None:
     words = [element.text for element in picture.iter() if element.tag.endswith("text")]
     assert {"partition", "power loss", "roll-out"} <= set(words)
     assert len([element for element in picture.iter() if element.tag.endswith("circle")]) == 2 + 3 + 3
+
+
+def test_simulated_members_have_the_attributes_and_the_times_of_an_agent() -> None:
+    agent, simulated = gossip_config(Settings(), (), None), Config("node", **AGENT_SETTINGS)
+    assert simulated.attributes.keys() == agent.attributes.keys()
+    assert all(getattr(simulated, name) == getattr(agent, name) for name in Config.__slots__ if name.endswith("_s"))

@@ -21,7 +21,8 @@ def test_a_few_busy_owners_and_many_quiet_ones_keep_the_short_pause():
 
 def test_many_busy_owners_get_longer_pauses_that_differ():
     longer = pauses(1000, every_s=0.1)[OWNERS_MIN:]
-    assert 0.25 <= min(longer) < 0.3 < 0.5 < max(longer) <= 0.55
+    assert 0.25 <= min(longer) < 0.3
+    assert 0.5 < max(longer) <= 0.55
 
 
 def test_the_short_pause_returns_after_a_rollout():

@@ -340,3 +340,11 @@ def test_the_page_on_the_wire_format_shows_this_example(message: Message, frames
     page = (Path(__file__).parents[4] / "docs" / "internals" / "wire-format.md").read_text()
     section = page.partition(f"\n### {type(message).__name__}\n")[2].partition("\n### ")[0]
     assert f"```\n{shown(frames)}\n```" in section
+
+
+@pytest.mark.parametrize("version", [b"true", b"1.0", b"[1]", b"{}"])
+def test_a_cached_delta_does_not_make_an_invalid_one_pass(version: bytes) -> None:
+    topic, header, frame = frames = encode("test", SENDER, Deltas((Interval("bob", EPOCH, 0, 1, ((1, b"k"),), ()),)))
+    assert decode("test", frames)[1].deltas[0] is decode("test", frames)[1].deltas[0]
+    with pytest.raises(DecodeError):
+        decode("test", [topic, header.replace(b",1]]", b"," + version + b"]]"), frame])
