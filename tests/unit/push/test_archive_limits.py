@@ -63,7 +63,7 @@ def test_any_bytes_are_read_or_refused_with_a_message():
         (lambda: tarfile.TarInfo.create_pax_global_header({str(n): "" for n in range(99)}) + header(), "global"),
         (lambda: header(GNU_sparse_map="0,0", GNU_sparse_realsize=str(10**12)), "holes in sparse files"),
         (lambda: header(GNU_sparse_map=",".join(["0"] * 30_000)) * 10, "pieces of sparse files"),
-        (lambda: header() + header(size=-512), "negative size"),
+        (lambda: header() + header(size=-512), "negative size|cut off"),  # a newer tarfile stops at that header
         (lambda: header(size=2 * limits.UNPACKED_BYTES_MAX), "more than 1,000,000,000,000 bytes"),
         (lambda: tar({"manifest.json": b"[" + b"{}," * limits.LISTED_MAX + b"{}]"}), "8,192 names"),
         (xz_with_a_huge_window, "Memory usage limit"),

@@ -22,6 +22,7 @@ from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import content
 from mirror.stores.containerd.content import ContentDirectory
+from tests.support.cancelling import cancel_in_thread
 from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:
@@ -360,15 +361,8 @@ async def test_a_disk_that_fails_makes_the_store_unavailable(tmp_path: Path, mon
 async def test_a_descriptor_is_not_lost_when_its_reader_is_cancelled_while_it_is_opened(tmp_path: Path) -> None:
     digest = add(tmp_path, b"a")
     directory = ContentDirectory(tmp_path, 60)
-    await directory.size(digest)  # the thread pool is up
-    before = len(list(Path("/proc/self/fd").iterdir()))
-    for _ in range(50):
-        opening = asyncio.create_task(directory.open(digest))
-        await asyncio.sleep(0)
-        opening.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await opening
-    await until(lambda: len(list(Path("/proc/self/fd").iterdir())) <= before)
+    descriptor = await cancel_in_thread(directory.open(digest), os, "open")
+    await until(lambda: not Path(f"/proc/self/fd/{descriptor}").exists())
 
 
 async def test_an_object_that_arrives_during_its_inspection_is_not_taken_for_damaged(

@@ -25,6 +25,8 @@ from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind,
 from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, oci_layout
 from mirror.stores.layout_files import LayoutError
 from mirror.stores.oci_layout import AWAITED_TAGS_MAX, INGESTS_MAX, TAG_REFRESH_S, OciLayout
+from tests.support.cancelling import cancel_in_thread
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -380,15 +382,8 @@ async def test_partial_files_from_a_crash_are_removed_at_startup(tmp_path: Path)
 async def test_a_cancelled_open_leaks_no_file_descriptor(tmp_path: Path) -> None:
     store = OciLayout(tmp_path, 1000)
     await keep(store, b"abc")
-    before = len(list(Path("/proc/self/fd").iterdir()))
-    for _ in range(20):
-        opening = asyncio.create_task(store.open(asked(Digest.of(b"abc"))))
-        await asyncio.sleep(0)
-        opening.cancel()
-        await asyncio.wait([opening])
-    async with asyncio.timeout(TIMEOUT_S):
-        while len(list(Path("/proc/self/fd").iterdir())) > before:
-            await asyncio.sleep(0.01)
+    descriptor, _ = await cancel_in_thread(store.open(asked(Digest.of(b"abc"))), type(store._files), "open")
+    await until(lambda: not Path(f"/proc/self/fd/{descriptor}").exists())
 
 
 # Eviction

@@ -11,6 +11,7 @@ import pytest
 
 from mirror.compat.retired import cached_files
 from mirror.compat.retired.cached_files import open_cached, read_cached
+from tests.support.page_cache import needs_nowait
 
 DATA = os.urandom(100_000)
 TRIES = 1000
@@ -55,8 +56,6 @@ def kernel_has_it(descriptor: int) -> bool:
         return os.preadv(descriptor, [bytearray(len(DATA))], 0, os.RWF_NOWAIT) == len(DATA)
     except BlockingIOError:
         return False
-    except OSError:
-        pytest.skip("this filesystem does not tell what is in memory")
 
 
 def evict(descriptor: int) -> None:
@@ -64,12 +63,14 @@ def evict(descriptor: int) -> None:
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+@needs_nowait
 def test_pages_that_are_in_memory_are_read(file: Path) -> None:
     with file.open("rb") as opened:  # pages that are not yet written to the disk cannot be dropped
         assert kernel_has_it(opened.fileno())
         assert read_cached(opened.fileno(), 0, len(DATA)) == DATA
 
 
+@needs_nowait
 def test_pages_that_are_not_in_memory_are_not_waited_for(file: Path) -> None:
     """No single read is sure to miss, because a miss starts a read-ahead that a fast disk finishes within the call.
 

@@ -18,6 +18,7 @@ from mirror.core.content.source import MemoryBody, Request
 from mirror.core.oci import OCI_MANIFEST, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore
 from mirror.stores.oci_layout import OciLayout
+from tests.support.page_cache import needs_nowait
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -60,6 +61,7 @@ def test_the_newest_small_manifests_are_cached_until_they_expire() -> None:
 
 
 @pytest.mark.parametrize("kind", ["containerd", "layout"])
+@needs_nowait
 async def test_a_manifest_that_left_the_store_is_not_served_from_memory(tmp_path: Path, kind: str) -> None:
     blobs, digest = tmp_path / "blobs" / "sha256", Digest.of(DATA)
     blobs.mkdir(parents=True)

@@ -26,6 +26,7 @@ from mirror.core.content.chunks import FileChunk
 from mirror.core.http_server import listener as http_server
 from mirror.core.http_server import sendfile, zero_copy
 from mirror.core.http_server.asgi_extensions import SPLICE, ZERO_COPY_SEND, ClientGoneError, EndedEarlyError
+from tests.support.page_cache import needs_nowait
 from tests.support.ports import free_port
 from tests.support.serving import HOST, serving
 from tests.waiting import HANG_S, until
@@ -376,6 +377,7 @@ async def test_without_a_pipe_the_bytes_are_read_and_sent(app: App, monkeypatch:
 
 
 @pytest.mark.parametrize("says", [errno.EAGAIN, errno.EOPNOTSUPP], ids=["cold", "untold"])
+@needs_nowait
 async def test_a_window_that_may_have_to_come_from_the_disk_is_read_by_a_thread(
     app: App, monkeypatch: pytest.MonkeyPatch, says: int
 ) -> None:

@@ -854,7 +854,7 @@ async def test_a_thousand_slow_readers_cost_neither_threads_nor_memory(tmp_path:
         await asyncio.sleep(0.3)
         threads, memory = threading.active_count(), resident_bytes()
         readers = [await slow_reader() for _ in range(990)]
-        assert threading.active_count() <= threads
+        assert threading.active_count() <= threads + 32, "only a pool may grow, up to its limit"
         assert resident_bytes() - memory < 990 * 30_000
         assert len(source.opened) == 1
         received = b""

@@ -19,6 +19,7 @@ from mirror.core.oci import Digest
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.oci_api.middleware import LoopbackMiddleware
 from mirror.stores.oci_layout import OciLayout
+from tests.support.page_cache import needs_nowait
 from tests.support.ports import free_port
 from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
@@ -107,6 +108,7 @@ async def test_middleware_sees_every_request(tmp_path: Path, name: str) -> None:
     assert face.seen == [status, status]
 
 
+@needs_nowait
 async def test_a_program_that_passes_the_retired_shortcut_gets_the_same_answer(tmp_path: Path) -> None:
     face = Face(tmp_path)
     shortcut = import_module("mirror.registry.at_hand").AtHand(face.store.at_hand, face.store, face.observer)
