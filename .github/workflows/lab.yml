@@ -24,7 +24,10 @@ jobs:
     timeout-minutes: 90
     container:
       image: docker.io/library/debian:bookworm
-      options: --privileged
+      options: --privileged --init # without an init process, orphans stay as zombies
+      volumes: # containerd and buildah cannot put their overlays on the container's own
+        - /tmp
+        - /var/lib/containers
     env:
       ENVIRONMENTS: ${{ inputs.environments }}
       PACKAGES: ${{ inputs.packages }}
@@ -43,6 +46,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
+      - run: bash .ci/enable-cgroups
       - run: bash .ci/install "$PACKAGES"
       - run: python3 -m venv .venv && .venv/bin/pip install tox
       - run: .venv/bin/tox -e "$ENVIRONMENTS"

@@ -83,7 +83,7 @@ class Pod:
 
     async def _run_one(self, container: Mapping[str, Any], *how: str, command: list[str] | None = None) -> str:
         own = container.get("command", self._image.entrypoint) + container.get("args", [])
-        words = ["run", *how, "--net-host", "--seccomp", *self._rights(container["securityContext"])]
+        words = ["run", *how, "--net-host", "--cpu-shares=0", "--seccomp", *self._rights(container["securityContext"])]
         words += [word for entry in self._variables(container) for word in ("--env", entry)]
         # As containerd does for a kubelet: what is mounted in another mount comes after that one.
         mounts = sorted(container["volumeMounts"], key=lambda mount: mount["mountPath"].count("/"))

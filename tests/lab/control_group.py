@@ -45,7 +45,13 @@ def task_limit(pid: int, more: int) -> Iterator[None]:
 
 @contextmanager
 def memory_limit(name: str, limit_bytes: int) -> Iterator[tuple[str, ...]]:
-    """Yield a command prefix that runs the command under a memory limit, as in a container."""
+    """Yield a command prefix that runs the command under a memory limit, as in a container.
+
+    Without the memory controller the prefix is empty, because the scenes that use it are not about the limit.
+    """
+    if not can_limit("memory"):
+        yield ()
+        return
     with _group("memory", name) as group:
         (group / ("memory.max" if UNIFIED else "memory.limit_in_bytes")).write_text(str(limit_bytes))
         yield "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")
@@ -61,16 +67,23 @@ def _groups(controller: str) -> Path:
     return ROOT if UNIFIED else ROOT / controller
 
 
+def _own_group(controller: str) -> Path:
+    """Return a group that accepts processes. In a container with cgroup v2, the root group does not."""
+    if not UNIFIED:
+        return ROOT / controller
+    return ROOT / Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
+
+
 @contextmanager
 def _group(controller: str, name: int | str) -> Iterator[Path]:
-    """Create a temporary cgroup. On exit, move its processes to the parent group and remove it."""
+    """Create a temporary cgroup. On exit, move its processes out and remove it."""
     if not can_limit(controller):
-        skip_or_fail(f"this test needs root and the {controller} controller of cgroups")
+        skip_or_fail(f"this test needs root and the {controller} controller (in a container: .ci/enable-cgroups)")
     group = _groups(controller) / f"skvaller-{controller}-{os.getpid()}-{name}"
     group.mkdir()
     try:
         yield group
     finally:
         for each in (group / "cgroup.procs").read_text().split():
-            (_groups(controller) / "cgroup.procs").write_text(each)
+            (_own_group(controller) / "cgroup.procs").write_text(each)
         group.rmdir()

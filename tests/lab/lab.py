@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
+from tests.lab.disk import mount_disk
 from tests.lab.network import claim
 from tests.lab.node import Node
+from tests.lab.process import run
 from tests.lab.registry import Login, Registry
 from tests.lab.requirements import require
 
@@ -36,6 +39,9 @@ class Lab:
         """Open an empty lab. Skip or fail the test if the machine lacks a requirement."""
         require("containerd", "ctr", "docker-registry", "ip", "nsenter", "runc", "setpriv", "skopeo", root=True)
         with claim(first_network) as network:
+            # A container's files are on overlayfs, on which containerd cannot mount its snapshots.
+            if "overlay" in await run("stat", "--file-system", "--format=%T", network.directory):
+                await mount_disk(network.directory, shutil.disk_usage(network.directory).free)
             async with AsyncExitStack() as stack:
                 yield cls(network, stack)
 

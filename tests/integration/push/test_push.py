@@ -75,7 +75,7 @@ async def test_an_image_survives_its_node_and_garbage_collection_and_runs_on_a_n
 
     (new,) = await start(await lab.add_nodes(1), containerd=True, seed=nodes[1])
     await new.node.pull(f"{APP}:dev")
-    run = ("run", "--rm", "--cgroup", "", f"{APP}:dev", f"pushed-{new.node.namespace}", "/bin/cat", "/text")
+    run = ("run", "--rm", "--cgroup=", "--cpu-shares=0", f"{APP}:dev", new.node.namespace, "/bin/cat", "/text")
     assert await new.node.ctr(*run) == "two"
 
     async def repaired() -> bool:
