@@ -1,7 +1,6 @@
-# The environments that take too long for every change. They run weekly and before a release.
+# The environments that take too long for every change. They run weekly, and on request before a release.
 name: long tests
 on:
-  workflow_call:
   workflow_dispatch:
   schedule:
     - cron: "47 4 * * 1"

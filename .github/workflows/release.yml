@@ -1,8 +1,10 @@
 # A tag vX.Y.Z releases that version. docs/internals/releasing.md says what comes before and after.
+# Started by hand, it is a dry run: it pushes to ghcr.io/OWNER/REPOSITORY/dry-run, and creates no release.
 name: release
 on:
   push:
     tags: ["v[0-9]+.[0-9]+.[0-9]+*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -13,10 +15,23 @@ defaults:
 
 jobs:
   tests:
-    uses: ./.github/workflows/tests.yml
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.13" # the image's
+      - run: pip install tox
+      - run: tox -e lint,types,unit
 
-  long-tests:
-    uses: ./.github/workflows/long-tests.yml
+  image:
+    uses: ./.github/workflows/lab.yml
+    with:
+      environments: image
+      packages: buildah debootstrap
 
   # A job of its own, because pip-audit is not pinned and must not run where artifacts are signed.
   audit:
@@ -36,7 +51,7 @@ jobs:
           pip-audit --require-hashes --disable-pip --requirement k8s/requirements-build.txt
 
   release:
-    needs: [tests, long-tests, audit]
+    needs: [tests, image, audit]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
@@ -55,14 +70,21 @@ jobs:
         id: name
         env:
           TAG: ${{ github.ref_name }}
+          EVENT: ${{ github.event_name }}
           REPOSITORY: ${{ github.repository }}
         run: |
-          version=${TAG#v}
-          grep --quiet --line-regexp "version = \"$version\"" pyproject.toml
-          grep --quiet --line-regexp "version: $version" k8s/chart/Chart.yaml
+          fail() { echo "::error::$1 does not have the version of pyproject.toml, $version"; exit 1; }
+          version=$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
+          image=ghcr.io/${REPOSITORY,,}
+          grep --quiet --line-regexp "version: $version" k8s/chart/Chart.yaml || fail "The chart"
+          if [ "$EVENT" = push ]; then
+            [ "$TAG" = "v$version" ] || fail "The tag"
+          else
+            image+=/dry-run
+          fi
           {
             echo "version=$version"
-            echo "image=ghcr.io/${REPOSITORY,,}"
+            echo "image=$image"
           } >> "$GITHUB_OUTPUT"
       - name: Wheel and sdist
         run: |
@@ -119,9 +141,11 @@ jobs:
           subject-digest: ${{ steps.image.outputs.digest }}
           push-to-registry: true
       - uses: actions/attest-build-provenance@4d101475d8b20a2381f78447822ac1eab6504dd8 # v4.2.2
+        if: github.event_name == 'push'
         with:
           subject-path: dist/*
       - name: Release page
+        if: github.event_name == 'push'
         env:
           GH_TOKEN: ${{ github.token }}
           TAG: ${{ github.ref_name }}

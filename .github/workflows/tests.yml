@@ -3,7 +3,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:
   schedule:
     - cron: "17 4 * * 1" # what is newest changes without us
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
+from mirror.version import installed_version
 from tests.k8s.tools import KUBE_VERSION, ROOT, helm, helm_program, require
 from tests.lab.cache import cached, conda_install, go_install
 from tests.lab.requirements import require_module
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 yaml: Any = require_module("yaml")
 
 ACTIONLINT: Final = "1.7.12"
+VERSION: Final = installed_version()
 WORKFLOWS: Final = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
 DIGEST: Final = f"sha256:{'12' * 32}"
 
@@ -73,18 +75,49 @@ def test_git_trusts_the_checkout_in_every_container() -> None:
     assert {"safe.directory" in str(job["steps"]) for job in jobs if "container" in job} == {True}
 
 
-def test_every_tox_environment_that_tests_runs_before_a_release():
-    documents = {path.name: yaml.safe_load(path.read_text()) for path in WORKFLOWS}
-    jobs = documents["release.yml"]["jobs"]
-    called = [jobs[name]["uses"].rpartition("/")[2] for name in jobs["release"]["needs"] if "uses" in jobs[name]]
+def jobs_of(workflow: str) -> dict[str, Any]:
+    return yaml.safe_load((ROOT / ".github" / "workflows" / workflow).read_text())["jobs"]
+
+
+def environments_of(*jobs: dict[str, Any]) -> set[str]:
     named = []
-    for job in (job for name in called for job in documents[name]["jobs"].values()):
-        named += job.get("strategy", {}).get("matrix", {}).get("environments", [])
+    for job in jobs:
+        matrix = job.get("strategy", {}).get("matrix", {})
+        named += matrix.get("environments") or job.get("with", {}).get("environments", "").split()
         named += re.findall(r"tox -e (\S+)", "\n".join(step.get("run", "") for step in job.get("steps", [])))
+    return set(",".join(named).split(","))
+
+
+def test_publishing_waits_for_lint_types_the_unit_tests_and_the_image():
+    jobs = jobs_of("release.yml")
+    assert environments_of(*(jobs[name] for name in jobs["release"]["needs"])) == {"lint", "types", "unit", "image"}
+
+
+@pytest.mark.parametrize(
+    ("event", "ref", "image"),
+    [
+        ("push", f"v{VERSION}", "ghcr.io/example/skvaller"),
+        ("push", "v0.0.1", None),
+        ("workflow_dispatch", "main", "ghcr.io/example/skvaller/dry-run"),
+        ("workflow_dispatch", f"v{VERSION}", "ghcr.io/example/skvaller/dry-run"),
+    ],
+)
+def test_only_the_pushed_tag_of_this_version_is_released(event, ref, image, tmp_path):
+    steps = jobs_of("release.yml")["release"]["steps"]
+    [script] = [step["run"] for step in steps if step.get("id") == "name"]
+    (output := tmp_path / "output").touch()
+    variables = {"EVENT": event, "TAG": ref, "REPOSITORY": "Example/Skvaller", "GITHUB_OUTPUT": output}
+    done = subprocess.run(["bash", "-ec", script], cwd=ROOT, env=variables, check=False)
+    assert (done.returncode, output.read_text()) == ((0, f"version={VERSION}\nimage={image}\n") if image else (1, ""))
+    assert {step.get("if") for step in steps if "dist/*" in str(step)} == {"github.event_name == 'push'"}
+
+
+def test_every_tox_environment_that_tests_runs_on_each_change_or_weekly():
+    named = environments_of(*jobs_of("tests.yml").values(), *jobs_of("long-tests.yml").values())
     tox = ConfigParser()
     tox.read(ROOT / "tox.ini")
     environments = {"unit"} | {name.removeprefix("testenv:") for name in tox if name.startswith("testenv:")}
-    assert set(",".join(named).split(",")) == environments - {"requirements"}  # that one rewrites files
+    assert named == environments - {"requirements"}  # that one rewrites files
 
 
 def test_the_signing_job_installs_only_locked_packages_and_logs_in_where_the_attest_steps_look() -> None:
