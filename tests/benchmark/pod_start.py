@@ -112,7 +112,7 @@ async def check_staging(setup: Setup) -> None:
     """The second node unpacks the first node's new image unasked, and runs it. The registry sends one copy."""
     async with Lab.open() as lab, AsyncExitStack() as stack:
         registry = await add_registry(lab)
-        old, new = await registry.publish("team/app:old", [1000]), await publish(registry, SMALL, zstd=setup.zstd)
+        old, new = await registry.publish("team/app:1.0", [1000]), await publish(registry, SMALL, zstd=setup.zstd)
         first, second = nodes = [await add_node(lab, setup) for _ in range(2)]
         for node in nodes:
             made = await stack.enter_async_context(pod(node, "app"))
@@ -165,7 +165,7 @@ async def publish(registry: Registry, packages: list[str], *, zstd: bool) -> Ima
         return work / "layout"
 
     layout = await asyncio.to_thread(cached, f"zstd-image/{gzip.name}", convert) if zstd else gzip
-    name = f"team/app:{'zstd' if zstd else 'gzip'}"
+    name = "team/app:1.2" if zstd else "team/app:1.1"
     await registry.push(layout, "app", name)
     [root] = json.loads((layout / "index.json").read_text())["manifests"]
     assert ("+zstd" in (layout / "blobs" / root["digest"].replace(":", "/")).read_text()) == zstd
