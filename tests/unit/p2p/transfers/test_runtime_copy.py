@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
+import socket
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -157,6 +159,36 @@ async def test_windows_stay_within_the_memory_limit_and_then_use_the_disk(tmp_pa
     assert [file and file.in_memory for file in files] == [True, True, True, False, None]
     await files[0].abort()
     assert take().in_memory
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_a_window_of_chunks_and_spliced_bytes_reads_back_what_was_written(tmp_path, seed):
+    rng, file = random.Random(seed), Spool(tmp_path, 10**9).take_window(BLOB.digest, 10**10, verify=False)
+    data, (sender, receiver) = rng.randbytes(400_000), socket.socketpair()
+    file.keeps_chunks = True
+    with sender, receiver:
+        while part := data[file.written :][: rng.randrange(1, 30_000)]:
+            if rng.random() < 0.5:
+                await file.write([part[:100], b"", part[100:]])
+            else:
+                sender.sendall(part)
+                await file.write_from(receiver, len(part))
+    reader, start = file.reader(), file.block_bytes
+    await file.punch(0, start)
+    assert os.pread(reader, len(data), start) != data[start:], "the chunks were not copied"
+    for _place in ("memory", "disk"):
+        position = start
+        while position < len(data):
+            stop = min(position + rng.randrange(1, 50_000), len(data))
+            part = file.read(reader, position, stop)
+            assert part
+            assert data[position:stop].startswith(part)
+            position += len(part)
+        assert await file.spill(reader)
+    await file.abort()
+    with pytest.raises(UnavailableError):
+        file.read(reader, start, len(data))
+    os.close(reader)
 
 
 def test_the_newest_ingest_of_the_digest_is_found(tmp_path):
