@@ -36,6 +36,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.notifier import Notifier
 from mirror.upstream.blob_url import BadRangeError
@@ -210,7 +211,7 @@ class ParallelBody:
         self._stream: Response | None = stream
         self._responses = WeakSet([stream])
         self._ranges: deque[_Range] = deque()  # in order, without gaps
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._changed = Notifier()
         self._retry_at = self._check_at = 0.0
         self._is_closed = False
@@ -242,10 +243,7 @@ class ParallelBody:
             self._close_stream()
             self._discarded(self._received - self._delivered)
             self._changed.notify()
-            for task in self._tasks:
-                task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.aclose()
 
     async def _read_stream(self) -> AsyncGenerator[bytes, None]:
         """Yield the stream's bytes up to the first range, or to the end.
@@ -254,7 +252,7 @@ class ParallelBody:
         replace the stream, the stream is closed. Otherwise the ranges are dropped, and the stream goes on.
         """
         if self._stream is None:
-            opening = self._own(asyncio.create_task(self._open_stream()))
+            opening = self._tasks.adopt(asyncio.create_task(self._open_stream()))
             await asyncio.wait([opening])
             self._check_open()
             opening.result()
@@ -378,7 +376,7 @@ class ParallelBody:
     def _request(self, part: _Range) -> None:
         """Start a request for the bytes that a range still lacks."""
         part.requests, part.requested_at, part.requested_from = part.requests + 1, _now(), part.received
-        part.task = self._own(asyncio.create_task(self._fetch(part)))
+        part.task = self._tasks.adopt(asyncio.create_task(self._fetch(part)))
 
     async def _fetch(self, part: _Range) -> None:
         try:
@@ -435,12 +433,6 @@ class ParallelBody:
         self._responses.add(response)
         self._downloads.responses.add(response)
         return response
-
-    def _own(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
-        """Register a task, so that `aclose` cancels and awaits it."""
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     def _close_stream(self) -> None:
         if self._stream is not None:

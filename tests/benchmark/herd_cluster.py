@@ -451,7 +451,7 @@ class Node:
         """Crash, which connected nodes notice at once. With `silent`, lose power instead, which they do not notice."""
         self.dead, self.silent = True, silent
         self.cluster.deaths[self.name] = asyncio.get_running_loop().time()
-        for task in list(self._tasks) + list(self.claims._tasks):
+        for task in list(self._tasks) + list(self.claims._tasks._running):
             if not silent or task not in {exchange.serving for exchange in self.exchanges}:
                 task.cancel()
         self.link.uplink = self.link.downlink = 0.0

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from gossip import UnansweredError
 from gossip.wire.messages import QUESTION_BYTES_MAX
+from mirror.core.background_tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,7 +45,7 @@ class Batches:
         self._members = members
         self._supports_batches = takes
         self._pending: dict[tuple[str, float], _Batch] = {}
-        self._sending: set[asyncio.Task[None]] = set()
+        self._sending = BackgroundTasks()
 
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         """Return a member's answer. Raises `gossip.UnansweredError`."""
@@ -66,18 +67,14 @@ class Batches:
 
     async def aclose(self) -> None:
         """Cancel the batches that are waiting for an answer."""
-        for task in self._sending:
-            task.cancel()
-        await asyncio.gather(*self._sending, return_exceptions=True)
+        await self._sending.aclose()
 
     def _flush(self, name: str, timeout_s: float) -> None:
         batch = [each for each in self._pending.pop((name, timeout_s)) if not each[1].done()]
         if len(batch) < 2:  # a single question is sent alone
             _resolve(batch, [b""] * len(batch))
             return
-        task = asyncio.create_task(self._send(name, batch, timeout_s))
-        self._sending.add(task)
-        task.add_done_callback(self._sending.discard)
+        self._sending.start(self._send(name, batch, timeout_s))
 
     async def _send(self, name: str, batch: _Batch, timeout_s: float) -> None:
         try:

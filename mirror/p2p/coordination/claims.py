@@ -18,6 +18,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from gossip import UnansweredError
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.errors import UnavailableError
 from mirror.p2p.coordination.leases import FIRST_S, GRACE_S, RENEW_S, RENEWED_S, Leases
 from mirror.p2p.coordination.messages import (
@@ -125,7 +126,7 @@ class Claims:
         self._health = self._deadlines.health
         self._timing = self._health.timing
         self._waits = Waits(lambda name: f"{name} did not answer another question")
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._tasks = BackgroundTasks()
         self._releasing: dict[tuple[Scope, str], asyncio.Task[object]] = {}
 
     async def claim(self, claim: Claim, *, patient: bool = False) -> Verdict:
@@ -213,16 +214,11 @@ class Claims:
 
     def spawn(self, telling: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run a coroutine in the background, at most until `aclose`."""
-        task = asyncio.create_task(telling)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.start(telling)
 
     async def aclose(self) -> None:
         """Stop renewing. The leases that this node holds then expire."""
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.aclose()
 
     async def _ask(
         self, name: str, question: Question | Look, answer_s: float, limit_s: float | None = None

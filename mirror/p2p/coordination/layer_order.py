@@ -19,16 +19,18 @@ the runtime does not request it. With `verify = "always"`, it fetches none.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from cachetools import FIFOCache
+
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.errors import SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable
+    from collections.abc import Awaitable, Callable, Iterable
     from contextlib import AbstractAsyncContextManager
 
     from mirror.core.oci import Digest, Repository
@@ -103,17 +105,14 @@ class LayerOrder:
         self._part_of = part_of
         self._slots = slots
         self._chains = chains
-        self._images: OrderedDict[Repository, _Image] = OrderedDict()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._images: FIFOCache[Repository, _Image] = FIFOCache(IMAGES_MAX)
+        self._tasks = BackgroundTasks()
 
     def expect(self, repository: Repository, layers: Iterable[Digest]) -> None:
         """Record that a runtime received a manifest with these large layers, which this node lacks."""
         self._images[repository] = _Image(
             repository.registry, {digest: position for position, digest in enumerate(layers)}
         )
-        self._images.move_to_end(repository)
-        if len(self._images) > IMAGES_MAX:
-            self._images.popitem(last=False)
 
     def asked(self, repository: Repository, digest: Digest, take: Take) -> None:
         """Record that a runtime requested a blob, and start polling the neighbours if it has skipped layers.
@@ -128,13 +127,12 @@ class LayerOrder:
         image.asked.add(digest)
         if image.polling is not None:
             image.polling.cancel()
-        image.polling = self._spawn(self._poll_neighbours(image, take)) if image.skipped() and self._chains() else None
+        if image.skipped() and self._chains():
+            image.polling = self._tasks.start(self._poll_neighbours(image, take))
 
     async def aclose(self) -> None:
         """Stop all extra downloads, and release their layers."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.aclose()
 
     async def _poll_neighbours(self, image: _Image, take: Take) -> None:
         for pause_s in PAUSES_S:
@@ -146,7 +144,7 @@ class LayerOrder:
                 del image.left[digest]
                 image.extra_downloads_left -= 1
                 image.extra.add(digest)
-                self._spawn(self._keep(image, digest, take))
+                self._tasks.start(self._keep(image, digest, take))
 
     async def _find_neighbours_layer(self, image: _Image, neighbours: list[str]) -> Digest | None:
         """Return the first skipped layer that one of the neighbours is downloading."""
@@ -165,12 +163,6 @@ class LayerOrder:
 
     def _downloading(self, image: _Image, layers: Iterable[Digest]) -> list[Part]:
         return [part for digest in layers if (part := self._own_part(image.registry, digest)).taking]
-
-    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
 
 def _neighbours(downloading: Iterable[Part]) -> list[str]:

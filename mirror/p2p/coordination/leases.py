@@ -37,9 +37,11 @@ it was overtaken or had dropped bytes.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
+
+from cachetools import FIFOCache
 
 from mirror.p2p.coordination.messages import (
     Claim,
@@ -468,7 +470,7 @@ class Leases:
         self._allowance_s = allowance_s
         self._alive = alive
         self._young = young
-        self._objects: OrderedDict[tuple[Scope, str], _Object] = OrderedDict()
+        self._objects: FIFOCache[tuple[Scope, str], _Object] = FIFOCache(OBJECTS_MAX)
         self._smalls: deque[tuple[float, _Object]] = deque()  # the small objects, oldest first
 
     def __len__(self) -> int:
@@ -655,13 +657,11 @@ class Leases:
     def _object(self, question: Question, now: float) -> _Object:
         self._forget_smalls(now)
         key = question.scope, question.object
-        state = self._objects.pop(key, None)
+        state = self._objects.get(key)
         if state is None or now - max(state.asked_at, state.closed_until) > OBJECT_IDLE_S:
             state = _Object(now, now, STARVED_S if question.scope is Scope.ZONE else BARREN_S)
         state.asked_at = now
         self._objects[key] = state
-        while len(self._objects) > OBJECTS_MAX:
-            self._objects.popitem(last=False)
         return state
 
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from cachetools import FIFOCache
+
 FACTOR: Final = 3.0
 """How many times as fast another source has to be before a download switches to it.
 
@@ -27,12 +29,13 @@ class Rates:
     """Rates in bytes per second, each with the time of its measurement."""
 
     def __init__(self) -> None:
-        self._registries: dict[str, tuple[float, float]] = {}
-        self._slow_peers: dict[str, tuple[float, float]] = {}
+        self._registries: FIFOCache[str, tuple[float, float]] = FIFOCache(ENTRIES_MAX)
+        self._slow_peers: FIFOCache[str, tuple[float, float]] = FIFOCache(ENTRIES_MAX)
+        self._newest_slow = ""
 
     def record_registry(self, registry: str, rate: float, now: float) -> None:
         """Record the rate of a download or a sample from a registry."""
-        _record(self._registries, registry, rate, now)
+        self._registries[registry] = rate, now
 
     def last_registry_rate(self, registry: str) -> float:
         """Return the registry's last rate, however old it is, or 0 if there is none."""
@@ -44,7 +47,7 @@ class Rates:
 
     def record_slow_peer(self, name: str, rate: float, now: float) -> None:
         """Record that a download left this peer for a faster source."""
-        _record(self._slow_peers, name, rate, now)
+        self._slow_peers[name], self._newest_slow = (rate, now), name
 
     def is_slow(self, name: str, now: float) -> bool:
         """Whether a download recently left this peer for a faster source."""
@@ -52,8 +55,7 @@ class Rates:
 
     def has_slow_peers(self, now: float) -> bool:
         """Whether any peer `is_slow`."""
-        # The last entry is the newest, so it is the only one to check.
-        return bool(self._slow_peers) and self.is_slow(next(reversed(self._slow_peers)), now)
+        return self.is_slow(self._newest_slow, now)
 
     def prefers_registry(self, registry: str, peer: str, size: int, now: float) -> bool:
         """Whether to download `size` bytes from the registry although this peer has them.
@@ -70,13 +72,6 @@ class Rates:
         )
 
 
-def _record(rates: dict[str, tuple[float, float]], name: str, rate: float, now: float) -> None:
-    rates.pop(name, None)
-    rates[name] = rate, now
-    if len(rates) > ENTRIES_MAX:
-        del rates[next(iter(rates))]
-
-
-def _recent(rates: dict[str, tuple[float, float]], name: str, now: float) -> float | None:
+def _recent(rates: FIFOCache[str, tuple[float, float]], name: str, now: float) -> float | None:
     rate, at = rates.get(name, (0.0, float("-inf")))
     return rate if now - at < RECENT_S else None

@@ -10,10 +10,10 @@ one node. If many members ask for a stream of the same blob, it tells them to ex
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from cachetools import FIFOCache
 from starlette.datastructures import Headers, MutableHeaders, QueryParams
 from starlette.responses import Response
 
@@ -63,7 +63,7 @@ class Availability:
         self._holds = holds
         # The result of `of` for recent blobs, by digest and size. `Pieces` counts how often each piece was sent, and
         # this keeps those counts when a blob moves from its download into the store.
-        self._served: OrderedDict[tuple[Digest, int], Pieces] = OrderedDict()
+        self._served: FIFOCache[tuple[Digest, int], Pieces] = FIFOCache(OBJECTS_MAX)
 
     def takes_part(self, registry: str, digest: Digest) -> bool:
         """Whether this node has pieces of the blob, or will in a moment."""
@@ -80,9 +80,6 @@ class Availability:
         if pieces is None or pieces.size != size:
             return None
         self._served[key] = pieces
-        self._served.move_to_end(key)
-        if len(self._served) > OBJECTS_MAX:
-            self._served.popitem(last=False)
         return pieces
 
 

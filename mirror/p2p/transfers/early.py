@@ -11,11 +11,12 @@ Two limits keep the waste small if the runtime stops:
 
 from __future__ import annotations
 
-import asyncio
-from collections import OrderedDict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from cachetools import FIFOCache
+
+from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.errors import SourceError
 
 if TYPE_CHECKING:
@@ -77,17 +78,14 @@ class EarlyFetches:
     """Starts early fetches for the most recently requested image of each repository."""
 
     def __init__(self) -> None:
-        self._images: OrderedDict[Repository, Image] = OrderedDict()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._images: FIFOCache[Repository, Image] = FIFOCache(IMAGES_MAX)
+        self._tasks = BackgroundTasks()
 
     def expect(
         self, repository: Repository, sizes: Mapping[Digest, int], fetch: Callable[[Digest], Awaitable[None]]
     ) -> None:
         """Start fetching for a client that has received a manifest with these objects."""
         self._images[repository] = image = Image(sizes)
-        self._images.move_to_end(repository)
-        if len(self._images) > IMAGES_MAX:
-            self._images.popitem(last=False)
         self._begin(image, fetch)
 
     def asked(self, repository: Repository, digest: Digest, fetch: Callable[[Digest], Awaitable[None]]) -> None:
@@ -98,15 +96,11 @@ class EarlyFetches:
 
     async def aclose(self) -> None:
         """Cancel all fetches."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.aclose()
 
     def begin(self, fetch: Callable[[Digest], Awaitable[None]], digest: Digest) -> None:
         """Fetch one object in the background."""
-        task = asyncio.create_task(_try(fetch, digest))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(_try(fetch, digest))
 
     def _begin(self, image: Image, fetch: Callable[[Digest], Awaitable[None]]) -> None:
         for digest in image.next():
