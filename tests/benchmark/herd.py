@@ -2,7 +2,7 @@
 
     python -m tests.benchmark.herd [--nodes N] [--containerds N] [--mbit N] [--layers MB,MB,...] [--spool MB]
         [--zones N] [--warm] [--kill-leaders N] [--kill-coordinator] [--public] [--control] [--commit COMMIT]
-        [--no-pieces] [--no-chains] [--cpu-percent N] [--json FILE] [--plot FILE] [--logs DIRECTORY]
+        [--mixed] [--no-pieces] [--no-chains] [--cpu-percent N] [--json FILE] [--plot FILE] [--logs DIRECTORY]
 
 The agents are real, each in a network namespace with a link of `--mbit` in each direction. Some nodes have a real
 containerd, which pulls by CRI through a spool of `--spool` MB. The others have a client that behaves like one
@@ -14,7 +14,7 @@ limits each agent to that share of a core during the pulls. A failed pull is pri
 
 The baseline is that without a mirror every node takes one copy from the registry. Times are in units of F/u, the time
 that the image takes over one link. With `--control` all nodes first pull such an image without agents. With `--commit`
-the agents are those of that commit.
+the agents are those of that commit, or with `--mixed` every second one is.
 
 `--kill-leaders` crashes whole nodes, a sixth of F/u apart, each time the node that has fetched the most. Each restarts
 and pulls again. `--kill-coordinator` kills an agent for good, and its runtime continues without it. Needs root and the
@@ -80,6 +80,7 @@ class Options:
     public: bool = False
     control: bool = False
     commit: str = ""
+    mixed: bool = False
     no_pieces: bool = False
     no_chains: bool = False
     cpu_percent: int = 0
@@ -179,7 +180,7 @@ async def start(
         if node not in runtimes:
             layout = node.directory / "layout"
             extra += ["--store", "oci-layout", "--layout-dir", layout, "--layout-bytes-max", "4G"]
-        agents.append(Agent(node, seeds, [registry], extra, code))
+        agents.append(Agent(node, seeds, [registry], extra, ROOT if options.mixed and number % 2 else code))
     await asyncio.gather(*(agent.process.start() for agent in agents))
 
     async def all_met() -> bool:
@@ -413,7 +414,7 @@ def parse() -> tuple[Options, Path | None, Path | None, Path | None]:
     for name in ("nodes", "containerds", "mbit", "spool", "zones", "kill_leaders", "cpu_percent"):
         parser.add_argument(f"--{name.replace('_', '-')}", type=int, default=getattr(defaults, name))
     parser.add_argument("--layers", type=lambda text: tuple(map(int, text.split(","))), default=defaults.layers)
-    for name in ("warm", "kill_coordinator", "public", "control", "no_pieces", "no_chains"):
+    for name in ("warm", "kill_coordinator", "public", "control", "mixed", "no_pieces", "no_chains"):
         parser.add_argument(f"--{name.replace('_', '-')}", action="store_true")
     parser.add_argument("--commit", default="")
     parser.add_argument("--json", type=Path)

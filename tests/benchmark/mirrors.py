@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.integration.agents import CLIENT_PORT, start_agents
+from tests.integration.ordinary import CHECKOUT, code_of
 from tests.lab import Node, Process, Registry
 from tests.lab.process import CommandError, run
 from tests.waiting import until
@@ -14,13 +15,17 @@ START_TIMEOUT_S = 120.0
 
 
 class Skvaller:
-    """Agents of this checkout, with default settings."""
+    """Agents of this checkout or of another commit, with default settings."""
 
-    name, port = "Skvaller", CLIENT_PORT
+    port = CLIENT_PORT
+
+    def __init__(self, commit: str = CHECKOUT) -> None:
+        self.name, self._code = "Skvaller" if commit == CHECKOUT else commit, code_of(commit)
 
     async def start(self, nodes: list[Node], registry: Registry) -> list[Process]:
         """Start an agent on each node, and configure containerd to use it."""
-        return [agent.process for agent in await start_agents(nodes, registry, within_s=START_TIMEOUT_S)]
+        agents = await start_agents(nodes, registry, within_s=START_TIMEOUT_S, code=self._code)
+        return [agent.process for agent in agents]
 
 
 class Spegel:

@@ -16,17 +16,22 @@ import argparse
 import asyncio
 import json
 import sys
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
 
 import yaml
 
 from mirror.p2p.coordination.claims import YOUNG_S
+from mirror.p2p.peers.upload_slots import WAIT_S
 from tests.integration.agents import ROOT, Agent, all_see, start_agents
 from tests.integration.ordinary import CHECKOUT, code_of
 from tests.lab import Image, Lab, Node, PullError
 from tests.lab.control_group import cpu_share
+from tests.lab.process import run
 from tests.waiting import until
 
 MB = 1_000_000
@@ -81,19 +86,19 @@ class Scene:
         await process.listening(machine.address, 5000)
         return f"http://{machine.address}:5000"
 
-    async def start_nodes(self, url: str, agents: int, direct: int = 1) -> None:
+    async def start_nodes(self, url: str, agents: int, direct: int = 1, flags: tuple[str, ...] = ()) -> None:
         """Start `direct` nodes without an agent, and others with one. All pull a tiny image from `url`."""
         self.direct, nodes = await self.lab.add_nodes(direct), await self.lab.add_nodes(agents)
         for node in (*self.direct, *nodes):
             node.add_registry(self.registry.name, url)
         registry = SimpleNamespace(name=self.registry.name, url=url)
-        hosts = ("--registries-dir", self.direct[0].certs_d)  # shows the agents that containerd has the same route
-        self.agents = await start_agents(nodes, registry, extra=hosts, code=code_of(self.options.commit))
+        flags += ("--registries-dir", str(self.direct[0].certs_d))
+        self.agents = await start_agents(nodes, registry, extra=flags, code=code_of(self.options.commit))
         warm = await self.publish(0.01)
         await asyncio.gather(asyncio.sleep(YOUNG_S), *(node.pull(warm.name) for node in (*self.direct, *nodes)))
 
-    async def publish(self, megabytes: float) -> Image:
-        return await self.registry.publish(f"lib/app{next(self._numbers)}:v1", [int(megabytes * MB)])
+    async def publish(self, megabytes: float, layers: int = 1) -> Image:
+        return await self.registry.publish(f"lib/app{next(self._numbers)}:v1", [int(megabytes * MB)] * layers)
 
     async def place(self, image: Image, *holders: Agent) -> None:
         for holder in holders:
@@ -125,9 +130,33 @@ async def timed_pull(node: Node, image: Image) -> float:
         return float("inf")
 
 
+@asynccontextmanager
+async def pulling(node: Node, *images: Image) -> AsyncGenerator[None]:
+    """Keep pulls running in the background. The block starts when the node has received 3 MB."""
+    before, pulls = received_bytes(node), [asyncio.create_task(node.pull(each.name, timeout_s=600)) for each in images]
+    try:
+        await until(lambda: received_bytes(node) > before + 3 * MB)
+        yield
+    finally:
+        for pull in pulls:
+            pull.cancel()
+        await asyncio.gather(*pulls, return_exceptions=True)
+
+
+def received_bytes(node: Node) -> int:
+    return int(Path(f"/sys/class/net/{node.link}/statistics/tx_bytes").read_text())
+
+
+def token_bucket(bytes_per_s: int) -> tuple[str, ...]:
+    return "tbf", "rate", f"{bytes_per_s}bps", "burst", str(max(100_000, bytes_per_s // 100)), "latency", "50ms"
+
+
 async def limit_uplink(node: Node, bytes_per_s: int) -> None:
-    limit = ("tbf", "rate", f"{bytes_per_s}bps", "burst", str(max(100_000, bytes_per_s // 100)), "latency", "50ms")
-    await node.run("tc", "qdisc", "replace", "dev", "eth0", "root", *limit)
+    await node.run("tc", "qdisc", "replace", "dev", "eth0", "root", *token_bucket(bytes_per_s))
+
+
+async def limit_downlink(node: Node, bytes_per_s: int) -> None:
+    await run("tc", "qdisc", "replace", "dev", node.link, "root", *token_bucket(bytes_per_s))
 
 
 async def ranges_from_start(scene: Scene) -> Result:
@@ -156,14 +185,61 @@ async def slow_connection(scene: Scene) -> Result:
     return await scene.compare_new_images(150)
 
 
-async def slow_holder(scene: Scene) -> Result:
+async def slow_holder(scene: Scene, megabytes: int = 70, layers: int = 1) -> Result:
     """the only holder sends 2 MB/s"""
     await scene.start_nodes(await scene.start_registry(), 2)
     await limit_uplink(scene.storage, 20 * MB)
-    image, holder = await scene.publish(70), scene.agents[1]
+    image, holder = await scene.publish(megabytes, layers), scene.agents[1]
     await scene.place(image, holder)
     await limit_uplink(holder.node, 2 * MB)
     return await scene.compare(image, image)
+
+
+async def slow_holder_of_layers(scene: Scene) -> Result:
+    """the same, with six layers of 12 MB"""
+    return await slow_holder(scene, 12, 6)
+
+
+async def busy_holder(scene: Scene) -> Result:
+    """a slow node pulls six layers from the only holder"""
+    await scene.start_nodes(await scene.start_registry(), 3)
+    _, holder, slow = scene.agents
+    image, large = await scene.publish(2, 9), [await scene.publish(30, 3) for _ in range(2)]
+    for each in (image, *large):
+        await scene.place(each, holder)
+    await limit_uplink(scene.storage, 20 * MB)
+    await limit_downlink(slow.node, 4 * MB)
+    async with pulling(slow.node, *large):
+        await asyncio.sleep(2 * WAIT_S + 2)  # by now even a layer that found no slot has earned one
+        return await scene.compare(image, image)
+
+
+async def slow_leader(scene: Scene) -> Result:
+    """the leader of a large zone receives 1.5 MB/s"""
+    await scene.start_nodes(await scene.start_registry(), 2, flags=("--chains", "false"))
+    image, (follower, leader) = await scene.publish(100), scene.agents
+    await limit_uplink(scene.storage, 20 * MB)
+    await limit_downlink(leader.node, 3 * MB // 2)
+    direct_s, before = await timed_pull(scene.direct[0], image), await scene.sent_bytes()
+    async with pulling(leader.node, image):
+        mirror_s = await timed_pull(follower.node, image)
+    return Result(direct_s, mirror_s, (await scene.sent_bytes() - before) / image.size())
+
+
+async def slow_downloader(scene: Scene) -> Result:
+    """the node's own link carries 3 MB/s, with two holders"""
+    await scene.start_nodes(await scene.start_registry(), 3)
+    image = await scene.publish(12, 6)
+    await scene.place(image, *scene.agents[1:])
+    for node in (scene.direct[0], scene.agents[0].node):
+        await limit_downlink(node, 3 * MB)
+    return await scene.compare(image, image)
+
+
+async def many_layers(scene: Scene) -> Result:
+    """30 new layers of 4 MB"""
+    await scene.start_nodes(await scene.start_registry(), 2)
+    return await scene.compare(await scene.publish(4, 30), await scene.publish(4, 30))
 
 
 async def slow_and_fast_holder(scene: Scene) -> Result:
@@ -221,6 +297,11 @@ CONDITIONS = (
     cold_cache,
     slow_connection,
     slow_holder,
+    slow_holder_of_layers,
+    busy_holder,
+    slow_leader,
+    slow_downloader,
+    many_layers,
     slow_and_fast_holder,
     busy_node,
     busy_leader,

@@ -1,6 +1,6 @@
-"""Skvaller beside Spegel: both do the same work in turns, on separate nodes of one lab.
+"""Skvaller beside Spegel or an earlier commit: both do the same work in turns, on separate nodes of one lab.
 
-    python -m tests.benchmark.versus [SCENE ...] --spegel BINARY [--rounds N]
+    python -m tests.benchmark.versus [SCENE ...] (--spegel BINARY | --commit COMMIT) [--rounds N]
 
     idle     the memory of an agent in a quiet cluster of three
     blob     curl downloads a blob that one other node holds
@@ -135,9 +135,9 @@ class Comparison:
         assert sent == 0, f"the registry sent {sent:,} bytes of layers, so the figures are not those of a peer"
 
 
-async def compare(scene: str, spegel: Path, rounds: int) -> None:
+async def compare(scene: str, other: Skvaller | Spegel, rounds: int) -> None:
     """Run one scene and print its rows."""
-    mirrors = [Skvaller(), Spegel(spegel)]
+    mirrors = [Skvaller(), other]
     async with Lab.open() as lab:
         comparison = Comparison(lab, await lab.add_registry(), mirrors, rounds)
         await getattr(comparison, scene)()
@@ -149,11 +149,14 @@ if __name__ == "__main__":
     scenes = ("idle", "blob", "pull", "rollout")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("scenes", nargs="*", metavar="SCENE", help="default: all")
-    parser.add_argument("--spegel", type=Path, required=True, metavar="BINARY", help="the path of a Spegel 0.7 binary")
+    others = parser.add_mutually_exclusive_group(required=True)
+    others.add_argument("--commit", help="compare with the agents of this commit")
+    others.add_argument("--spegel", type=Path, metavar="BINARY", help="the path of a Spegel 0.7 binary")
     parser.add_argument("--rounds", type=int, default=3)
     arguments = parser.parse_args()
     if unknown := set(arguments.scenes) - set(scenes):
         parser.error(f"there is no scene {unknown.pop()}")
     os.environ["PATH"] = f"{fetch('forky')}{os.pathsep}{os.environ['PATH']}"
+    baseline = Skvaller(arguments.commit) if arguments.commit else Spegel(arguments.spegel.resolve())
     for name in arguments.scenes or scenes:
-        asyncio.run(compare(name, arguments.spegel.resolve(), arguments.rounds))
+        asyncio.run(compare(name, baseline, arguments.rounds))

@@ -96,6 +96,7 @@ def test_all_requests_that_wait_for_a_peer_end_when_its_probe_fails() -> None:
         await asyncio.sleep(TIMING.late_s_min)
         later = [asyncio.create_task(wires.time_to_fail("dead")) for _ in range(5)]
         assert await first > max(await asyncio.gather(*later))
+        await asyncio.sleep(ROUND_TRIP_S)
         assert wires.samples["dead"] == 2, "one check for all, and the second chance that nobody waits for"
         await wires.paths.aclose()
 
