@@ -2,7 +2,7 @@
 
 The headers that steer downloads are listed here, and the others are described at their constants. The
 *downloader* is the agent that sends the request, and the *uploader* is the agent that responds. An uploader serves
-only a few blobs at a time, one in each of its *upload slots*.
+only a few members at a time, one in each of its *upload slots*.
 
 In requests:
 
@@ -15,7 +15,7 @@ In requests:
 
 In responses:
 
-- `Skvaller-Load: 3/4`: other uploads use 3 of the uploader's 4 upload slots.
+- `Skvaller-Load: 3/4`: members use 3 of the uploader's 4 upload slots.
 - `Skvaller-Alternatives: node-b,node-c`, with a 503 when there is no free slot: members that are downloading the object
   from the uploader, and other holders. They are names, never addresses, so no node can be sent outside the cluster.
 - `Skvaller-Lineage: node-b,node-a`, for an object that the uploader is still downloading: the nodes that its bytes pass
