@@ -1,6 +1,6 @@
 """Downloads blobs for a job agent, so that every job gets them and jobs cannot starve the nodes' pulls.
 
-A node sends only a few blobs to other nodes at a time. Each download from the node holds one of these *upload slots*
+A node sends blobs to only a few members at a time. Each of those members holds one of the node's *upload slots*
 until its last byte. A node's own runtime reads fast and requests only three layers at a time, but a job may read slowly
 and request many. So a job agent:
 
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from mirror.p2p.transfers.single_flight import Transfers
 
 DOWNLOADS_MAX: Final = 2
-"""The maximum number of concurrent downloads from other members: half of a node's default upload slots. Two downloads
-already fill a link, so a higher value would mostly take slots away from the nodes' pulls.
+"""The maximum number of concurrent downloads from other members. Two downloads already fill a link, so a higher value
+would mostly take bandwidth away from the nodes' pulls.
 """
 REGISTRY_DOWNLOADS_MAX: Final = 32
 """The maximum number of concurrent downloads from registries into the cache. It is below the number of blobs that the

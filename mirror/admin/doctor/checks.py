@@ -170,7 +170,7 @@ def check_cpu(agent: Mapping[str, Any]) -> Iterator[Finding]:
             "cpu",
             Level.WARNING,
             f"The agent was short of CPU {shortage['age_s']} s ago: it got {100 * shortage['cores']:.0f} % of a core.",
-            "Pulls through it are slower, and it leaves some downloads to the runtime, which does not share them.",
+            "Pulls through it are slower.",
             "Raise the agent's CPU request, and remove its CPU limit. In the chart these are under `resources`.",
         )
 

@@ -472,7 +472,7 @@ POLICY_KEYS: Final[Mapping[str, Key]] = {
         _read_flag,
         _FLAG,
         "Whether large layers are downloaded from this registry over several connections. Default: only if it "
-        "redirects to another server, if the runtime asks for ranges itself, or if registry_connections is set.",
+        "redirects to a download URL, if the runtime asks for ranges itself, or if registry_connections is set.",
     ),
     "report_pulls": Key(
         _read_flag,

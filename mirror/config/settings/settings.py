@@ -207,7 +207,7 @@ class Settings:
 
     upload_slots: int = option(
         read_count,
-        "How many blobs this node uploads at the same time. The agent sends further requests to other nodes, unless "
+        "To how many nodes this node uploads at a time. The agent sends further requests to other nodes, unless "
         "they have already waited long. Raise it if the alert SkvallerSlotsTaken fires while the network has spare "
         "capacity. More slots make each upload slower.",
         default=SLOTS,
@@ -358,7 +358,7 @@ class Settings:
         read_count,
         "The maximum number of connections over which this node downloads one large layer from a registry. The agent "
         "adds connections only while they make the download faster. By default it does so only if the registry "
-        "redirects to another server or the runtime asks for ranges itself. If you set a number, it applies to every "
+        "redirects to a download URL or the runtime asks for ranges itself. If you set a number, it applies to every "
         "registry whose rules do not set parallel_ranges = false, and 1 turns parallel ranges off.",
         default=Default(CONNECTIONS_MAX),
     )
