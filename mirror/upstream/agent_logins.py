@@ -30,7 +30,7 @@ from urllib.parse import urlsplit
 from mirror.core.content.http_response import OPENED
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.expiring_cache import ENTRIES_MAX, ExpiringCache
-from mirror.core.oci import DOCKER_HUB, Repository
+from mirror.core.oci import DOCKER_HUB, Kind, Repository
 from mirror.upstream.bypasses import Cause
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import read_host
@@ -131,7 +131,9 @@ class AgentLogins:
         with ExitStack() as unused:
             unused.callback(challenged.close)
             answer = await self._log_in(request, endpoint, host, Challenge.find(challenged.headers.items()), send_with)
-            if answer and not is_refusal(answer):
+            # Once the client has tried its own credentials, a mistyped tag should be "not found", not "unauthorized".
+            has_tried = request.authorization is not None and request.kind is Kind.MANIFEST
+            if answer and (not is_refusal(answer) or (has_tried and answer.status == 404)):
                 return answer
             if answer:
                 answer.close()

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from mirror.core.errors import NotFoundError, RefusedError
-from mirror.core.oci import Repository
+from mirror.core.oci import Kind, Repository
 from mirror.pull import node_logins
 from mirror.pull.policy import Policy
 from mirror.upstream import bypasses
@@ -222,6 +222,13 @@ async def test_concurrent_pulls_do_not_repeat_a_failed_login(status, tries) -> N
         assert all(each.has_challenge for each in await asyncio.gather(*pulls, return_exceptions=True))
         assert scene.upstream.bypasses.hosts(bypasses.Cause.LOGIN_FAILED) == [scene.host]
     assert logins_at(scene.cache) == [PASSWORD] * tries
+
+
+async def test_a_missing_private_image_is_not_found_once_the_client_has_tried_its_own_token() -> None:
+    async with company(file=FOR_ALL) as scene:
+        scene.serve = answering("404 No", [EMPTY])
+        with pytest.raises(RefusedError, match="404"):
+            await scene.upstream.resolve(replace(scene.direct, kind=Kind.MANIFEST, authorization="Bearer anonymous"))
 
 
 async def test_podman_gets_what_a_cache_serves_with_an_anonymous_token_and_otherwise_asks_it_itself() -> None:
