@@ -34,7 +34,7 @@ def member_lines(members: list[dict[str, Any]]) -> Iterator[str]:
             each["state"] + " (drained)" * each.get("drained", False),
             printable(each["zone"]) or "-",
             printable(each["address"]),
-            f"{each['keys']:,}",
+            f"{each.get('objects', each['keys']):,}",
         ]
         for each in members
     ]

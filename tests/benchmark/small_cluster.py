@@ -57,7 +57,8 @@ def agents(
             command = ("sh", "-c", shell, code, sys.executable, "-m", "mirror", "serve", *words)
             started.append(stack.enter_context(server(f"{home.name} {number}", first, *command)))
         deadline = time.monotonic() + KNOWN_S
-        while known_pairs(port + 10 * ASKED + 4) < pairs:
+        flags = 2 * count * (code / "mirror" / "admin" / "coverage").exists()  # earlier releases set no `UseFlag`
+        while known_pairs(port + 10 * ASKED + 4) < pairs + flags:
             assert time.monotonic() < deadline, "the agents do not know each other"
             time.sleep(0.1)
         yield started

@@ -40,6 +40,10 @@ def make_objects(directory: Path, count: int) -> None:
         (blobs / hashlib.sha256(b"%d" % number).hexdigest()).touch()
 
 
+def known_keys(metrics: str) -> float:
+    return sum(float(line.split()[1]) for line in metrics.splitlines() if line.startswith("skvaller_gossip_keys "))
+
+
 async def gets(session: aiohttp.ClientSession, url: str) -> str | None:
     """Return a page's text, or None unless the response is 200."""
     try:
@@ -83,9 +87,9 @@ async def measure(objects: int, cpu: float) -> None:
                     took_s, used_s = time.monotonic() - began, cpu_s(agent.pid)
                     figure(f"{objects:,} objects: ready after", took_s, "s", READY_S_MAX)
                     figure("CPU until then", used_s, "s")
-                    known = f"skvaller_gossip_keys {float(min(objects, ELEMENTS_MAX))}"
+                    url = f"http://127.0.0.1:{ports['metrics']}/metrics"
                     async with asyncio.timeout(LISTED_S_MAX):
-                        while known not in (await gets(session, f"http://127.0.0.1:{ports['metrics']}/metrics") or ""):
+                        while known_keys(await gets(session, url) or "") < min(objects, ELEMENTS_MAX):
                             await asyncio.sleep(1)
                     figure("all of them advertised after", time.monotonic() - began, "s")
                     figure("memory, resident", resident_bytes(agent.pid) / 1e6, "MB")

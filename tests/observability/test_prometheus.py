@@ -78,7 +78,7 @@ async def test_the_first_screen_agrees_with_the_registry_and_the_clients(tmp_pat
 
             # The first rollout. One node has prefetched the image.
             await registry.pull(a)
-            await known_everywhere(agents, 5)
+            await known_everywhere(agents, 5 + 2 * len(agents))  # a new agent has two flags
             await prefetch(a, c)
             await asyncio.gather(registry.pull(b), registry.pull(c))
             await server.scraped(3)

@@ -23,7 +23,7 @@ from mirror.core.errors import without_credentials
 from mirror.core.oci import Digest, InvalidReferenceError, parse_image_name
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
 from mirror.p2p.cluster.index import JOBS
-from mirror.p2p.cluster.keys import DRAINED_KEY, content_key, tag_of
+from mirror.p2p.cluster.keys import DRAINED_KEY, UseFlag, content_key, tag_of
 from mirror.version import installed_version
 
 if TYPE_CHECKING:
@@ -134,8 +134,10 @@ class Views:
     def members(self) -> list[dict[str, Any]]:
         """List all members by name, including this node and members that are down or have left.
 
-        A member's `keys` is the number of index entries that it advertises, mostly objects and tags.
+        A member's `keys` is the number of index entries that it advertises, mostly objects and tags. `objects` omits
+        the flags that even an empty node has.
         """
+        flags = Counter(each.name for flag in UseFlag for each in self.cluster.uses.advertisers(flag.value))
         drained = {each.name for each in self.node.holders(DRAINED_KEY, MEMBERS_MAX)}
         if self.node.holds(DRAINED_KEY):
             drained.add(self.settings.name)
@@ -146,6 +148,7 @@ class Views:
                 "address": member.address,
                 "state": _state(member, visibility),
                 "keys": keys,
+                "objects": keys - flags[member.name],
                 "jobs": JOBS in member.attributes,
                 "drained": member.name in drained,
                 "me": member.name == self.settings.name,

@@ -133,7 +133,7 @@ export class ClusterMap {
       context.font = "11px system-ui, sans-serif";
       context.fillStyle = member.state === "alive" ? colours.muted : paint;
       const state = member.state === "alive" ? "" : ` · ${member.state}`;
-      context.fillText(fit(context, `${member.jobs ? "Jobs · " : ""}${countText(member.keys, "object")}${state}`, width - 20), x + 12, y + 31);
+      context.fillText(fit(context, `${member.jobs ? "Jobs · " : ""}${countText(member.objects, "object")}${state}`, width - 20), x + 12, y + 31);
     } else if (member.state === "alive") {
       context.fillStyle = paint;
       context.fill();

@@ -201,7 +201,7 @@ function showTip(member, tile) {
   const tip = byId("tip");
   tip.hidden = !member;
   if (!member) return;
-  tip.textContent = `${member.name} · ${member.state} · ${countText(member.keys, "object")}`;
+  tip.textContent = `${member.name} · ${member.state} · ${countText(member.objects, "object")}`;
   const left = Math.min(tile.x + 12, byId("map").clientWidth - tip.offsetWidth);
   tip.style.left = `${Math.max(0, left)}px`;
   tip.style.top = `${tile.y + tile.height + 16}px`;

@@ -25,7 +25,7 @@ export function showMember(place, member) {
       ["Zone", member.zone || "none"],
       ...(member.jobs ? [["Role", "Job agent, for builds in pods"]] : []),
       ["Address", member.address],
-      ["Objects", numberText(member.keys)],
+      ["Objects", numberText(member.objects)],
     ]),
   );
 }

@@ -188,7 +188,8 @@ async def _known_everywhere(agents: Agents, things: Published) -> None:
 
     async def known() -> bool:
         every = (agents.layout, agents.empty_layout, agents.containerd, agents.empty_containerd)
-        return min([await agent.metric("skvaller_gossip_pairs") for agent in every]) >= pairs
+        views = [await agent.ask("members") for agent in every]
+        return min(sum(each["objects"] for each in view) for view in views) >= pairs
 
     await until(known, SPREAD_TIMEOUT_S)
 

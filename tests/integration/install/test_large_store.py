@@ -65,7 +65,7 @@ async def test_a_store_of_100_000_objects_delays_no_start_and_wakes_no_watchdog(
 
         async def listed() -> bool:
             assert full.process.running, full.process.log()
-            return await full.metric("skvaller_gossip_keys") == ELEMENTS_MAX
+            return await full.metric("skvaller_gossip_keys") >= ELEMENTS_MAX  # the agent also has a few flags
 
         await until(listed, LISTED_S_MAX)
         assert await full.metric("skvaller_gossip_refused_keys_total") == OBJECTS - ELEMENTS_MAX

@@ -7,11 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from mirror.admin.api.views import Views
 from mirror.admin.doctor import Level
 from mirror.admin.doctor.running_images import check_running_images
 from mirror.commands.running_images import exit_code, risk_lines, running_lines
 from mirror.config.runtimes.routed_registries import bypassing
 from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import TagFact, TagKey
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy, Tags, Unreachable
 from tests.support.running_images import AMD, ARM, Scene
@@ -155,6 +157,18 @@ async def test_the_metric_follows_this_nodes_images_and_reads_only_their_manifes
         await until(lambda: scene.exported[-1:] == [0])
         counting.cancel()
     assert scene.manifests.reads == 2
+
+
+async def test_find_shows_who_can_serve_an_image_that_runs_by_digest_and_members_omits_flags():
+    scene = Scene()
+    image = scene.build("r.test/cilium")
+    scene.add("a", image.running()[:-1])
+    scene.add("b", image.objects[AMD])
+    views = Views(scene.node, Cluster(scene.node), SimpleNamespace(name="me"), *[None] * 5, coverage=scene.coverage)
+    found = await views.answers()["find"]({"what": "cilium"})
+    assert found["images"] == [{"name": image.use.image, "digest": str(image.use.digest), "holders": 1}]
+    assert ([each["name"] for each in found["holders"]], found["without_layers"]) == (["b"], ["a"])
+    assert [each["objects"] for each in views.members() if each["me"]] == [0]
 
 
 AGENT, CACHE = '[host."http://127.0.0.1:29990"]\n', '[host."https://cache.test"]\n'
