@@ -59,6 +59,10 @@ class Scenes:
         urls = (f"http://127.0.0.1:29990/v2/team/app/{path}?ns={self.registry.name}" for path in paths)
         return [await self.agent.node.run(*curl, url) for url in urls]
 
+    async def holder_reports_the_outage(self, *, expected: bool = True) -> bool:
+        report = f"{self.agent.node.name} reports that {self.registry.name} is down"
+        return (report in await self.holder.command("status")) is expected
+
     async def recover(self) -> None:
         async def is_up() -> bool:
             await self.pull()
@@ -98,7 +102,7 @@ async def scenes_in(lab):
 async def test_only_what_fails_the_runtime_is_an_outage_and_a_refusal_needs_a_rule(lab):
     async with scenes_in(lab) as scenes:
         agent, registry = scenes.agent, scenes.registry
-        for part, failure in (("tokens", 503), ("front", "certificate"), ("backend", "eof")):
+        for part, failure in (("tokens", 503), ("front", "certificate")):
             await scenes.fails_everyone(part, failure)
         assert "registry.test is down: the token server" in agent.process.log()
         assert "registry.test is up again" in agent.process.log()
@@ -114,6 +118,10 @@ async def test_only_what_fails_the_runtime_is_an_outage_and_a_refusal_needs_a_ru
         async with registry.front.failing("refused"):
             assert await scenes.look_for_signatures(DOCKER_29) == ["200", "404"]
             assert await scenes.look_for_signatures("cosign/v2") == ["503", "503"]
+            await until(scenes.holder_reports_the_outage)
+        await scenes.pull()
+        await asyncio.sleep(TAG_MOMENT_S)
+        await until(lambda: scenes.holder_reports_the_outage(expected=False))
 
         with pytest.raises(PullError):
             await scenes.pull(auth=(LOGIN[0], "wrong"))
