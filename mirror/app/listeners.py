@@ -62,6 +62,7 @@ def create_client_listeners(
     observer = sources.pods.face(sources.journal.face("client", counters))
     admitted = NodeLogins(sources.admission, sources.upstream.bypasses, agent.live.registries, agent.policy)
     complete = AllOrNothing(admitted, sources.upstream, sources.upstream.condition.is_down)
+    assert sources.pull_reports is not None
     push, mirror = sources.push, WatchedPulls(complete, sources.pull_reports)
     # `mirror` serves real registries, subject to the rules. Pushed images use `sources.pull`, which applies none.
     source, lists = push.for_clients(sources.pull or mirror, mirror, sources.admission)

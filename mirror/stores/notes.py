@@ -20,6 +20,11 @@ else:
     __getattr__ = released.names_of(__name__)
 
 
+def has_invalidation(lines: Sequence[str]) -> bool:
+    """Whether an image's notes say that one of its tags is invalidated (see `mirror.p2p.cluster.keys.fact_key`)."""
+    return any(line.startswith("Ninvalidation ") for line in lines)
+
+
 class Arrival(NamedTuple):
     """How an image came into a store.
 

@@ -2,11 +2,11 @@
 
 With `discard_unpacked_layers`, containerd deletes a layer about 200 ms after the pull, unless a containerd *lease*
 holds it. To *pin* an object is to add it to the agent's lease (`mirror.stores.containerd.pin_lease`). The agent pins
-each new blob in all configured namespaces, and releases pins when their total size exceeds a limit. A pin has no effect
-in a namespace that does not have the object.
+each new object in all configured namespaces, and releases pins when their total size exceeds a limit. A pin has no
+effect in a namespace that does not have the object.
 
-Manifests are not pinned. containerd keeps them for as long as it has their image, and an image that an operator has
-removed from every node must not be pullable any more.
+Pins keep an image pullable after the kubelet has deleted it. That is wrong for a *recalled* image, whose tag an
+operator has invalidated. Its manifests are released, so containerd deletes them together with the image.
 
 Unused pins are released first, from oldest to newest. The pins of images *in use* go last, from newest to oldest,
 because the oldest are the base layers, without which several images would be incomplete.
@@ -46,9 +46,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from mirror.compat import released
+from mirror.core.content.manifest import listed
 from mirror.core.disk import UNLIMITED, Disk, DiskGuard, Share
 from mirror.core.errors import NotFoundError, UnavailableError
-from mirror.core.oci import MANIFEST_BYTES_MAX, manifest_media_type
+from mirror.core.oci import MANIFEST_BYTES_MAX, Kind
 from mirror.core.threads import in_thread
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd.connection import connect
@@ -57,7 +58,7 @@ from mirror.stores.containerd.pin_lease import PinLease
 from mirror.stores.inventory import take_inventory
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from pathlib import Path
     from typing import NoReturn
 
@@ -134,6 +135,7 @@ class Pins:
         self._woken = asyncio.Event()
         self._images_in_use: frozenset[Digest] = frozenset()
         self._parts: dict[Digest, frozenset[Digest]] = {}  # the objects of each image in use
+        self._recalled: set[Digest] = set()  # until the leases have released their manifests
         self._waiting: list[asyncio.Event] = []  # one for each running call of `pin`
 
     @property
@@ -151,6 +153,10 @@ class Pins:
     def use(self, images: Collection[Digest]) -> None:
         """Set the root digests of the images whose layers are released last. The store must have their manifests."""
         self._images_in_use = frozenset(images)
+
+    def recall(self, images: Iterable[Digest]) -> None:
+        """Release the manifests of the images with these root digests."""
+        self._recalled.update(images)
 
     def refusal(self, sizes: Mapping[Digest, int]) -> str:
         """Why blobs of these sizes do not fit beside the pins in use; empty if they do."""
@@ -201,14 +207,19 @@ class Pins:
         awaits_collection = False
         while True:
             self._woken.clear()
-            waiting = len(self._waiting)  # later callers have events that this round may miss
+            waiting, recalled = len(self._waiting), set(self._recalled)  # later calls belong to the next round
             await self._apply_events()
             # Dropped pins free no space until containerd has collected its garbage. Do not measure the disk before
             # that, or further pins would be dropped.
             awaits_collection = awaits_collection or await self._make_space()
+            if recalled:
+                for digest in await in_thread(_manifests, recalled, self._content.file):
+                    self._pinned.discard(digest)
+                awaits_collection = True
             wanted = self._pinned.in_order()
             if not all([await lease.step(wanted) for lease in leases]):
                 continue
+            self._recalled -= recalled
             for _ in range(waiting):
                 self._waiting.pop(0).set()
             if awaits_collection:
@@ -290,21 +301,23 @@ class Pins:
             self._pinned.in_use = frozenset().union(*self._parts.values())
 
     async def _pin(self, digest: Digest) -> Pin | None:
-        """Return a `Pin` for an object, or None if it is a manifest or its file is gone. Raises `UnavailableError`."""
+        """Return a `Pin` for an object, or None if its file is gone. Raises `UnavailableError`."""
         try:
             status = await self._content.status(digest)
         except NotFoundError:
             return None
-        with suppress(OSError):
-            if status.st_size <= MANIFEST_BYTES_MAX and await in_thread(_is_manifest, self._content.file(digest)):
-                return None
         return Pin(digest, status.st_size, status.st_mtime)
 
 
-def _is_manifest(path: Path) -> bool:
-    """Whether a small file is a manifest or an index. Only the start of a layer is read. Raises `OSError`."""
-    with path.open("rb") as file:
-        return file.peek().lstrip().startswith(b"{") and manifest_media_type(file.read()) is not None
+def _manifests(roots: Iterable[Digest], file_of: Callable[[Digest], Path]) -> set[Digest]:
+    """Return `roots` and the manifests that they list, directly or not. Blocks."""
+    found, unread = set(), list(roots)
+    while unread:
+        if (digest := unread.pop()) not in found:
+            found.add(digest)
+            with suppress(OSError), file_of(digest).open("rb") as file:
+                unread += [each.digest for each in listed(file.read(MANIFEST_BYTES_MAX)) if each.kind is Kind.MANIFEST]
+    return found
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from mirror.stores.containerd.moved_root import RootWatch, ask_directory
 from mirror.stores.containerd.names import ImageNames, read_sources
 from mirror.stores.containerd.pins import IMAGE_GC_PERCENT, Pins
 from mirror.stores.containerd.unpinned import Unpinned
+from mirror.stores.notes import has_invalidation
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
@@ -222,8 +223,10 @@ class ContainerdStore:
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
         """Replace the notes of some manifests, and return the digests that containerd has.
 
-        Raises `UnavailableError`.
+        An image whose tag is invalidated also loses the pins of its manifests. Raises `UnavailableError`.
         """
+        if isinstance(self._pins, Pins):
+            self._pins.recall(each for each in notes if has_invalidation(notes[each]))
         async with connect(self._settings.socket) as containerd:
             namespaces = self._settings.namespaces
             return [each for each in notes if await labels.write_notes(containerd, namespaces, each, notes[each])]

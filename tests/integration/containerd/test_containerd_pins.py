@@ -23,7 +23,7 @@ from tests.waiting import PATIENCE_S, until
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from tests.lab import Image, Lab, Node
+    from tests.lab import Lab, Node
 
 PLENTY = 10**9
 
@@ -88,11 +88,6 @@ async def collected(node: Node, condition: Callable[[], bool]) -> None:
             await node.collect_garbage()
 
 
-def blobs(image: Image) -> set[Digest]:
-    """The objects of an image that the agent pins."""
-    return image.objects() - {image.root.digest}
-
-
 async def leased(node: Node, namespace: str = "k8s.io") -> set[Digest] | None:
     """What the agent's lease holds; None when there is no lease."""
     async with connect(node.socket) as containerd:
@@ -115,7 +110,7 @@ async def test_pinned_layers_stay_and_are_reported_although_containerd_discards_
     node = await add_discarding_node(lab)
     async with running(node, PLENTY) as told:
         await node.pull(image.name)
-        await until_leased(node, blobs(image))
+        await until_leased(node, image.objects())
         await node.collect_garbage()
         assert node.content() == image.objects()
         assert told == image.objects()
@@ -129,7 +124,7 @@ async def test_content_from_before_the_agents_start_is_not_pinned(lab: Lab) -> N
     await node.pull(before.name)
     async with running(node, PLENTY):
         await node.pull(after.name)
-        await until_leased(node, blobs(after))
+        await until_leased(node, after.objects())
 
 
 async def test_over_the_limit_the_oldest_pins_are_released_and_deleted(lab: Lab) -> None:
@@ -139,7 +134,7 @@ async def test_over_the_limit_the_oldest_pins_are_released_and_deleted(lab: Lab)
     node = await add_discarding_node(lab)
     async with running(node, 4_000_000) as told:
         await node.pull(old.name)
-        await until_leased(node, blobs(old))
+        await until_leased(node, old.objects())
         await node.collect_garbage()
         assert node.content() == old.objects()
         await node.pull(new.name)
@@ -167,7 +162,7 @@ async def test_the_oldest_are_released_and_deleted_before_the_disk_is_full(
     async with running(node, PLENTY):
         await node.pull(old.name)
         await node.pull(new.name)
-        await until_leased(node, blobs(old) | blobs(new))
+        await until_leased(node, old.objects() | new.objects())
         await node.collect_garbage()
         assert node.content() == old.objects() | new.objects()
 
@@ -188,7 +183,7 @@ async def test_a_layer_that_is_larger_than_the_limit_releases_no_other(lab: Lab)
         await node.pull(small.name)
         await node.pull(large.name)
         kept = small.objects() | (large.objects() - set(large.layers()))
-        await until_leased(node, kept - {small.root.digest, large.root.digest})
+        await until_leased(node, kept)
         await node.collect_garbage()
         assert node.content() == kept
 
@@ -201,13 +196,13 @@ async def test_an_agent_that_restarts_counts_what_it_pinned_and_forgets_what_is_
     async with running(node, PLENTY):
         for image in images:
             await node.pull(image.name)
-        await until_leased(node, set().union(*(blobs(image) for image in images)))
+        await until_leased(node, set().union(*(image.objects() for image in images)))
     await node.ctr("content", "rm", *(str(layer) for layer in second))
     await node.collect_garbage()
     assert first | third <= node.content()
 
     async with running(node, 7_000_000) as told:
-        await until_leased(node, set().union(*(blobs(image) for image in images)) - second)
+        await until_leased(node, set().union(*(image.objects() for image in images)) - second)
         assert first | third <= told
     async with running(node, 4_000_000) as told:
         await collected(node, lambda: not first & told)
@@ -255,7 +250,7 @@ async def test_an_agent_that_pins_no_more_frees_the_disk(lab: Lab) -> None:
     node = await add_discarding_node(lab)
     async with running(node, PLENTY):
         await node.pull(image.name)
-        await until_leased(node, blobs(image))
+        await until_leased(node, image.objects())
     await node.collect_garbage()
     assert node.content() == image.objects()
 
@@ -273,11 +268,11 @@ async def test_pins_survive_a_restart_of_containerd_and_pinning_continues(lab: L
     node = await add_discarding_node(lab)
     async with running(node, PLENTY) as told:
         await node.pull(first.name)
-        await until_leased(node, blobs(first))
+        await until_leased(node, first.objects())
         await node.containerd.kill()
         await start_as_after_a_pull(node)
         await node.pull(second.name)
-        await until_leased(node, blobs(first) | blobs(second))
+        await until_leased(node, first.objects() | second.objects())
         await node.collect_garbage()
         assert node.content() == first.objects() | second.objects()
         assert told == node.content()
@@ -296,7 +291,7 @@ async def test_a_containerd_that_starts_after_the_agent_has_its_layers_pinned(
         await start_as_after_a_pull(node)
         await until_leased(node, set())
         await node.pull(image.name)
-        await until_leased(node, blobs(image))
+        await until_leased(node, image.objects())
         await node.collect_garbage()
         assert node.content() == image.objects()
 
@@ -307,7 +302,7 @@ async def test_a_hanging_containerd_delays_no_event_and_pinning_resumes_after_it
     (node,) = await lab.add_nodes(1)
     async with running(node, PLENTY) as told:
         await node.pull(image.name)
-        await until_leased(node, blobs(image))
+        await until_leased(node, image.objects())
         node.containerd.pause()
         digest = Digest.of(b"arrived")
         (node.content_dir / "arrived").write_bytes(b"arrived")
@@ -315,7 +310,7 @@ async def test_a_hanging_containerd_delays_no_event_and_pinning_resumes_after_it
         await until(lambda: digest in told)
         await asyncio.sleep(0.5)
         node.containerd.resume()
-        await until_leased(node, blobs(image) | {digest})
+        await until_leased(node, image.objects() | {digest})
 
 
 async def test_a_lease_that_was_removed_by_hand_is_created_again(lab: Lab) -> None:
@@ -325,24 +320,24 @@ async def test_a_lease_that_was_removed_by_hand_is_created_again(lab: Lab) -> No
     node = await add_discarding_node(lab)
     async with running(node, PLENTY):
         await node.pull(first.name)
-        await until_leased(node, blobs(first))
+        await until_leased(node, first.objects())
         await node.ctr("leases", "rm", "--sync", LEASE)
-        await until_leased(node, blobs(first) - set(first.layers()))
+        await until_leased(node, first.objects() - set(first.layers()))
         await node.pull(second.name)
-        await until_leased(node, (blobs(first) - set(first.layers())) | blobs(second))
+        await until_leased(node, (first.objects() - set(first.layers())) | second.objects())
 
 
-async def test_pins_of_a_removed_image_hold_its_blobs_but_neither_its_manifest_nor_its_snapshots(lab: Lab) -> None:
+async def test_pins_of_a_removed_image_hold_its_content_and_not_its_snapshots(lab: Lab) -> None:
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[100_000, 200_000])
     (node,) = await lab.add_nodes(1)
     async with running(node, PLENTY):
         await node.pull(image.name)
-        await until_leased(node, blobs(image))
+        await until_leased(node, image.objects())
         assert len((await node.ctr("snapshots", "ls")).splitlines()) == 1 + len(image.layers())
         await node.remove(image.name)
         await node.collect_garbage()
-        assert node.content() == blobs(image)
+        assert node.content() == image.objects()
         assert len((await node.ctr("snapshots", "ls")).splitlines()) == 1
 
 
@@ -352,10 +347,10 @@ async def test_every_namespace_pins_what_it_has(lab: Lab) -> None:
     (node,) = await lab.add_nodes(1)
     async with running(node, PLENTY, "k8s.io", "other"):
         await node.ctr(*("images", "pull", "--hosts-dir", str(node.certs_d), image.name), containerd_namespace="other")
-        await until_leased(node, blobs(image))
-        await until_leased(node, blobs(image), "other")
+        await until_leased(node, image.objects())
+        await until_leased(node, image.objects(), "other")
         await node.ctr("images", "rm", "--sync", image.name, containerd_namespace="other")
-        assert node.content() == blobs(image)
+        assert node.content() == image.objects()
 
 
 async def test_lost_layers_cause_one_warning_that_names_the_setting(

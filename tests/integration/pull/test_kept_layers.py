@@ -35,6 +35,20 @@ async def test_pinned_layers_give_way_to_pods_and_not_to_unused_images(lab):
         await asyncio.gather(pods_fill_the_disk(eks, layers, 89), pods_fill_the_disk(gke, layers, 84.99))
 
 
+async def test_pins_keep_a_removed_image_unless_its_tag_is_invalidated(lab):
+    async with ordinary_cluster(lab, nodes=1, values="eks.yaml") as cluster:
+        [agent] = cluster.agents
+        good, bad = images = [await cluster.registry.publish(f"team/{name}:v1") for name in ("good", "bad")]
+        for image in images:
+            await agent.pull(image)
+        await agent.command("invalidate", bad.name)
+        for image in images:
+            await agent.node.remove(image.name)
+        await agent.node.collect_garbage()
+        await until(lambda: not {bad.root.digest, bad.manifest()} & agent.node.content(), WAIT_S)
+        assert {good.root.digest, good.manifest()} <= agent.node.content()
+
+
 async def pods_fill_the_disk(agent, layers, percent):
     assert layers <= agent.node.content()
     assert await agent.metric("skvaller_keeps_layers") == 1

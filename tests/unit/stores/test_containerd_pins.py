@@ -540,9 +540,8 @@ async def test_a_lost_layer_is_reported_if_it_was_new_until_a_later_pull_stays(
     async with Leases().listen(tmp_path / "sock") as leases, kept(pins):
         layer = add(tmp_path, bytes(2000), committed_at)
         manifest = add(tmp_path, manifest_of(layer))
-        config = add(tmp_path, b"{}")
-        pins.note([ContentAdded(layer), ContentAdded(manifest), ContentAdded(config)])
-        await until(lambda: leases.held == in_both(config))
+        pins.note([ContentAdded(layer), ContentAdded(manifest)])
+        await until(lambda: leases.held == in_both(manifest))
         assert not pins.layers_not_kept  # containerd may keep it by itself
         pins.note([ContentRemoved(layer)])
         await asyncio.sleep(0.15)

@@ -1,0 +1,111 @@
+"""Images that ran before the install get their layers back, on nodes whose containerd discards layers."""
+
+import asyncio
+import base64
+import json
+import sys
+
+import pytest
+
+from tests.integration.agents import ROUTER_PORT, Agent, all_joined, all_see
+from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, ordinary_cluster
+from tests.lab.hosted_registry import LOGIN
+from tests.lab.pods import create_container, pod, publish_pause
+from tests.lab.registry import Login
+from tests.waiting import until
+
+PINS = "SKVALLER_CONTAINERD_PIN_BYTES_MAX"
+
+
+@pytest.mark.both_containerds
+@pytest.mark.timeout(300)
+async def test_a_prefetch_restores_the_layers_of_a_running_image_or_says_why_it_cannot(lab):
+    async with ordinary_cluster(lab, nodes=1, values="eks.yaml", disk_percent=82, side=LAST_RELEASE) as cluster:
+        await cluster.add_nodes(side=CHECKOUT, values="", discard_unpacked_layers=True)
+        registry, (fresh, agent) = cluster.registry, cluster.agents
+        node = agent.node
+        await publish_pause(registry, node.directory / "pause")
+        registry.hide("team/shop")
+        shop = await registry.publish("team/shop:v1", [3_000_000, 3_000_000])
+        large = await registry.publish("team/large:v1", [6_000_000])
+
+        async def prefetch(name: str) -> str:
+            printed = await agent.command("prefetch", name, "--nodes", node.name, "--wait")
+            await node.collect_garbage()
+            return printed
+
+        async with pod(node, "shop") as running:
+            for image in (shop, large):
+                await node.pull(image.name, auth=LOGIN)
+            await create_container(node, running, shop.name)
+            await node.collect_garbage()
+            await registry.publish("team/shop:v1")  # the tag moves on
+            registry.forget()
+            assert "containerd_pin_bytes_max is 0" in await prefetch(shop.name)
+
+            auth_file = node.directory / "auth.json"
+            auth_file.write_text('{"auths": {}}')
+            agent.environment |= {PINS: "10M", "SKVALLER_PREFETCH_AUTH_FILE": str(auth_file)}
+            await agent.update(agent.code)
+            assert "cannot serve the layers to other nodes: the registry" in await prefetch(shop.pinned)
+            assert not shop.layers().keys() & node.content()
+
+            login = {"auth": base64.b64encode(":".join(LOGIN).encode()).decode()}
+            auth_file.write_text(json.dumps({"auths": {registry.name: login}}))
+            [line] = (await prefetch(shop.name)).splitlines()
+            assert "1 fetched it" in line
+            assert "would have to be at least 13 MB" in await prefetch(large.name)
+            assert (registry.copies(shop), registry.copies(large)) == (1, 0)
+
+            await agent.update(agent.code)
+            assert (await prefetch(shop.pinned)).strip() == "1 of 1 nodes have it; none had to fetch it"
+            for number in range(2):  # together, they would displace the running image
+                job = await registry.publish(f"team/job:v{number}", [3_000_000])
+                await node.pull(job.name)
+            await node.collect_garbage()
+            assert shop.objects() <= node.content()
+            await all_see(cluster.agents, shop.layers(), node.name)
+            async with registry.front.failing(503):
+                await fresh.node.pull(shop.pinned)
+
+
+@pytest.mark.timeout(300)
+async def test_spare_copies_include_the_layers_that_nodes_have_only_unpacked(lab):
+    registry, private = await lab.add_registry(), await lab.add_registry("private.test", Login(*LOGIN))
+    user, spare = nodes = await lab.add_nodes(2)
+    await publish_pause(registry, user.directory / "pause")
+    old = await registry.publish("lib/old:v1")
+    base = await private.publish("lib/secret:v1", [100_000])
+    for node in nodes:
+        node.configure(discard_unpacked_layers=True)
+        await node.containerd.stop()
+        await node.start()
+    await user.pull(old.name)
+    await spare.pull(base.name, auth=LOGIN)
+    secret = await private.publish("lib/secret:v1", [100_000, 200_000])
+    await user.pull(secret.name, via="ctr", auth=LOGIN)  # ctr discards nothing
+    for node in nodes:
+        await node.collect_garbage()
+    assert base.layers().keys() < secret.layers().keys() - spare.content()
+    assert not old.layers().keys() & user.content()
+
+    flags = ("--prefetch-copies=2", "--containerd-pin-bytes-max=1G", "--prefetch-disk-percent-max=100")
+    impatient = (sys.executable, "-m", "tests.integration.impatient")
+    agents = [
+        Agent(node, f"{user.address}:{ROUTER_PORT}", [registry, private], flags, within=impatient) for node in nodes
+    ]
+    await asyncio.gather(*(each.start() for each in agents))
+    await asyncio.gather(*(each.configure_containerd() for each in agents))
+    await all_joined(agents)
+    async with pod(user, "only") as only:
+        for image in (old, secret):
+            await create_container(user, only, image.name)
+
+        async def has_copies() -> bool:
+            for node in nodes:
+                if "skvaller-prefetch" in await node.ctr("leases", "ls"):
+                    return False
+                await node.collect_garbage()
+            return all(old.objects() | secret.objects() <= node.content() for node in nodes)
+
+        await until(has_copies, 60)
