@@ -173,10 +173,7 @@ OBJECT_IDLE_S: Final = 60.0
 class GrowingQuota:
     """A quota that grows: it allows `first` uses in the first period, and twice as many in each following period.
 
-    Unspent uses carry over, and the quota starts again after 17 periods. Without it, 60 nodes took 60 copies of an
-    image instead of 14, from a registry whose first byte took 14 s:
-
-        python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late --without ration
+    Unspent uses carry over, and the quota starts again after 17 periods.
     """
 
     first: int
@@ -441,7 +438,7 @@ class _Object:
     def former(self, member: str, now: float) -> _Lease | None:
         """Return the lease that was taken from this member, if the member still renews it.
 
-        Without this rule, 60 nodes took 60 copies instead of 2, from a registry whose first byte took 9 s:
+        Without this rule, 60 nodes took 24 copies instead of 2, from a registry whose first byte took 9 s:
 
             python -m tests.benchmark.herd_simulation --nodes 60 --scenes late --without deposed
         """
@@ -695,10 +692,6 @@ def _contend(member: str, claim: Claim, state: _Object, now: float, *, held: boo
 
     The member with the most bytes wins, unless it fails to claim again in time. `held` says that the old lease still
     holds, in which case nothing is decided yet.
-
-    Without the contest, 60 nodes took 54 copies instead of 14, from a registry whose first byte took 14 s:
-
-        python -m tests.benchmark.herd_simulation --nodes 60 --scenes very_late --without contest
     """
     if state.contest_since is None:
         state.contest_since = now
