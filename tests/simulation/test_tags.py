@@ -450,9 +450,16 @@ class World:
                 assert got is None or not recall or any(self.history[recall:]), "an invalidated image"
                 self.checked["recalled"] += bool(recall)
             return
+        if self.is_recalled(tag):
+            if self.witnessed("answer") and self.witnessed("recall") == len(self.history):
+                assert got is None, "an invalidated image in an outage"
+            return
         if (right := self.right_image(machine, tag)) and self.holders(right):
             assert got == right
             self.checked["deleted" if self.up else tag.name] += 1
+
+    def is_recalled(self, tag):
+        return tag == PUBLISHED and self.history[-1:] == [None]
 
     def check_not_older(self, tag, got):
         if tag == PUBLISHED and (answer := self.witnessed("answer")):
@@ -468,6 +475,8 @@ class World:
         """
         if not machine.old:
             self.check_not_older(tag, got)
+            if got is None and self.is_recalled(tag):
+                return
         answers = self.answers(tag)
         if before and before == (self.history[answers[-1] - 1] if answers else self.right_image(machine, tag)):
             if got != before and answers and not machine.old and self.is_forgotten(answers[-1]):
