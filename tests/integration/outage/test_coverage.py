@@ -43,6 +43,7 @@ async def test_exactly_the_covered_images_arrive_in_an_outage_and_all_do_after_t
         before = await story.report(reporter)
         covered = {(row["name"], row["platform"]) for row in before if row["covered"]}
         assert 0 < len(covered) < len(before)
+        assert " of 7 running images can be pulled" in await reporter.command("status")
         assert await story.pull_in_an_outage(before) == covered
 
         with pytest.raises(CommandError) as at_risk:
