@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from mirror.core.oci import Descriptor, Digest
 from tests.benchmark.rolling_update import IMPORTED, PACKAGES, START_S_MAX, first_work, python_image
-from tests.integration.agents import ROUTER_PORT, Agent, all_see_image, start_agents
+from tests.integration.agents import ROUTER_PORT, Agent, all_see, all_see_image, start_agents
 from tests.lab import Image, Lab, Node, Registry
 from tests.lab.cache import cached, run
 from tests.lab.fetch_containerd import fetch, unpack, version
@@ -118,7 +118,8 @@ async def check_staging(setup: Setup) -> None:
             made = await stack.enter_async_context(pod(node, "app"))
             await node.pull(old.name)
             await create_container(node, made, old.name)
-        await start_agents(nodes, registry, extra=("--prefetch-rollouts", "true"))
+        agents = await start_agents(nodes, registry, extra=("--prefetch-rollouts", "true"))
+        await all_see(agents, old.objects(), first.name, second.name)
 
         async def snapshots() -> int:
             snapshotter = "erofs" if EROFS in setup.snippets else "overlayfs"
@@ -144,6 +145,7 @@ async def check_pins(setup: Setup) -> None:
         nodes = [await add_node(lab, setup, DISCARD) for _ in range(2)]
         first, second = await start_agents(nodes, registry, extra=("--containerd-pin-bytes-max", "1G"))
         async with pod(second.node, "app") as made:
+            await first.pull(await registry.publish("team/other:1.0", [1000]))  # the agent has found containerd
             await first.pull(image)
             await first.node.collect_garbage()
             await registry.stop()
