@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 async def create_zmq_connection(
-    protocol_factory: Callable[[], Any], _kind: int, *, zmq_sock: zmq.Socket[bytes]
+    protocol_factory: Callable[[], Any], _kind: object, *, zmq_sock: zmq.Socket[bytes]
 ) -> tuple[ZmqConnection, Any]:
     """Start reading and writing a socket, like `aiozmq.create_zmq_connection`."""
     protocol = protocol_factory()
