@@ -3,7 +3,7 @@
 # A line such as `#enabled: true` shows a default that `platform` may change. Set the value as usual to override both.
 
 # The defaults for a platform: aks, bottlerocket, eks, gke, k0s, k3s, kind, microk8s, openshift, rke2 or talos
-# (docs/guides/platforms.md). Your own values take precedence.
+# (docs/guides/platforms.md). Your own values take precedence, unless they are empty.
 platform: ""
 
 # Override the full name of the chart's objects, or only the chart's part of it.
@@ -70,7 +70,7 @@ ports:
 
 # Additional ports on 127.0.0.1 that each mirror one registry, for podman and CRI-O: NAME=PORT, at most 16. See
 # docs/guides/podman.md.
-#registryPorts: []
+registryPorts: []
 
 containerd:
   # Whether the nodes run containerd. Set it to false for CRI-O: agents then use their own store (layoutBytesMax).
@@ -92,7 +92,7 @@ hosts:
   #enabled: true
   # containerd's config_path on the node: one directory, or several separated by colons. If empty, it is read from
   # containerd's configuration, and the hosts containers get write access to /etc/containerd.
-  #certsDir: ""
+  certsDir: ""
   # A parent of certsDir to mount in its place, if the platform replaces that directory while pods run.
   #mountDir: ""
   # Registries that get their own directory, as NAME or NAME=URL. All others use _default.
@@ -140,7 +140,7 @@ spoolBytesMax: 4G
 
 # The free space that agents leave on a node's disk, as a percentage or a size such as 5G. Empty or `auto` fits the
 # kubelet's default eviction threshold (docs/concepts/disk-space.md#match-your-kubelet).
-#diskFreeMin: ""
+diskFreeMin: ""
 
 # Disk space in stateDir for images, on nodes without containerd.
 layoutBytesMax: 20G

@@ -41,7 +41,9 @@ def test_a_platform_of_the_packaged_chart_equals_its_values_file(package: Path, 
 @pytest.mark.parametrize("platform", ["gke", "openshift"])
 def test_the_users_values_win_even_if_they_equal_the_charts_defaults(tmp_path: Path, platform: str, major: int) -> None:
     (tmp_path / "own.yaml").write_text(default_values())
-    words = ("template", "skvaller", CHART, *RELEASE, "--set=seLinuxOptions.type=own_t")
+    not_empty = "seLinuxOptions.type=own_t,diskFreeMin=5G,hosts.certsDir=/own/certs.d"
+    not_empty += ",registryPorts[0]=own.test=29980"
+    words = ("template", "skvaller", CHART, *RELEASE, f"--set={not_empty}")
     assert helm(*words, f"--values={tmp_path}/own.yaml", f"--set=platform={platform}", major=major) == helm(
         *words, major=major
     )

@@ -41,6 +41,10 @@ dashboards: {annotations: {}}
 {{- if not (hasKey .Values "trustNodeCas") }}
 {{- fail "platform has no effect with the old chart's defaults: use --reset-then-reuse-values instead of --reuse-values" }}
 {{- end }}
+{{- /* For these values, empty means not set. */}}
+{{- range $key, $values := dict "registryPorts" .Values "diskFreeMin" .Values "certsDir" .Values.hosts }}
+{{- if not (get $values $key) }}{{ $_ := unset $values $key }}{{ end }}
+{{- end }}
 {{- include "skvaller.addMissing" (list .Values (index (.Files.Get "platforms.yaml" | fromYaml) .Values.platform).values) }}
 {{- end }}
 {{- include "skvaller.addMissing" (list .Values (include "skvaller.addedValues" . | fromYaml)) }}
