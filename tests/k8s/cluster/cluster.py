@@ -52,7 +52,7 @@ class Cluster:
         """Add nodes that register with this taint, and wait until they are ready."""
         await self.join([await self.boot_node() for _ in range(count)], taint)
 
-    async def boot_node(self) -> KubeNode:
+    async def boot_node(self, *, discards_layers: bool = False) -> KubeNode:
         """A new machine with containerd, which has not joined yet. One of its hosts.toml files has another owner."""
         [machine] = await self._lab.add_nodes(1)
         other = machine.certs_d / "other.example"
@@ -60,7 +60,7 @@ class Cluster:
         (other / "hosts.toml").write_text('server = "https://other.example"\n[host."https://cache.example"]\n')
         os.chown(other / "hosts.toml", 1234, 1234)
         node = KubeNode(machine, self.plane, self._cgroups, as_installed=self._as_installed)
-        await node.boot(f"{self.registry.name}/{PAUSE}")
+        await node.boot(f"{self.registry.name}/{PAUSE}", discards_layers=discards_layers)
         return node
 
     async def join(self, nodes: list[KubeNode], taint: str = "") -> None:

@@ -58,7 +58,7 @@ class KubeNode:
         self._holder = node.process("mounts", [*unshare, "sh", "-c", _MOUNTS, "sh", node.directory])
         self.kubelet: Process
 
-    async def boot(self, sandbox_image: str) -> None:
+    async def boot(self, sandbox_image: str, *, discards_layers: bool) -> None:
         """Replace the lab's containerd with one that runs in the node's mount namespace and has never pulled."""
         node, directory = self.node, self.node.directory
         await node.containerd.stop()
@@ -72,6 +72,8 @@ class KubeNode:
         text = _replace(text, r"sandbox = '.*'", f"sandbox = '{sandbox_image}'")
         # Root lacks CAP_SYS_RESOURCE in the containers in which these tests often run.
         text = _replace(text, "restrict_oom_score_adj = false", "restrict_oom_score_adj = true")
+        if discards_layers:
+            text = _replace(text, "discard_unpacked_layers = false", "discard_unpacked_layers = true")
         if not self._as_installed:
             await self.inside("mount", "--mkdir", "--bind", node.certs_d, CERTS_D)
             text = _replace(text, r"(\.registry\]\s+config_path = )'.*'", rf"\1'{CERTS_D}'")
