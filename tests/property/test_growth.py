@@ -21,7 +21,7 @@ from gossip.protocol.replica import Replica
 from gossip.state import or_set
 from gossip.state.membership import Claim, Member, Status
 from gossip.state.or_set import BOTTOM, Epoch, Head, Interval, LiveSet, Snapshot
-from gossip.wire.codec import decode, encode
+from gossip.wire.codec import DELTAS_KEPT, _known_delta, decode, encode
 from gossip.wire.messages import (
     BUCKETS,
     Ack,
@@ -133,6 +133,14 @@ KINDS: list[Callable[[random.Random], Message]] = [
 ]
 
 
+def allocated() -> int:
+    """The traced bytes, without the cache of decoded deltas, which is bounded but takes more than a round to fill."""
+    assert _known_delta.cache_info().currsize <= DELTAS_KEPT
+    _known_delta.cache_clear()
+    gc.collect()
+    return tracemalloc.get_traced_memory()[0]
+
+
 def growth(step: Callable[[random.Random], None]) -> int:
     """Repeat a step in two rounds, and return the bytes that the second round leaves allocated."""
     rng = random.Random(1)
@@ -140,12 +148,10 @@ def growth(step: Callable[[random.Random], None]) -> int:
     try:
         for _ in range(FIRST):
             step(rng)
-        gc.collect()
-        before = tracemalloc.get_traced_memory()[0]
+        before = allocated()
         for _ in range(SECOND):
             step(rng)
-        gc.collect()
-        return tracemalloc.get_traced_memory()[0] - before
+        return allocated() - before
     finally:
         tracemalloc.stop()
 

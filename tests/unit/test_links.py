@@ -50,7 +50,7 @@ def test_the_navigation_and_the_index_list_every_page() -> None:
 
     pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
     assert set(flat(tomllib.loads((ROOT / "zensical.toml").read_text())["project"]["nav"])) == pages
-    assert set(local_links(DOCS / "index.md")) == pages - {"index.md"}
+    assert set(local_links(DOCS / "index.md")) == pages - {"index.md"} | {"images/rollout.svg"}
 
 
 def test_messages_alerts_and_the_chart_refer_to_existing_pages() -> None:
