@@ -103,6 +103,9 @@ FRESH_S: Final = 600.0
 This is long enough for a rollout. It also lets the kubelet delete unused images, which it does every five minutes.
 """
 
+LISTING_S: Final = 30.0
+"""How long rule 1 waits for the images in use after pins were adopted. Until then, every pin looks unused."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -135,6 +138,7 @@ class Pins:
         self._woken = asyncio.Event()
         self._images_in_use: frozenset[Digest] = frozenset()
         self._parts: dict[Digest, frozenset[Digest]] = {}  # the objects of each image in use
+        self._listing_until = -math.inf  # see `LISTING_S`
         self._recalled: set[Digest] = set()  # until the leases have released their manifests
         self._waiting: list[asyncio.Event] = []  # one for each running call of `pin`
 
@@ -200,6 +204,8 @@ class Pins:
         """
         leases = [PinLease(containerd, namespace) for namespace in self._namespaces]
         held = {digest for lease in leases for digest in await lease.open()}
+        if held:
+            self._listing_until = time.monotonic() + LISTING_S
         pins = [await self._pin(digest) for digest in held]
         await self._read_images_in_use()
         self._pinned.add(pin for pin in pins if pin is not None)
@@ -246,7 +252,8 @@ class Pins:
         into_headroom = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)  # rule 1
         # The bytes that one rule frees count towards the next.
         dropped = self._pinned.pop_oldest(below_free_min)
-        dropped += self._pinned.pop_unused(into_headroom - _size(dropped), spare=disk.bytes_of(NEWEST))
+        if self._parts or time.monotonic() >= self._listing_until:
+            dropped += self._pinned.pop_unused(into_headroom - _size(dropped), spare=disk.bytes_of(NEWEST))
         dropped += self._pinned.pop_oldest(over_gc - _size(dropped), before=time.time() - FRESH_S)
         reason = f"containerd's disk is nearly full ({self._guard.describe(disk, FREE_SHARE_MIN)})"
         # Name the image threshold instead if it is the tighter limit, unless the disk is below `disk_free_min`.

@@ -507,7 +507,16 @@ async def test_pins_in_use_give_way_last_but_before_the_kubelet_acts(tmp_path, m
     await settle(tmp_path, monkeypatch, others, kept_layers, age_s=3600, in_use=3, **arguments)
 
 
-async def settle(root, monkeypatch, others: int, stay, *, age_s: float, in_use: int = 0, **arguments) -> Pins:
+@pytest.mark.parametrize(("others", "wait_s", "count"), [(730, 30, 10), (730, 0, 8), (800, 30, 3)])
+async def test_after_a_restart_only_the_kubelet_takes_pins_until_the_containers_are_listed(
+    tmp_path, monkeypatch, others, wait_s, count
+):
+    monkeypatch.setattr("mirror.stores.containerd.pins.LISTING_S", wait_s)
+    arguments = {"bytes_max": Share(25), "guard": DiskGuard(Share(12), kubelet=True)}
+    await settle(tmp_path, monkeypatch, others, range(10 - count, 10), age_s=3600, in_use=None, **arguments)
+
+
+async def settle(root, monkeypatch, others: int, stay, *, age_s: float, in_use: int | None = 0, **arguments) -> Pins:
     """Pin ten layers of ten bytes on a disk of 1,000, where other files use `others`.
 
     The `in_use` oldest belong to a running image. `stay` has the numbers of the layers that must stay.
@@ -522,7 +531,8 @@ async def settle(root, monkeypatch, others: int, stay, *, age_s: float, in_use: 
     monkeypatch.setattr(Disk, "of", measure)
     monkeypatch.setattr("mirror.stores.containerd.pins.SPACE_INTERVAL_S", 0.001)
     pins = Pins(socket, NAMESPACES, content=ContentDirectory(root, 60), absence=Absence(socket), **arguments)
-    pins.use([add(root, manifest_of(*layers[:in_use]))])
+    if in_use is not None:
+        pins.use([add(root, manifest_of(*layers[:in_use]))])
     async with Leases().listen(socket) as leases:
         leases.held = in_both(*layers)
         async with kept(pins):
