@@ -21,7 +21,7 @@ Servers lock an account after a few failed logins, so every failure starts a pau
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -52,6 +52,12 @@ KEEP_S: Final = 300.0
 """How long an accepted Authorization header is reused, and how long a refused login is not tried again."""
 RETRY_S: Final = 30.0
 """The pause after a token server has failed. During it, each node may download private layers by itself."""
+FIRST_LOGIN_S: Final = 3.0
+"""How long a request waits for the result of another request's first login.
+
+A wrong password is normally refused sooner. But a cache may be copying that request's image, and would seem to be down
+if all other requests waited for it.
+"""
 
 _DENIED: Final = frozenset({401, 403})
 _HUB_TOKEN_SERVER: Final = "auth.docker.io"  # noqa: S105 (a host name)
@@ -158,7 +164,11 @@ class AgentLogins:
                     return await send(f"Bearer {await self._get_token(registry, challenge, None)}")
             return None
         # Without the lock, all layers of an image would try a wrong password at the same time.
-        async with nullcontext() if account.has_worked else account.first_login:
+        async with AsyncExitStack() as turn:
+            if not account.has_worked:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(FIRST_LOGIN_S):
+                        await turn.enter_async_context(account.first_login)
             if account.is_paused or self._denied.get((account, request.repository)):
                 return None
             header = await self._bearer(account, request.repository, challenge) if challenge else account.password

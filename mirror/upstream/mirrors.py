@@ -115,7 +115,11 @@ class Mirrors:
     def is_mirrors_token(self, registry: str, authorization: str | None) -> bool:
         """Whether this Authorization header is a token that is assigned to one of the registry's mirrors."""
         url = self._logins.place(authorization)
-        return url is not None and any(url == mirror.url for mirror in self._registries.endpoints(registry)[:-1])
+        if url is None:
+            return False
+        *mirrors, itself = self._registries.endpoints(registry)
+        # A registry that hosts.toml lists before a cache is among its own mirrors.
+        return url != itself.url and any(url == mirror.url for mirror in mirrors)
 
     async def _ask_itself(self, itself: Endpoint, request: Request, ask: Ask[T]) -> T:
         """Ask the last endpoint: the registry, or a cache that replaces it in the runtime's files.

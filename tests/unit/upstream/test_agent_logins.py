@@ -10,11 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from mirror.config.runtimes.existing_hosts import read_hosts
 from mirror.core.errors import NotFoundError, RefusedError
 from mirror.core.oci import Kind, Repository
 from mirror.pull import node_logins
 from mirror.pull.policy import Policy
-from mirror.upstream import bypasses
+from mirror.upstream import agent_logins, bypasses
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries, read_host
 from mirror.upstream.source import Upstream
 from tests.support.ports import free_port
@@ -222,6 +223,34 @@ async def test_concurrent_pulls_do_not_repeat_a_failed_login(status, tries) -> N
         assert all(each.has_challenge for each in await asyncio.gather(*pulls, return_exceptions=True))
         assert scene.upstream.bypasses.hosts(bypasses.Cause.LOGIN_FAILED) == [scene.host]
     assert logins_at(scene.cache) == [PASSWORD] * tries
+
+
+@pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
+async def test_a_slow_first_object_does_not_hold_up_other_requests(scheme, monkeypatch) -> None:
+    monkeypatch.setattr(agent_logins, "FIRST_LOGIN_S", 0.01)
+    is_copying, is_copied = asyncio.Event(), asyncio.Event()
+
+    async def copy_on_demand(heard, writer) -> None:
+        if "/slow/" in heard.path:
+            is_copying.set()
+            await is_copied.wait()
+        await giving(LAYER)(heard, writer)
+
+    async with company(scheme, is_alone=True) as scene, asyncio.TaskGroup() as tasks:
+        scene.serve = copy_on_demand
+        slow = tasks.create_task(read(scene.upstream, layer_of("slow")))
+        await is_copying.wait()
+        assert await asyncio.wait_for(read(scene.upstream, blob(LAYER)), 10) == LAYER
+        is_copied.set()
+        assert await slow == LAYER
+
+
+async def test_a_registry_that_is_listed_before_its_cache_gets_the_clients_token(tmp_path) -> None:
+    async with company(password=None) as scene:
+        text = f'[host."{scene.cache.url}"]\n[host."{scene.other.url}"]\n'
+        scene.registries.replace({}, {scene.host: read_hosts(scene.host, text, tmp_path, 1)})
+        assert await read(scene.upstream, replace(scene.direct, authorization=TOKEN)) == LAYER
+    assert (logins_at(scene.cache), scene.other.heard) == ([TOKEN], [])
 
 
 async def test_a_missing_private_image_is_not_found_once_the_client_has_tried_its_own_token() -> None:
