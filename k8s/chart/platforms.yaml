@@ -145,7 +145,7 @@ k3s:
       intervalSeconds: 60
 kind:
   notes: |
-    kind. containerd discards layers after unpacking them; pinBytesMax keeps the newest.
+    kind. containerd discards layers after unpacking them; pinBytesMax keeps those in use first.
 
     Node images whose containerd does not set config_path need it in the cluster's configuration:
 

@@ -1,4 +1,4 @@
-# kind. containerd discards layers after unpacking them; pinBytesMax keeps the newest.
+# kind. containerd discards layers after unpacking them; pinBytesMax keeps those in use first.
 #
 # Node images whose containerd does not set config_path need it in the cluster's configuration:
 #

@@ -3,7 +3,7 @@
 A registry has a list of endpoints: first its *mirrors* other than this agent, such as a company's pull-through cache,
 and then the registry itself. They come from the agent's *rules* in the configuration file
 (`mirror.config.settings.registry_table`), or else from the runtime's existing hosts.toml
-(`mirror.config.runtimes.existing_hosts`). A rule without a `url` adds to that file instead of replacing it. Requests of
+(`mirror.config.runtimes.existing_hosts`). A rule without a `url` still uses the hosts in that file. Requests of
 podman and CRI-O also go to the mirrors in their registries.conf (`mirror.config.runtimes.podman_mirrors`).
 
 A protected registry authorizes each client (`mirror.pull.authorization`). So an Authorization header in its hosts.toml
@@ -229,10 +229,13 @@ class Registries:
         *added, rule = configured
         if not rule.is_implied:
             return configured
+        # A rule is how an operator keeps the file's credentials from the agent's clients, so only its hosts are used.
         *caches, itself = (
-            replace(each, ca_files=(*each.ca_files, *rule.ca_files)) for each in self._runtimes_endpoints(name)
+            replace(each, ca_files=(*each.ca_files, *rule.ca_files), headers=(), client_certificates=())
+            for each in self._runtimes_endpoints(name)
         )
-        itself = replace(itself, client_certificates=rule.client_certificates or itself.client_certificates)
+        skip_verify = itself.skip_verify and not rule.ca_files
+        itself = replace(itself, client_certificates=rule.client_certificates, skip_verify=skip_verify)
         return (*added, *(each for each in caches if _host(each) not in map(_host, added)), itself)
 
     def route(self, request: Request) -> tuple[Endpoint, ...]:

@@ -136,3 +136,12 @@ def test_podmans_tags_go_to_the_mirrors_that_follow_the_agent(path, listed, aske
     (tmp_path / "registries.conf.d" / "zz.conf").write_text(f"{table}mirror = [{listed.replace('AGENT', AGENT)}]")
     assert podman_asks(main, "team/app") == asked
     assert podman_asks(main, "team/app", is_podman=False) == []
+
+
+def test_a_rule_takes_no_credentials_from_the_runtimes_file_and_its_ca_is_checked(tmp_path) -> None:
+    trustme.CA().cert_pem.write_to_path(ca := tmp_path / "ca.pem")
+    keys = 'client = "ca.pem"\nheader = {Authorization = "Basic YTpi"}\n'
+    text = f'skip_verify = true\n{keys}[host."cache.test"]\n{keys}'
+    assert all(each.headers and each.client_certificates for each in with_hosts(text, tmp_path).endpoints(REGISTRY))
+    endpoints = with_hosts(text, tmp_path, f'ca_file = "{ca}"').endpoints(REGISTRY)
+    assert [(each.headers, each.client_certificates, each.skip_verify) for each in endpoints] == [((), (), False)] * 2
