@@ -101,7 +101,7 @@ class PullReports:
 
     def _is_on(self, registry: str) -> bool:
         rule = self._policy().of(registry).report_pulls
-        return registry != DOCKER_HUB if rule is None else rule
+        return not f".{registry}".endswith(f".{DOCKER_HUB}") if rule is None else rule
 
     def _is_due(self, request: Request) -> bool:
         registry = request.repository.registry

@@ -100,7 +100,13 @@ def test_only_the_next_pull_repeats_a_failed_report(failure, requests, authoriza
 
 @pytest.mark.parametrize(
     ("registry", "rule", "is_on"),
-    [("docker.io", None, False), ("docker.io", True, True), ("harbor.test", None, True), ("harbor.test", False, False)],
+    [
+        ("registry-1.docker.io", None, False),
+        ("docker.io", None, False),
+        ("docker.io", True, True),
+        ("harbor.test", None, True),
+        ("harbor.test", False, False),
+    ],
 )
 def test_reports_are_off_for_docker_hub_and_a_rule_changes_either_default(registry, rule, is_on):
     assert bool(run(Scene(registry, rule).pull(ALICE))) == is_on
