@@ -22,6 +22,7 @@ class BadMachine:
     """A faulty server in front of `registry`. Given a seed, it also joins the cluster. `process` is the server."""
 
     def __init__(self, node: Node, registry: Registry, *seeds: str) -> None:
+        self.node = node
         self.url = f"http://{node.address}:{PORT}"
         self.asked_file = asked_file(node.directory)
         """A file that gets one line for each request for an object that is set to fail."""

@@ -125,6 +125,7 @@ async def test_registries_that_are_slow_or_silent_are_named(lab: Lab) -> None:
     await run("tc", "qdisc", "add", "dev", node.link, *limit(SLOW))
     await pull(node, MIRROR, registry, image)
     await agent.probe("v2/lib/app/manifests/v1?ns=gone.test")
+    await until(lambda: "gone.test is down" in agent.process.log())  # a failure has to last
     what = [each["what"] for each in await problems(node, "registries")]
     assert any("gone.test has been down since" in each for each in what)
     assert any(f"{registry.name} sent this node only" in each for each in what)

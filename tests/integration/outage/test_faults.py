@@ -156,8 +156,11 @@ async def test_a_pull_outlives_a_bad_upstream(scene: Scene, case: str) -> None:
 async def test_a_pull_outlives_a_bad_peer(scene: Scene, case: str) -> None:
     image = await scene.publish(f"p{CASES.index(case)}")
     await scene.claim(image, *image.layers())
+    logged = len(scene.agents[0].process.log())
     given = await outlived(scene, image, scene.peer, case)
     assert all(each.whole for each in given), given
+    if "overtaking it" in scene.agents[0].process.log()[logged:]:  # the agent would avoid the peer in the next tests
+        await scene.agents[0].update(ROOT)
 
 
 async def outlived(scene: Scene, image: Image, source: BadMachine, case: str) -> list[Ending]:
@@ -260,7 +263,6 @@ async def pulling_from_a_slow_holder(
     image = await scene.publish(name)
     await two.pull(image.name)
     await scene.would_ask(two.name, image, *image.objects())
-    scene.registry.forget()
 
     async def reading(clients: int) -> bool:
         assert not pull.done()
@@ -273,7 +275,7 @@ async def pulling_from_a_slow_holder(
     asked.touch()
     beside = asyncio.create_task(endings(one, image, asked))
     await until(asked.with_name(WITNESSED).exists)
-    async with slow_link(two):
+    async with slow_link(two), slow_link(scene.upstream.node):  # a faster registry would take over
         pull = asyncio.create_task(one.pull(image.name))
         await until(lambda: reading(1), READY_TIMEOUT_S)
         asked.write_text(" ".join(map(str, image.layers())))
@@ -288,11 +290,11 @@ async def pulling_from_a_slow_holder(
 
 async def test_a_layer_that_is_garbage_collected_while_it_is_read_is_read_to_its_end(scene: Scene) -> None:
     async with pulling_from_a_slow_holder(scene, "collected") as (image, pull):
+        await scene.upstream.process.kill()  # the other client can now get the whole layer only from the holder
         await scene.nodes[1].remove(image.name)
         assert large(image) not in scene.nodes[1].content()
         assert not pull.done()
         await pull
-        assert scene.registry.bytes_sent(large(image)) == 0
 
 
 async def test_a_holder_that_is_stopped_finishes_its_uploads(scene: Scene) -> None:
