@@ -10,6 +10,7 @@ import os
 import random
 import socket
 import struct
+import threading
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -517,7 +518,8 @@ async def test_a_fast_client_does_not_keep_the_event_loop_to_itself(
     turns, sent_in_turn = 0, Counter[int]()
 
     def accept(size: int) -> int:
-        sent_in_turn[turns] += min(size, MEGABYTE)
+        if threading.current_thread() is threading.main_thread():  # a disk thread loads pages with sendfile too
+            sent_in_turn[turns] += min(size, MEGABYTE)
         return min(size, MEGABYTE)
 
     monkeypatch.setattr(os, "sendfile", lambda _out, _in, _offset, size: accept(size))
