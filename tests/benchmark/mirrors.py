@@ -29,7 +29,7 @@ class Skvaller:
 
 
 class Spegel:
-    """A Spegel 0.7 binary with its chart's settings, except that nodes bootstrap over HTTP instead of DNS."""
+    """A Spegel 0.8 binary with its chart's settings. A node bootstraps from the address of one other node."""
 
     name, port = "Spegel", 5000
 
@@ -40,7 +40,7 @@ class Spegel:
         """Start Spegel on each node, and configure containerd to use it."""
         mirrored = ("--mirrored-registries", f"http://{registry.name}")
         environment = {"GOMEMLIMIT": str(128 * 2**20)}  # the chart's memory limit
-        processes = [node.process("spegel", (*self._command(node, nodes[0]), *mirrored), environment) for node in nodes]
+        processes = [node.process("spegel", (*self._command(node, nodes), *mirrored), environment) for node in nodes]
         for node, process in zip(nodes, processes, strict=True):
             await process.start()
             await run(
@@ -51,13 +51,14 @@ class Spegel:
             await until(partial(self._is_ready, node, process), START_TIMEOUT_S)
         return processes
 
-    def _command(self, node: Node, first: Node) -> tuple[str | Path, ...]:
+    def _command(self, node: Node, nodes: list[Node]) -> tuple[str | Path, ...]:
+        seed = next(other for other in nodes if other is not node)
         return (
             *(self._binary, "registry", "--registry-addr", f":{self.port}"),
             *("--router-addr", f"{node.address}:5001", "--data-dir", node.directory / "spegel"),
             *("--containerd-sock", node.socket, "--containerd-content-path", node.content_dir),
-            *("--bootstrap-kind", "http", "--http-bootstrap-addr", ":5002"),
-            *("--http-bootstrap-peer", f"http://{first.address}:5002"),
+            *("--containerd-registry-config-path", node.certs_d),
+            *("--bootstrap-kind", "dns", "--dns-bootstrap-domain", str(seed.address)),
         )
 
     async def _is_ready(self, node: Node, process: Process) -> bool:

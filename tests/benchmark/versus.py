@@ -7,7 +7,7 @@
     pull     a fresh containerd pulls an image that one other node holds
     rollout  eight nodes pull a new image at the same time, from a registry with and without a limit
 
-The figures are medians. It needs root and the lab's tools, and it fetches containerd 2.1, which Spegel requires.
+The figures are medians and ranges. It needs root and the lab's tools, and fetches containerd 2.1 for Spegel.
 """
 
 from __future__ import annotations
@@ -135,6 +135,10 @@ class Comparison:
         assert sent == 0, f"the registry sent {sent:,} bytes of layers, so the figures are not those of a peer"
 
 
+def spread(values: list[float]) -> str:
+    return f"{median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+
+
 async def compare(scene: str, other: Skvaller | Spegel, rounds: int) -> None:
     """Run one scene and print its rows."""
     mirrors = [Skvaller(), other]
@@ -142,7 +146,7 @@ async def compare(scene: str, other: Skvaller | Spegel, rounds: int) -> None:
         comparison = Comparison(lab, await lab.add_registry(), mirrors, rounds)
         await getattr(comparison, scene)()
     for what, samples in comparison.samples.items():
-        print(f"{what:50}", *(f"{each.name} {median(samples[each.name]):8.2f}  " for each in mirrors), flush=True)
+        print(f"{what:50}", *(f"{each.name} {spread(samples[each.name]):24}" for each in mirrors), flush=True)
 
 
 if __name__ == "__main__":
@@ -151,7 +155,7 @@ if __name__ == "__main__":
     parser.add_argument("scenes", nargs="*", metavar="SCENE", help="default: all")
     others = parser.add_mutually_exclusive_group(required=True)
     others.add_argument("--commit", help="compare with the agents of this commit")
-    others.add_argument("--spegel", type=Path, metavar="BINARY", help="the path of a Spegel 0.7 binary")
+    others.add_argument("--spegel", type=Path, metavar="BINARY", help="the path of a Spegel 0.8 binary")
     parser.add_argument("--rounds", type=int, default=3)
     arguments = parser.parse_args()
     if unknown := set(arguments.scenes) - set(scenes):
