@@ -7,7 +7,8 @@
     pull     a fresh containerd pulls an image that one other node holds
     rollout  eight nodes pull a new image at the same time, from a registry with and without a limit
 
-The figures are medians and ranges. It needs root and the lab's tools, and fetches containerd 2.1 for Spegel.
+The figures are medians and ranges. It needs root and the lab's tools, and fetches containerd 2.1. For Spegel,
+which rejects that version, it builds the newest one with Go.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ if __name__ == "__main__":
     arguments = parser.parse_args()
     if unknown := set(arguments.scenes) - set(scenes):
         parser.error(f"there is no scene {unknown.pop()}")
-    os.environ["PATH"] = f"{fetch('forky')}{os.pathsep}{os.environ['PATH']}"
+    os.environ["PATH"] = f"{fetch('newest' if arguments.spegel else 'forky')}{os.pathsep}{os.environ['PATH']}"
     baseline = Skvaller(arguments.commit) if arguments.commit else Spegel(arguments.spegel.resolve())
     for name in arguments.scenes or scenes:
         asyncio.run(compare(name, baseline, arguments.rounds))
