@@ -77,6 +77,9 @@ class Channel:
 
     async def open(self) -> None:
         """Start reading and writing."""
+        await asyncio.shield(self._open())  # aiozmq logs a traceback if it is cancelled
+
+    async def _open(self) -> None:
         if self.closing:
             return
         self.opening = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 import zmq
 
 from gossip.network.channel import Channel
@@ -33,3 +34,21 @@ async def test_messages_that_come_before_the_connection_is_made_are_handled_in_o
         channel.msg_received([b"two"])
         await asyncio.sleep(0.01)
     assert received == [[b"one"], [b"two"]]
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_a_cancelled_open_logs_no_error_and_the_socket_closes(iterations, caplog) -> None:
+    with zmq.Context() as context, context.socket(zmq.SUB) as socket:
+        channel = Channel(socket, set())
+        loop = asyncio.get_running_loop()
+
+        def cancel(after: int) -> None:
+            loop.call_soon(cancel, after - 1) if after else opening.cancel()
+
+        loop.call_soon(cancel, iterations)
+        opening = asyncio.create_task(channel.open())
+        await asyncio.wait([opening])
+        channel.close()
+        await channel.closed.wait()
+        assert socket.closed
+    assert not caplog.records
