@@ -182,12 +182,13 @@ async def test_containerd_gets_the_same_image_with_and_without_caches_and_logins
         assert cluster.registry.copies(image) <= 1.05, "the agents' login makes a rollout cost one copy"
 
         agent = cluster.agents[0]
+        await cluster.registry.publish("runtime/app:v1", [1000])  # layers that a peer has would not bypass the mirror
         await agent.node.pull(ROUTES["cache with the runtime's login"])
 
         async def status_names_the_cache() -> bool:
             return "the agent has no login for" in await agent.command("status")
 
-        if rounds > 1:  # a cache that has served before is reported only after some seconds
+        if rounds > 1:  # a bypass is reported only after some seconds
             await until(status_names_the_cache)
             assert agent.process.log().count("the agent has no login for") == 1
 
