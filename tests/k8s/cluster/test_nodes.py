@@ -209,6 +209,9 @@ async def test_agents_that_met_through_a_lease_survive_their_seed_and_the_api_se
         await asyncio.sleep(2)
     await plane.api_server.start()
     await plane.ready()
+    # With leader election, the controller manager would have restarted. This one would resume its watches only after
+    # a backoff of up to two minutes, which is too late for the uninstall hook's pods.
+    await next(each for each in plane.processes if each.name == "kube-controller-manager").restart()
     await cluster.rolled_out()
     assert await holder() in by_address
 
