@@ -81,6 +81,7 @@ async def pull(kind: str, source_s: float, client_s: float) -> Entry:
         reader, writer = await asyncio.open_connection(HOST, int(url.rpartition(":")[2]), limit=4096)
         path = f"/v2/a/b/blobs/{Digest.of(DATA)}?ns=registry.test"
         writer.write(f"GET {path} HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n".encode())
+        await reader.readexactly(4096)  # or the pause would overlap the time that the source needs to begin
         await asyncio.sleep(client_s)
         while await reader.read(1_000_000):
             pass
