@@ -58,12 +58,9 @@ async def test_changes_while_a_large_node_starts_are_replicated_and_the_loop_is_
     keys = [b"%064d" % number for number in range(20_000)]
     for key in keys:
         large.add(key)
-    turns = 0
 
     async def change() -> None:
-        nonlocal turns
-        while turns < 10:
-            turns += 1
+        while large._held_back is None:
             await asyncio.sleep(0)
         large.add(b"late")
         large.remove(keys[0])
