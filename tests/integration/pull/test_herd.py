@@ -48,7 +48,10 @@ class Herd:
     async def slow_down(self) -> None:
         """Limit the nodes' downlinks, so that a pull takes seconds."""
         limit = ("rate", f"{DOWNLINK_MBIT}mbit", "burst", "200kb", "latency", "50ms")
+        # With BBR or with lost packets, one connection can starve. The agent then leaves it, which costs extra bytes.
+        fair = ("net.ipv4.tcp_congestion_control=reno", "net.ipv4.tcp_rmem=4096 131072 131072")
         for node in self.nodes:
+            await node.run("sysctl", "-qw", *fair)
             await run("tc", "qdisc", "add", "dev", node.link, "root", "tbf", *limit)
 
     async def leader(self, but: Sequence[Agent] = ()) -> Agent:
