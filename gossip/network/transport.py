@@ -294,7 +294,7 @@ class Transport:
     async def close(self) -> None:
         """Close all sockets. The last publications get `LEAVE_LINGER_MS` to be sent."""
         self._closed = True
-        # Let aiozmq finish opening its sockets first, which takes one loop iteration.
+        # Let aiozmq finish opening its sockets first, which takes a few loop iterations.
         await asyncio.gather(*self._opening, return_exceptions=True)
         channels = list(self._channels)
         # Each channel closes its own monitor, after it has stopped sending events to it.
