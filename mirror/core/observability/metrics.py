@@ -251,7 +251,7 @@ class Metrics:
         """Export the state of each registry; it is read at each scrape."""
         self.registry.register(RegistryCollector(states, self.registry_label))
 
-    def served_in_outage(self, _registry: str) -> None:
+    def served_in_outage(self, _request: object) -> None:
         """Count a pull that got the last known image of its tag."""
         self._outage_pulls += 1
 
