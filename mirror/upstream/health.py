@@ -68,6 +68,8 @@ the registry at once.
 """
 MIRROR_S: Final = 25.0
 """How long a response from a registry's mirror counts as recent. It is longer than a pull waits for a tag."""
+LATE_CACHE_S: Final = 10.0
+"""How long a cache counts as late after a late request. A waiting pull repeats its request more often than this."""
 REGISTRIES_MAX: Final = 256
 """The number of registries whose health is kept. The least recently used one is dropped once its downloads end."""
 
@@ -133,6 +135,7 @@ class _Registry:
     servers: dict[Server, _Server] = field(default_factory=lambda: {server: _Server() for server in Server})
     limits_downloads: bool = False  # rate-limited for downloads of manifests, although tags may still resolve
     mirrors: MirrorHealth = field(default_factory=MirrorHealth)
+    cache_late_at: float = -inf
     bytes_s: float = 0.0  # the last measured download rate
     slow_at: float = -inf  # when that rate was measured, if it was too low
     downloads: int = 0  # running now; the next two fields count from when this was last 0
@@ -229,7 +232,7 @@ class RegistryHealth:
         each.failed_at = now
 
     def still_fails(self, name: str, server: Server) -> None:
-        """Record that a probe has failed, so that an outage stays known while no client pulls."""
+        """Record that the latest probe has failed, so that an outage stays known while no client pulls."""
         self._server(name, server).failed_at = self._clock()
 
     def answered(self, name: str, server: Server = Server.REGISTRY, *, is_real: bool = True) -> None:
@@ -272,6 +275,14 @@ class RegistryHealth:
         mirrors = self.mirrors(name)
         mirrors.failed_at = self._clock()
         return mirrors
+
+    def cache_was_late(self, name: str) -> None:
+        """Record that a request is held up at a cache in front of the registry (`mirror.upstream.late_caches`)."""
+        self._record(name).cache_late_at = self._clock()
+
+    def has_late_cache(self, name: str) -> bool:
+        """Whether requests are held up at a cache, so that their timeouts say nothing about the registry."""
+        return self._clock() - self._record(name).cache_late_at < LATE_CACHE_S
 
     def refuses(self, name: str, retry_s: float) -> float:
         """Record a registry's error response, and return the backoff to use.

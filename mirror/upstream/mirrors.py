@@ -6,9 +6,9 @@ where the runtime would too.** Otherwise it answers 404, and the runtime asks th
 
 | the cache | the agent |
 |---|---|
-| lacks the object, answers with an error, or cannot be reached | goes on |
+| lacks the object, answers with an error, or refuses connections | goes on |
 | answers 429 | repeats the request a few times, and goes on |
-| is late, but answers `/v2/` | keeps waiting, because the cache may be copying the image |
+| is late | keeps waiting, unless the cache has gone silent (`mirror.upstream.late_caches`) |
 | challenges an anonymous client | relays the challenge, so that the runtime logs in there (`mirror.upstream.logins`) |
 | still answers 401 or 403, or TLS fails | leaves the request to the runtime |
 
@@ -26,11 +26,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from mirror.core.content.http_response import reason
 from mirror.core.content.signature_lookups import is_signature_lookup
-from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
+from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError
 from mirror.core.oci import Digest
 from mirror.upstream.bypasses import Cause
+from mirror.upstream.challenge import is_basic
 from mirror.upstream.endpoints import read_host
 from mirror.upstream.error_responses import LoginMissingError, causes, is_caused_by, lacks_ca, not_allowed
+from mirror.upstream.late_caches import LateCacheError, LateCaches
 from mirror.upstream.logins import Logins
 
 if TYPE_CHECKING:
@@ -44,18 +46,12 @@ Ask = Callable[["Endpoint", "Request"], Awaitable[T]]
 
 MIRROR_S_MAX: Final = 4.0
 """The timeout for a mirror's response. A higher value leaves less time for asking the registry afterwards."""
-PING_AFTER_S: Final = 1.0
-"""The delay after which the agent checks whether a cache that has not yet responded is up."""
 PAUSES_S: Final = (0.05,) * 5
 """The pauses before each repetition of a request that a cache answered with 429. containerd uses the same."""
 
 
-class _LateError(UnavailableError):
-    """A cache that is up did not respond in the time that a client waits."""
-
-
 class Mirrors:
-    """Tries the endpoints of a registry in order.
+    """Tries the endpoints of a registry in order. The owner must call `aclose`.
 
     `ping` requests `/v2/` from a registry's mirror, and raises `UnavailableError` if there is no answer.
     """
@@ -71,8 +67,12 @@ class Mirrors:
         self._health = health
         self._bypasses = bypasses
         self._have_served: set[str] = set()  # the URLs of mirrors
-        self._ping = ping
+        self._late_caches = LateCaches(registries, health, ping, MIRROR_S_MAX)
         self._logins = Logins()
+
+    async def aclose(self) -> None:
+        """Stop the background checks of caches."""
+        await self._late_caches.aclose()
 
     async def first(self, request: Request, ask: Ask[T]) -> T:
         """Call `ask` for each mirror and then for the registry, and return the first usable result.
@@ -146,7 +146,7 @@ class Mirrors:
             self._health.mirror_failed(registry).status = refusal.status
             self._bypasses.clear(Cause.CACHE_TLS, host)
         # Without the agent, the runtime would still be waiting, and Docker would stop at this 404.
-        if isinstance(error, _LateError) or (refusal and refusal.status == 404 and is_signature_lookup(request)):
+        if isinstance(error, LateCacheError) or (refusal and refusal.status == 404 and is_signature_lookup(request)):
             raise error
         is_cache = self._registries.is_runtimes(registry, mirror)
         left = request.repository if is_cache else None
@@ -170,31 +170,14 @@ class Mirrors:
             self._bypasses.clear(cause, read_host(mirror.url))
 
     async def _ask_in_time(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
-        """Ask a mirror, and give one of the runtime's caches more time if it is up.
-
-        Such a request starts with the timeout `MIRROR_S_MAX`. After `PING_AFTER_S` without a response, the cache is
-        pinged. If it answers the ping, the timeout is lifted, and only the timeouts of `ask` remain.
-        """
+        """Ask a mirror. `ask` has the timeout for a mirror that is not one of the runtime's caches."""
+        answer, token = self._ask(mirror, request, ask), request.authorization
         if not mirror.lets_log_in:
-            return await self._ask(mirror, request, ask)
-
-        async def lift_limit() -> None:
-            await asyncio.sleep(PING_AFTER_S)
-            with suppress(UnavailableError):
-                await self._ping(request.repository.registry, mirror)
-                if not limit.expired():
-                    limit.reschedule(None)
-
-        async with asyncio.timeout(MIRROR_S_MAX) as limit:
-            lifting = asyncio.create_task(lift_limit())
-            try:
-                return await self._ask(mirror, request, ask)
-            except UnavailableError as error:
-                if limit.when() is None and is_caused_by(error, TimeoutError):
-                    raise _LateError(str(error)) from error
-                raise
-            finally:
-                lifting.cancel()
+            return await answer
+        # A token that no endpoint has seen yet may be this cache's, and the next host must not get it then.
+        has_new_token = token is not None and not is_basic(token) and self._logins.place(token) is None
+        must_wait = has_new_token or not isinstance(request.reference, Digest)
+        return await self._late_caches.wait(request.repository.registry, mirror, answer, must_wait=must_wait)
 
     async def _ask(self, mirror: Endpoint, request: Request, ask: Ask[T]) -> T:
         for pause_s in PAUSES_S if mirror.lets_log_in else ():

@@ -25,6 +25,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import count
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -33,7 +34,7 @@ from mirror.core.content.http_response import reason
 from mirror.core.errors import OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.registry_state import State
 from mirror.pull.outages.attempts import Attempts
-from mirror.pull.outages.checks import Check
+from mirror.pull.outages.checks import REUSE_S_MAX, Check
 from mirror.pull.outages.probes import Probe, Probes
 from mirror.pull.outages.verdict import Evidence, Failure, Outcome, Result, Verdict, decide, is_settled
 from mirror.pull.outages.waiting import STEP_S, loop_time, wait_step
@@ -74,6 +75,8 @@ A pull waits this long for a busy runtime to start its probe. A caller that does
 """
 RECHECK_S: Final = 30.0
 """The interval at which the agent probes a failing registry, to notice its recovery even if no client pulls a tag."""
+QUIET_RECHECKS: Final = round(REUSE_S_MAX / RECHECK_S)
+"""Once no pull has confirmed an outage for `LATELY_S`, the agent sends only one in this number of those probes."""
 TASKS_MAX: Final = 256
 """The number of background tasks at which no new check starts. Clients could otherwise name endless registries."""
 
@@ -147,6 +150,7 @@ class Outages:
         # The latest check of each server, for the most recently used registries.
         self._checks_of: Callable[[str], dict[Server, Check]] = lru_cache(REGISTRIES_MAX)(lambda _registry: {})
         self._tasks: dict[object, asyncio.Task[Any]] = {}
+        self._covered: set[str] = set()  # the registries whose current outage has affected a known tag
         self._by_digest = BackgroundTasks()  # apart from `_tasks`, so that many hanging pulls cannot prevent a check
 
     async def aclose(self) -> None:
@@ -190,7 +194,8 @@ class Outages:
                 break
             last_progress = progress
             if attempts.due_in_s <= 0:
-                if attempts.running and pull.by_digest and not pull.is_digest_answered:
+                hangs = bool(attempts.running) or self.condition.has_late_cache(registry)
+                if hangs and pull.by_digest and not pull.is_digest_answered:
                     self._by_digest.start(_ask_by_digest(pull, pull.by_digest))
                 attempts.add(repeat())
             tasks = [*pull.probes, *attempts.running]
@@ -198,6 +203,8 @@ class Outages:
         error = self._conclude(pull)
         if pull.has_lasted and decide(error.evidence) is Verdict.OUTAGE:
             self.condition.lasted(registry, server, waited_s, authenticated=pull.authenticated)
+            if pull.by_digest:
+                self._covered.add(registry)
         raise error
 
     async def is_gone(self, by_digest: Request, refusal: RefusedError) -> bool:
@@ -227,6 +234,7 @@ class Outages:
     def resolved(self, registry: str) -> None:
         """Record that the registry works again, so that its next failure needs a new check."""
         self._checks_of(registry).clear()
+        self._covered.discard(registry)
         self.condition.resolved(registry)
 
     def _start(self, work: Coroutine[Any, Any, T], key: object = None) -> asyncio.Task[T]:
@@ -273,7 +281,9 @@ class Outages:
         if check and runtime in {Result.UNKNOWN, Result.LISTENING} and check.pulled_directly is None:
             # This searches the registry's tags, which is slow, so it is done only if it can change the verdict.
             check.pulled_directly = self._pulled_directly(registry, health.failing_s(registry))
-        # Without a digest to ask for, the agent's probe has to do, unless other pulls have found the registry down.
+        # If there is no digest to ask for, or a late cache holds up that request too, the agent's probe has to do,
+        # unless other pulls have found the registry down.
+        probe_decides = pull.server is Server.REGISTRY and (not pull.by_digest or health.has_late_cache(registry))
         seems_up = agent == Failure(Outcome.ANSWERED) and health.wait_s(registry) == WAIT_S
         return Evidence(
             pull.symptom[0] if pull.error else None,
@@ -282,7 +292,7 @@ class Outages:
             runtime,
             token=pull.symptom[1] or bool(agent and agent.token),
             kept=pull.kept,
-            answers_others=pull.is_digest_answered if pull.by_digest else seems_up and pull.server is Server.REGISTRY,
+            answers_others=pull.is_digest_answered or (probe_decides and seems_up),
             custom_tls=tls.is_custom and bool(check and check.probe.redirect),
             same_tls=tls.is_shared,
             pulled_directly=bool(check and check.pulled_directly),
@@ -321,23 +331,29 @@ class Outages:
             self.diagnose(("recheck", registry), lambda: self._recheck(repository))
 
     async def _recheck(self, repository: Repository) -> None:
-        """Probe the registry until it answers, or is no longer reported as down or cut off.
+        """Probe the registry until it answers, so that only the first pull of an outage has the long wait.
 
-        An outage that no pull confirms expires, so the probing also ends for a mistyped registry name.
+        The report of an outage expires if no pull confirms it. The probes then become rare, and in two cases they end:
+
+        - No known tag was affected, so the registry's name may be mistyped.
+        - The registry has mirrors, whose recovery the probes would not notice.
         """
         assert self._registries is not None
-        while True:
+        registry, server = repository.registry, Server.REGISTRY
+        for number in count(1):
             await asyncio.sleep(RECHECK_S)
-            status = self.condition.status(repository.registry)
-            if status is None or status.state not in {State.DOWN, State.CUT_OFF}:
+            status = self.condition.status(registry)
+            is_quiet = status is None and registry in self._covered and not self._registries.has_mirrors(registry)
+            if not (is_quiet or (status and status.state in {State.DOWN, State.CUT_OFF})):
                 return
-            failure = await self._registries.probe(repository, Probe(repository).tag)
-            if failure is None or isinstance(failure, OverQuotaError):
-                self.resolved(repository.registry)
-                self.condition.answered(repository.registry)
-                return
-            server = Server.TOKENS if isinstance(failure, TokenServerError) else Server.REGISTRY
-            self.condition.still_fails(repository.registry, server)
+            if not is_quiet or number % QUIET_RECHECKS == 0:
+                failure = await self._registries.probe(repository, Probe(repository).tag)
+                if failure is None or isinstance(failure, OverQuotaError):
+                    self.resolved(registry)
+                    self.condition.answered(registry)
+                    return
+                server = Server.TOKENS if isinstance(failure, TokenServerError) else Server.REGISTRY
+            self.condition.still_fails(registry, server)
 
 
 async def _ask_by_digest(pull: Pull, ask: Callable[[], Awaitable[object]]) -> None:

@@ -16,7 +16,7 @@ from mirror.config.runtimes.podman_mirrors import read_podman_mirrors
 from mirror.config.settings.settings import load
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Repository
-from mirror.upstream import mirrors
+from mirror.upstream import late_caches
 from mirror.upstream.endpoints import Registries
 from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
@@ -45,7 +45,7 @@ async def test_a_cache_is_passed_only_if_the_runtimes_certificate_would_not_help
 
 
 async def test_a_cache_that_is_copying_a_layer_is_not_passed(monkeypatch) -> None:
-    monkeypatch.setattr(mirrors, "PING_AFTER_S", 0)
+    monkeypatch.setattr(late_caches, "PING_AFTER_S", 0)
     pinged = asyncio.Event()
 
     async def copying(heard, writer) -> None:

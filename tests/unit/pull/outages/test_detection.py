@@ -109,6 +109,9 @@ class Machine:
             self.condition.reached(repository.registry)
         return None if is_answered else self.failure
 
+    def has_mirrors(self, registry):
+        return self.mirror_is_up
+
     def runtime_tls(self, registry):
         return self.tls
 

@@ -38,21 +38,41 @@ def test_each_pull_of_an_outage_tries_as_often_as_containerd_but_does_not_flood_
     play(scene, challenge="")
 
 
-@pytest.mark.parametrize("trouble", [503, "refused"])
-def test_an_outage_stays_known_between_rare_pulls(trouble) -> None:
+@pytest.mark.parametrize("trouble", [503, "refused", "dropped"])
+def test_an_outage_stays_known_between_rare_pulls_until_a_rare_probe_is_answered(trouble) -> None:
     async def scene(world: World) -> None:
         world.fails(trouble)
         await world.pull()
-        await asyncio.sleep(LATELY_S / 2)
-        assert (await world.pull(), round(world.took_s)) == (OLD, SHORT_WAIT_S / 2)
+        for pause_s in (300, 720, 720, 36_000):
+            world.requests.clear()
+            await asyncio.sleep(pause_s)
+            assert world.requests.total() <= 21 + pause_s / 300
+            assert (await world.pull(), round(world.took_s)) == (OLD, 2 if trouble == "dropped" else 1)
+        await asyncio.sleep(2 * LATELY_S)
+        world.fails(None)
+        await asyncio.sleep(310)
+        assert world.condition.wait_s(REGISTRY) == WAIT_S
 
     play(scene)
+
+
+@pytest.mark.parametrize("has_cache", [False, True], ids=["mistyped name", "behind a cache"])
+def test_probes_end_where_they_cannot_help_a_later_pull(has_cache) -> None:
+    async def scene(world: World) -> None:
+        world.fails("refused")
+        await asyncio.gather(world.pull() if has_cache else world.tags.resolve(V1), return_exceptions=True)
+        await asyncio.sleep(2 * LATELY_S)
+        world.requests.clear()
+        await asyncio.sleep(2 * LATELY_S)
+        assert (world.requests.total(), world.condition.wait_s(REGISTRY)) == (0, WAIT_S)
+
+    play(scene, has_cache=has_cache)
 
 
 @pytest.mark.parametrize(
     "kinds", [(), ("tag", "digest", "probe"), ("token",)], ids=["black hole", "backend", "token server"]
 )
-def test_silence_costs_the_long_wait_once_and_again_after_an_answer_or_a_quiet_time(kinds) -> None:
+def test_silence_costs_the_long_wait_once_and_again_after_an_answer(kinds) -> None:
     async def scene(world: World) -> None:
         async def waits_s(count: int) -> list[int]:
             world.fails(FOREVER if kinds else "dropped", *kinds)
@@ -67,8 +87,8 @@ def test_silence_costs_the_long_wait_once_and_again_after_an_answer_or_a_quiet_t
         world.fails(None)
         assert await world.pull() == NEW
         assert await waits_s(2) == [WAIT_S, SHORT_WAIT_S]
-        await asyncio.sleep(2 * LATELY_S)  # until then, the agent's own probes keep the outage current
-        assert await waits_s(1) == [WAIT_S]
+        await asyncio.sleep(2 * LATELY_S)
+        assert await waits_s(1) == [WAIT_S if kinds == ("token",) else SHORT_WAIT_S]
 
     play(scene)
 
@@ -165,16 +185,6 @@ def test_the_registry_is_not_asked_while_the_runtime_would_stay_with_its_cache(t
         assert (world.requests["tag"], world.requests["token"]) in {(0, 0), (0, 1)}
 
     play(scene, has_cache=True)
-
-
-def test_a_cache_is_skipped_at_once_if_it_is_silent_and_is_down_if_its_storage_hangs() -> None:
-    async def scene(world: World) -> None:
-        world.fails(FOREVER, "cache", "ping")
-        assert await world.pull() == NEW
-        world.fails(FOREVER, "cache", "cached digest")
-        assert [await world.pull(), await world.pull()] == [OLD] * 2
-
-    play(scene, has_cache=True, challenge="")
 
 
 @pytest.mark.parametrize("status", [401, 403])

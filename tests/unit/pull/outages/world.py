@@ -52,9 +52,9 @@ class World(Upstream):
     """The cluster knows the tag as `OLD`, and the registry has `NEW`.
 
     `trouble(kind)` returns what a request of the agent meets: None, a status, seconds of delay as a float, "refused",
-    "reset", "dropped", or a pair of a delay and one of these. The kinds are "challenge", "token", "tag", "digest" and
-    "probe", and with a cache "cache", "cached digest" and "ping".
-    The runtime meets the same trouble in its probes, unless it `has_proxy`.
+    "reset", "dropped", the exception that causes its failure, or a pair of a delay and one of these.
+    The kinds are "challenge", "token", "tag", "digest" and "probe", and with a cache "cache", "cached digest" and
+    "ping". The runtime meets the same trouble in its probes, unless it `has_proxy`.
     """
 
     def __init__(self, *, challenge: str = BEARER, has_cache: bool = False, **rules) -> None:
@@ -149,6 +149,8 @@ class World(Upstream):
             raise OutageError("no answer") from TimeoutError()
         if trouble == "refused":
             raise OutageError("refused") from ConnectError(origin, ConnectionRefusedError())
+        if isinstance(trouble, OSError):
+            raise OutageError("failed") from trouble
         if trouble == "reset":
             raise OutageError("reset") from ConnectionResetError()
 
