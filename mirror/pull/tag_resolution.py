@@ -135,6 +135,7 @@ class Tags:
     - `outages` decides whether a registry is down. Without it there are no probes.
     - `served_in_outage` is called with the registry whenever a last known image is served because of an outage.
     - `token_servers` looks for an outage behind a 401 or 403. Without it, the client always gets such a refusal.
+    - `may_have_newer` returns whether the runtime may have a newer image for a tag than this last known one.
     """
 
     def __init__(
@@ -153,7 +154,9 @@ class Tags:
         outages: Outages | None = None,
         served_in_outage: Callable[[str], None] = lambda _: None,
         token_servers: TokenServers | None = None,
+        may_have_newer: Callable[[Request, Digest], Awaitable[bool]] | None = None,
     ) -> None:
+        self._may_have_newer = may_have_newer
         self._token_servers = token_servers
         self._served_in_outage = served_in_outage
         self._shows = shows
@@ -298,6 +301,10 @@ class Tags:
         """
         last = self._last(request)  # other nodes may have had an answer meanwhile
         if last is None or decide(found.evidence) is not Verdict.OUTAGE:
+            raise otherwise from otherwise.__cause__
+        if self._may_have_newer and await self._may_have_newer(request, last):
+            withheld = "%s:%s keeps the image that the runtime pulled itself, because the last known one may be older"
+            log.warning(withheld, request.repository, request.reference)
             raise otherwise from otherwise.__cause__
         log.warning("serving the last known image of %s:%s: %s", request.repository, request.reference, found)
         descriptor = await self._describe(request, last)
