@@ -22,10 +22,10 @@ from contextlib import suppress
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from mirror.config.runtimes.existing_hosts import host_files, read_existing_hosts
+from mirror.config.runtimes.existing_hosts import host_files, later_files, read_existing_hosts, why_unreadable
 from mirror.config.runtimes.podman_mirrors import conf_files, read_podman_mirrors
 from mirror.config.settings.settings import Settings
-from mirror.config.settings.spelling import docker_hub_warnings
+from mirror.config.settings.spelling import docker_hub_warnings, service_name_warnings
 from mirror.core.options import SettingsError
 from mirror.core.threads import in_thread_or_here
 from mirror.core.ticks import to_tick
@@ -87,10 +87,11 @@ class LiveSettings:
         self._reload_requested = asyncio.Event()
         self._refusal = ""
         """Why the last reload failed, or "" if it succeeded."""
+        self._unreadable = ""
         self._mirroring = settings.mirroring
         self._policy = Policy()
         self.registries = Registries({})
-        self._apply(settings, _existing_hosts(settings))
+        self._apply(settings, self._read_hosts(settings))
 
     @property
     def settings(self) -> Settings:
@@ -171,7 +172,7 @@ class LiveSettings:
                 log.error("the settings stay as they are: %s", error)
             return
         self._refusal = ""
-        existing = await in_thread_or_here(_existing_hosts, settings)
+        existing = await in_thread_or_here(self._read_hosts, settings)
         if only_changes and (settings, existing) == (self._settings, self._existing_hosts):
             return
         # Only a change in the file moves the kill switch. Otherwise any reload would undo a command's `switch`.
@@ -198,6 +199,8 @@ class LiveSettings:
         endpoints_by_name = {name: each.endpoints for name, each in settings.registries.items() if each.endpoints}
         hosts, podman = existing
         self.registries.replace(endpoints_by_name, hosts, self._is_protected, podman)
+        for warning in service_name_warnings(self.registries.configured_urls):
+            log.warning("%s", warning)
         logging.getLogger().setLevel(settings.log_level.upper())
         self.switch(on=self._mirroring)
 
@@ -209,6 +212,7 @@ class LiveSettings:
         """Return the modification time and inode of each watched file. Blocks."""
         files = [self._file] if self._file else []
         files += [*host_files(self._settings.registries_dir), *self.registries.files]
+        files += later_files(self._settings.registries_dir)
         files += conf_files(self._settings.registries_conf)
         states = set()
         for file in files:
@@ -217,8 +221,11 @@ class LiveSettings:
                 states.add((file, status.st_mtime_ns, status.st_ino))
         return frozenset(states)
 
-
-def _existing_hosts(settings: Settings) -> RuntimeHosts:
-    ports = [settings.client_port, *(each.port for each in settings.registry_ports)]
-    hosts = read_existing_hosts(settings.registries_dir, settings.client_port)
-    return hosts, read_podman_mirrors(settings.registries_conf, ports)
+    def _read_hosts(self, settings: Settings) -> RuntimeHosts:
+        """Read the runtimes' registry files, and log once that their directory is unreadable. Blocks."""
+        logged, self._unreadable = self._unreadable, why_unreadable(settings.registries_dir)
+        if self._unreadable not in {"", logged}:
+            log.warning("%s. The agent uses none of the caches and CAs that are configured there", self._unreadable)
+        ports = [settings.client_port, *(each.port for each in settings.registry_ports)]
+        hosts = read_existing_hosts(settings.registries_dir, settings.client_port)
+        return hosts, read_podman_mirrors(settings.registries_conf, ports)

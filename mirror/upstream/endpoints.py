@@ -12,6 +12,7 @@ is not sent to it, because that header would give every client the operator's pe
 
 from __future__ import annotations
 
+import asyncio
 import re
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
@@ -19,6 +20,7 @@ from urllib.parse import urlsplit
 
 from cachetools import FIFOCache
 
+from mirror.core.threads import in_thread_or_here
 from mirror.core.tls import tls_context
 
 if TYPE_CHECKING:
@@ -181,6 +183,10 @@ def _host(endpoint: Endpoint) -> str:
     return read_host(endpoint.url)
 
 
+def _tls_key(endpoint: Endpoint) -> tuple[tuple[Path, ...], tuple[tuple[Path, Path | None], ...], bool]:
+    return endpoint.ca_files, endpoint.client_certificates, endpoint.skip_verify
+
+
 def read_host(url: str) -> str:
     """A URL's host as an image name has it: in lower case, and with its port unless that is the default."""
     parts = urlsplit(url)
@@ -198,6 +204,7 @@ class Registries:
         self, configured: Mapping[str, tuple[Endpoint, ...]], taken: Mapping[str, ExistingHosts] | None = None
     ) -> None:
         self._contexts: dict[Hashable, tuple[ssl.SSLContext, ...]] = {}
+        self._loading = asyncio.Lock()
         self._named_by: FIFOCache[tuple[str, str], str] = FIFOCache(TOKEN_SERVERS_MAX)
         self.replace(configured, taken or {})
 
@@ -216,7 +223,7 @@ class Registries:
         self._configured = configured
         self._existing_hosts = taken
         self._is_protected = is_protected
-        self._contexts.clear()
+        self._contexts = {}  # a new one, because a thread may be about to add old certificates to the former
 
     def endpoints(self, name: str) -> tuple[Endpoint, ...]:
         """A registry's endpoints in the order in which they are asked.
@@ -358,26 +365,30 @@ class Registries:
             missing_files=named_by.missing_files,
         )
 
+    async def load_contexts(self, endpoint: Endpoint) -> tuple[ssl.SSLContext | bool, ...]:
+        """Like `contexts`, but a thread reads the certificates."""
+        if (endpoint.ca_files or endpoint.client_certificates) and _tls_key(endpoint) not in self._contexts:
+            async with self._loading:  # so that concurrent requests read them once
+                return await in_thread_or_here(self.contexts, endpoint)
+        return self.contexts(endpoint)
+
     def contexts(self, endpoint: Endpoint) -> tuple[ssl.SSLContext | bool, ...]:
-        """Return an endpoint's values for `connecting.Route.tls`. Raises `OSError`.
+        """Return an endpoint's values for `connecting.Route.tls`. Blocks at first, and raises `OSError`.
 
         - With client certificates, there is one context for each certificate.
         - With only CA files, there is a single context.
         - With neither, the only value is a bool that says whether to verify the server.
         """
-        ca_files, certificates, skip_verify = key = (
-            endpoint.ca_files,
-            endpoint.client_certificates,
-            endpoint.skip_verify,
-        )
+        ca_files, certificates, skip_verify = key = _tls_key(endpoint)
         if not (ca_files or certificates):
             return (not skip_verify,)
-        if key not in self._contexts:
-            self._contexts[key] = tuple(
+        loaded = self._contexts
+        if key not in loaded:
+            loaded[key] = tuple(
                 tls_context(ca_files=ca_files, system_cas=True, certificate=certificate, skip_verify=skip_verify)
                 for certificate in certificates or (None,)
             )
-        return self._contexts[key]
+        return loaded[key]
 
     def context(self, endpoint: Endpoint) -> ssl.SSLContext | bool:
         """The first of `contexts`."""

@@ -10,6 +10,10 @@ that `skvaller configure` added are ignored, and so is a mirror at the agent's o
 TOML is ignored, as containerd ignores it. If the agent cannot use a file for another reason, it leaves that registry's
 requests to the runtime (`ExistingHosts.problem`).
 
+On a machine with containerd and Docker, each has its own directory, and containerd's `_default` hides Docker's from
+containerd. The agent serves both. So it also uses a hidden file to which `skvaller configure` has added the mirror, if
+containerd has no settings of its own for that registry.
+
 On K3s and RKE2, a file that lists hosts and has no `server` key forbids pulls from the registry itself
 (`--disable-default-registry-endpoint`). The agent then asks only the listed hosts, as containerd does there.
 
@@ -29,7 +33,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from mirror.config.runtimes.certs_dirs import FILE_NAME, in_force, split
+from mirror.config.runtimes.certs_dirs import FILE_NAME, in_force, registries_in, split
 from mirror.config.runtimes.hosts_toml import HostsTextError, without_block
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.upstream.endpoints import FOR_ALL, Endpoint, ExistingHosts, usual_endpoint
@@ -53,13 +57,30 @@ log = logging.getLogger("mirror.takeover")
 
 
 def host_files(config_path: Path) -> list[Path]:
-    """The hosts.toml files that apply in containerd's `config_path`; empty if there is no directory. This blocks."""
+    """The hosts.toml files that apply in containerd's `config_path`; empty if it cannot be read. This blocks."""
     try:
         files = [directory / FILE_NAME for directory in in_force(split(config_path)).values()]
-    except OSError as error:
-        log.warning("%s cannot be read: %s", config_path, error)
+    except OSError:
         return []
     return sorted(file for file in files if not os.access(file.parent, os.X_OK) or file.exists())
+
+
+def later_files(config_path: Path) -> list[Path]:
+    """The paths of hosts.toml files in all directories but the first, whether or not they apply. This blocks."""
+    files = []
+    for root in split(config_path)[1:]:
+        with suppress(OSError):
+            files += [root / name / FILE_NAME for name in registries_in(root)]
+    return files
+
+
+def why_unreadable(config_path: Path) -> str:
+    """Why the directories of `config_path` cannot be listed, or "" if they can. This blocks."""
+    try:
+        in_force(split(config_path))
+    except OSError as error:
+        return f"{config_path} cannot be read: {error}"
+    return ""
 
 
 def read_existing_hosts(config_path: Path, own_port: int) -> Mapping[str, ExistingHosts]:
@@ -75,12 +96,33 @@ def read_existing_hosts(config_path: Path, own_port: int) -> Mapping[str, Existi
     files = host_files(config_path)
     if len(files) > DIRECTORIES_MAX:
         log.warning("%s has %d registries; only the first %d are used", config_path, len(files), DIRECTORIES_MAX)
+    by_registry |= _read_files(files, own_port)
+    hidden = sorted(filter(_has_mirror, set(later_files(config_path)).difference(files)))
+    default = by_registry.get(FOR_ALL, ExistingHosts())
+    for name, hosts in _read_files(hidden, own_port).items():
+        if by_registry.get(name, default) in {ExistingHosts(), ExistingHosts(itself=usual_endpoint(name))}:
+            by_registry[name] = hosts
+    return by_registry
+
+
+def _has_mirror(file: Path) -> bool:
+    try:
+        return without_block(_read_text(file))[1] is not None
+    except (OSError, *TOML_ERRORS):
+        return False
+
+
+def _read_text(file: Path) -> str:
+    with file.open("rb") as opened:
+        return opened.read(FILE_BYTES_MAX).decode()
+
+
+def _read_files(files: list[Path], own_port: int) -> dict[str, ExistingHosts]:
+    by_registry = {}
     for file in files[:DIRECTORIES_MAX]:
         name = _WITH_PORT.sub(r"\1:\2", file.parent.name)
         try:
-            with file.open("rb") as opened:
-                text = opened.read(FILE_BYTES_MAX).decode()
-            by_registry[name] = read_hosts(name, text, file.parent, own_port)
+            by_registry[name] = read_hosts(name, _read_text(file), file.parent, own_port)
         except (OSError, *TOML_ERRORS) as error:
             log.warning("ignoring %s: %s", file, error)
             if not is_caused_by(error, FileNotFoundError, UnicodeDecodeError, tomllib.TOMLDecodeError):

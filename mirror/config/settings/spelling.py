@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -35,6 +36,16 @@ def unknown_variable_warnings(names: Iterable[str], known: Collection[str]) -> l
         f"ignoring unknown setting {name} in the environment{did_you_mean(name, known)}"
         for name in sorted(names)
         if name.upper().startswith(_PREFIX) and name not in known and not _SERVICE_VARIABLE.fullmatch(name)
+    ]
+
+
+def service_name_warnings(urls: Iterable[str]) -> list[str]:
+    """A warning for each short name of a Service. With the chart's `ndots:1`, outside DNS is asked for it first."""
+    return [
+        f"the name {host} may not resolve while DNS outside the cluster is down; write {host}.cluster.local, or the "
+        "full name in your cluster's domain"
+        for host in sorted({urlsplit(url).hostname or "" for url in urls})
+        if host.endswith(".svc")
     ]
 
 
