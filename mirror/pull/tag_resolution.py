@@ -133,7 +133,7 @@ class Tags:
     - `kept` is called with the registry whenever a deleted tag is served.
     - `shows` returns whether a client can see the repository of a deleted tag. It also gets the tag's last image.
     - `outages` decides whether a registry is down. Without it there are no probes.
-    - `served_in_outage` is called with the registry whenever a last known image is served because of an outage.
+    - `served_in_outage` is called with the request whenever a last known image is served because of an outage.
     - `token_servers` looks for an outage behind a 401 or 403. Without it, the client always gets such a refusal.
     - `may_have_newer` returns whether the runtime may have a newer image for a tag than this last known one.
     """
@@ -152,7 +152,7 @@ class Tags:
         kept: Callable[[str], None] = lambda _: None,
         shows: Callable[[Request, Digest], Awaitable[bool]] | None = None,
         outages: Outages | None = None,
-        served_in_outage: Callable[[str], None] = lambda _: None,
+        served_in_outage: Callable[[Request], None] = lambda _: None,
         token_servers: TokenServers | None = None,
         may_have_newer: Callable[[Request, Digest], Awaitable[bool]] | None = None,
     ) -> None:
@@ -162,7 +162,7 @@ class Tags:
         self._shows = shows
         self._outages = outages or Outages()
         self._copies = copies
-        self._kept = kept
+        self._kept: Callable[[Request], None] = lambda request: kept(request.repository.registry)
         self._objects = objects
         self._together = together
         self._authorization = authorization
@@ -293,11 +293,11 @@ class Tags:
         return await self._serve_last_known(request, found, refusal, self._served_in_outage)
 
     async def _serve_last_known(
-        self, request: Request, found: UnansweredError, otherwise: SourceError, count: Callable[[str], None]
+        self, request: Request, found: UnansweredError, otherwise: SourceError, count: Callable[[Request], None]
     ) -> Descriptor:
         """Describe the last known image if the evidence in `found` allows that, and raise `otherwise` if not.
 
-        `count` is called with the registry if the image is served.
+        `count` is called with the request if the image is served.
         """
         last = self._last(request)  # other nodes may have had an answer meanwhile
         if last is None or decide(found.evidence) is not Verdict.OUTAGE:
@@ -308,7 +308,7 @@ class Tags:
             raise otherwise from otherwise.__cause__
         log.warning("serving the last known image of %s:%s: %s", request.repository, request.reference, found)
         descriptor = await self._describe(request, last)
-        count(request.repository.registry)
+        count(request)
         return descriptor
 
     async def _judge_deletion(self, request: Request) -> Deletion | None:
