@@ -1,6 +1,7 @@
 """Programs written against an earlier release find every public name where it was, and can call it as they did."""
 
 import inspect
+import re
 import socket
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 from mirror.core.content.source import Content, MemoryBody, Request, read_all
 from mirror.core.content.trace import RequestTrace
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
+from tests.unit.compat.exports import RELEASED, exports
 
 KEYWORD_ONLY = inspect.Parameter.KEYWORD_ONLY
 HERE = Path(__file__).parent
@@ -23,6 +25,8 @@ NAMES = dict(
 )
 SIGNATURES = (HERE / "released_signatures.txt").read_text().splitlines()
 """`module name(parameters)`, for both releases. `name=` is optional, and what follows `*` is keyword-only."""
+EXPORTS = RELEASED.read_text().splitlines()
+"""The names in any `__all__` of any release, in the form of `SIGNATURES`. With `(?)`, the name only has to exist."""
 MODULES = (HERE / "released_modules.txt").read_text().split()
 """The modules of `mirror` in 0.4.0."""
 
@@ -62,7 +66,11 @@ def refusal(line):
     module, name, parameters = line.removesuffix(")").replace("(", " ").split(" ")
     positional, _, keywords = (part.replace(",", " ").split() for part in parameters.partition("*"))
     try:
-        signature = inspect.signature(reduce(getattr, name.split("."), import_module(module)))
+        *parents, member = name.split(".")
+        owner = reduce(getattr, parents, import_module(module))
+        if parameters == "?":
+            return None if hasattr(owner, member) or is_set_on_instances(owner, member) else f"{line} is gone"
+        signature = inspect.signature(getattr(owner, member))
         for is_passed in (lambda _: True, lambda word: not word.endswith("=")):
             named = {word.rstrip("="): None for word in filter(is_passed, keywords)}
             signature.bind(*filter(is_passed, positional), **named)
@@ -78,6 +86,23 @@ def refusal(line):
     return None
 
 
+def is_set_on_instances(owner, member):
+    return inspect.isclass(owner) and re.search(rf"self\.{member}\b[^=\n]* = ", inspect.getsource(owner.__init__))
+
+
+def test_every_name_that_a_release_exported_keeps_its_members_and_arguments():
+    assert [reason for reason in map(refusal, EXPORTS) if reason] == []
+
+
+def test_no_name_is_exported_by_accident():
+    def names(lines):
+        return {re.match(r"\S+ \w+", line)[0] for line in lines}
+
+    today = names(exports())
+    assert "gossip Node" in today
+    assert today - names(EXPORTS) == set(), "to keep them for ever, run `python -m tests.unit.compat.exports`"
+
+
 def test_every_released_function_accepts_the_arguments_that_it_did():
     assert [reason for reason in map(refusal, SIGNATURES) if reason] == []
 
@@ -86,6 +111,8 @@ def test_every_released_function_accepts_the_arguments_that_it_did():
     "line",
     [
         "mirror.oci Digest.gone(self)",
+        "gossip Node.gone(?)",
+        "gossip Gone(?)",
         "mirror.oci Digest.parse(text,*,strict=)",
         "mirror.oci Digest.parse(renamed)",
         "mirror.oci Repository(name,registry)",
