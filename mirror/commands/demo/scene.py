@@ -28,7 +28,7 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
     from typing import Self
 
     from starlette.types import ASGIApp, Receive, Scope, Send
@@ -51,11 +51,16 @@ image while the demo runs.
 """
 
 START_TIMEOUT_S: Final = 30.0
+"""The time after which a starting agent has hung, if it neither answers nor uses any CPU."""
+START_CPU_S_MAX: Final = 30.0
+"""The CPU time after which an agent that does not answer is no longer starting."""
 STOP_TIMEOUT_S: Final = 5.0
 SPREAD_TIMEOUT_S: Final = 10.0
 """The maximum time to wait for gossip to report a change to an agent."""
 POLL_INTERVAL_S: Final = 0.02
+START_POLL_INTERVAL_S: Final = 0.1
 LOG_LINES_SHOWN: Final = 20
+MEMBERS_GAUGE: Final = "skvaller_gossip_members_normal"
 
 
 class SceneError(Exception):
@@ -216,6 +221,31 @@ class Agent:
                         return float(value)
         return None
 
+    async def wait_until_started(self, say: Callable[[str], object]) -> None:
+        """Wait until the agent answers, however little CPU it gets. Raises `SceneError` if it exits or hangs."""
+        used_s = self._cpu_s()
+        async with aiohttp.ClientSession() as session:
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(START_TIMEOUT_S):
+                        while await self.gauge(session, MEMBERS_GAUGE) is None:  # noqa: ASYNC110 (another process)
+                            await asyncio.sleep(START_POLL_INTERVAL_S)
+                        return
+                before_s, used_s = used_s, self._cpu_s()
+                if not before_s < used_s < START_CPU_S_MAX:
+                    raise SceneError(
+                        f"{self.name} hangs at its start. Its log ends with:\n{self.log_end() or 'nothing'}"
+                    )
+                say(f"{self.name} is still starting. This machine may be short of CPU.")
+
+    def _cpu_s(self) -> float:
+        """Return the CPU time that the process has used, or 0 if it has exited."""
+        try:
+            fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
+        except OSError:
+            return 0.0
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")  # utime and stime
+
     def check_alive(self) -> None:
         """If the process has exited, raise `SceneError` with the last lines of its log."""
         assert self._process is not None
@@ -242,11 +272,17 @@ class Agent:
 
 @asynccontextmanager
 async def running_agents(
-    names: Sequence[str], directory: Path, registry_url: str, zones: Sequence[str] = ("",), *, push: bool = False
+    names: Sequence[str],
+    directory: Path,
+    registry_url: str,
+    zones: Sequence[str] = ("",),
+    *,
+    push: bool = False,
+    say: Callable[[str], object] = print,
 ) -> AsyncIterator[list[Agent]]:
     """Run a cluster of agents with these names, assigned to `zones` round-robin, and stop them on exit.
 
-    Raises `SceneError` if one does not start.
+    `say` reports a slow start. Raises `SceneError` if an agent does not start.
     """
     secret_file = directory / "secret"
     secret_file.touch(mode=0o600)
@@ -261,8 +297,9 @@ async def running_agents(
             stack.push_async_callback(agent.stop)
             await agent.start(seeds=seeds, registry_url=registry_url, push=push)
             seeds = seeds or f"{LOOPBACK}:{agent.router_port}"
-        others = len(agents) - 1
-        await _until(agents, "skvaller_gossip_members_normal", others, "find the other agents", START_TIMEOUT_S)
+        for agent in agents:
+            await agent.wait_until_started(say)
+        await _until(agents, MEMBERS_GAUGE, len(agents) - 1, "find the other agents", START_TIMEOUT_S)
         yield agents
 
 

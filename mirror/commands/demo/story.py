@@ -62,7 +62,7 @@ async def _run_story(directory: Path, view: View, *, once: bool) -> int:
         raise
     async with DemoRegistry(layout) as registry:
         view.say(f"The registry {registry.url} has it ({size / 1e6:.0f} MB of files). Starting {len(NODES) + 1} agents")
-        async with running_agents([*NODES, AHEAD], directory, registry.url, push=True) as agents:
+        async with running_agents([*NODES, AHEAD], directory, registry.url, push=True, say=view.say) as agents:
             if not once:
                 view.page(agents[0])
             pulls = await _pull_everywhere(agents, registry, view)

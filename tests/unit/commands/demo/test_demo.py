@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
+import os
+import signal
 import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -11,6 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 from rich.console import Console
 
+from mirror.commands.demo import scene
 from mirror.commands.demo.client import Fetched, PullError, pull
 from mirror.commands.demo.image_builder import build_image
 from mirror.commands.demo.scene import (
@@ -114,6 +118,42 @@ async def test_an_agent_that_cannot_start_is_reported_with_its_log(
     (tmp_path / "node-x-layout").write_text("in the way of the directory")
     monkeypatch.setenv("SKVALLER_STORE", "nonsense that is not meant for the demo")
     with pytest.raises(SceneError, match=r"(?s)node-x ended with 1:\n.*cannot be used as an image layout"):
+        async with running_agents(["node-x"], tmp_path, "http://127.0.0.1:1"):
+            pass
+
+
+async def test_the_demo_waits_beyond_its_timeout_for_an_agent_that_is_still_starting(tmp_path, monkeypatch):
+    wait, said, used_s = Agent.wait_until_started, [], itertools.count(step=0.01)
+
+    async def wait_for_a_paused_agent(agent, _say):
+        def resume_at_the_third_report(text):
+            said.append(text)
+            if len(said) == 3:
+                monkeypatch.undo()
+                os.kill(agent.pid, signal.SIGCONT)
+
+        os.kill(agent.pid, signal.SIGSTOP)
+        await wait(agent, resume_at_the_third_report)
+
+    monkeypatch.setattr(scene, "START_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(Agent, "wait_until_started", wait_for_a_paused_agent)
+    monkeypatch.setattr(Agent, "_cpu_s", lambda _: next(used_s))
+    async with running_agents(["node-x"], tmp_path, "http://127.0.0.1:1") as (agent,):
+        assert "node-x is still starting" in said[2]
+        assert 0 < agent._cpu_s() < scene.START_CPU_S_MAX
+
+
+async def test_the_demo_gives_up_on_an_agent_that_neither_answers_nor_uses_cpu(tmp_path, monkeypatch):
+    start = Agent.start
+
+    async def start_paused(agent, **arguments):
+        await start(agent, **arguments)
+        os.kill(agent.pid, signal.SIGSTOP)
+
+    monkeypatch.setattr(Agent, "start", start_paused)
+    monkeypatch.setattr(scene, "START_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(scene, "STOP_TIMEOUT_S", 0.05)
+    with pytest.raises(SceneError, match="node-x hangs at its start"):
         async with running_agents(["node-x"], tmp_path, "http://127.0.0.1:1"):
             pass
 
