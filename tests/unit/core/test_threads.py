@@ -55,7 +55,6 @@ async def test_work_never_starts_after_its_caller_got_no_thread_error(pool: Exha
 
 
 def test_a_pool_has_all_threads_from_the_start() -> None:
-    before = threading.active_count()
-    pool = started_threads(5)
-    assert threading.active_count() == before + 5
-    pool.shutdown()
+    before = set(threading.enumerate())  # the threads of earlier tests can end at any time
+    with started_threads(5):
+        assert sum(thread.name.startswith("work") for thread in set(threading.enumerate()) - before) == 5

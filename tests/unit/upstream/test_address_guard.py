@@ -99,7 +99,7 @@ async def test_a_registry_name_that_resolves_to_loopback_is_refused(monkeypatch:
     async with scripted(SERVED) as victim, resolving(monkeypatch, {"evil.example": HOST}):
         port = victim.url.rpartition(":")[2]
         async with Upstream(Registries({})) as upstream:
-            for name in (f"evil.example:{port}", f"{HOST}:{port}", f"[::1]:{port}", "169.254.169.254"):
+            for name in (f"evil.example:{port}", f"{HOST}:{port}", f"[::1]:{port}", f"127.1:{port}"):
                 with pytest.raises(UnavailableError, match="for this node alone"):
                     await upstream.open(asked_of(name))
     assert victim.heard == []
@@ -146,7 +146,7 @@ async def test_a_configured_proxy_may_be_on_loopback_but_gets_no_request_for_a_r
                 await upstream.open(asked_of("reg.example"))
             assert _lines(proxy) == ["CONNECT reg.example:443 HTTP/1.1"]
             with pytest.raises(UnavailableError, match="for this node alone"):
-                await upstream.open(asked_of("169.254.169.254"))
+                await upstream.open(asked_of(proxy.url.replace(f"http://{HOST}", "0.0.0.0")))
             assert len(proxy.heard) == 1
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 from collections.abc import Iterator
@@ -32,10 +33,13 @@ def test_responses_are_admitted_until_only_the_reserve_is_left(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     descriptors = Descriptors()
-    with limited_to(used() + 400 + RESERVED), ExitStack() as answers:
+    gc.collect()
+    before = used()
+    with limited_to(before + 400 + RESERVED), ExitStack() as answers:
         for _ in range(400 // ANSWER_DESCRIPTORS - 1):
             answers.enter_context(descriptors.for_answer())
-        for _ in range(3):
+        # The threads and the garbage of earlier tests can close descriptors at any time.
+        for _ in range(3 + max(0, before - used())):
             with suppress(UnavailableError):
                 answers.enter_context(descriptors.for_answer())
         with pytest.raises(UnavailableError), descriptors.for_answer():
@@ -57,7 +61,7 @@ def test_finished_responses_release_their_share() -> None:
 def test_descriptors_opened_outside_of_responses_are_counted() -> None:
     descriptors = Descriptors()
     with limited_to(used() + 4 * RESERVED), ExitStack() as files:
-        for _ in range(3 * RESERVED):
+        for _ in range(3 * RESERVED + RESERVED // 2):
             files.callback(os.close, os.dup(0))
         with pytest.raises(UnavailableError), descriptors.for_answer():
             pass

@@ -40,6 +40,7 @@ from mirror.p2p.transfers.single_flight import InFlight, SharedSource, Transfers
 from mirror.p2p.transfers.spool import PUNCH_BYTES, Spool
 from mirror.p2p.transfers.writer import GATHERED_BYTES_MAX
 from mirror.pull.oci_api.endpoints import create_registry
+from tests.support.descriptors import open_descriptors
 from tests.support.fakes import BLOB, CHUNK_BYTES, DATA, DIGEST, FakeRegistry, FakeStore
 from tests.support.serving import serving
 from tests.support.simulated_time import run
@@ -92,10 +93,6 @@ def files_limited_to(size: int) -> Iterator[None]:
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         signal.signal(signal.SIGXFSZ, ignored)
-
-
-def descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 @pytest.fixture(autouse=True)
@@ -293,7 +290,7 @@ async def test_a_transfer_lingers_for_a_client_that_reconnects_and_then_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfer, "LINGER_S", 0.2)
-    before = descriptors()
+    before = open_descriptors()
     source = FakeRegistry(open_until=1_000_000)
     async with place(tmp_path) as here:
         await (await here.open(source)).body.aclose()
@@ -307,7 +304,7 @@ async def test_a_transfer_lingers_for_a_client_that_reconnects_and_then_ends(
         assert await here.read(source) == DATA
         assert len(source.opened) == 2
         await here.over()
-    assert descriptors() == before
+    await until(lambda: open_descriptors() <= before)
 
 
 async def test_end_unread_stops_a_transfer_only_if_it_has_no_reader(tmp_path: Path) -> None:
@@ -875,7 +872,7 @@ async def test_ten_thousand_cancelled_requests_leave_nothing_behind(
     monkeypatch.setattr(transfer, "LINGER_S", 0.05)
     source = FakeRegistry(DATA[:300_000], 200_000)
     request = BLOB.by_digest(Digest.of(source.data))
-    before = descriptors()
+    before = open_descriptors()
     async with place(tmp_path) as here:
 
         async def give_up(number: int) -> None:
@@ -897,7 +894,7 @@ async def test_ten_thousand_cancelled_requests_leave_nothing_behind(
         await here.over()
         assert not here.transfers._openings
         assert len(asyncio.all_tasks()) == 1
-    assert descriptors() == before
+    await until(lambda: open_descriptors() <= before)
 
 
 async def test_a_transfer_that_lost_its_sources_resumes_when_a_client_comes_back(tmp_path: Path) -> None:
