@@ -29,6 +29,7 @@ V0_2: Final = "6d2d0ee5b19751de6d0c7ff1e3b7f5e12aa12155"
 V0_3: Final = "52e388c3797345fa966b71a5f3d1c98b44f4a106"
 V0_4: Final = "76fb52f5b0081eb829dc1327ba9bb5b7dfeecccb"
 V0_5: Final = "692ec007db8422fe09d27de2e706d5ebffc30817"
+V0_6: Final = "795272a34c15a60d5683d5152b819a282b07eeaf"
 
 
 def before(work: Path) -> Path:
