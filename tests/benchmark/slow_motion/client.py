@@ -1,0 +1,66 @@
+"""A minimal HTTP client on a node's link. It can skip a body without copying it, which keeps 300 downloads cheap."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from tests.benchmark.slow_motion.network import Link
+
+RESPONSE_S_MAX = 30.0
+"""How long containerd waits for the head of a response."""
+_UNUSED = bytearray(1024 * 1024)
+
+
+class Response:
+    """A response whose body has not been read yet. Its methods raise `OSError` if the body breaks off."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.status = 0
+        self.headers: dict[str, str] = {}
+        self._connection = connection
+        self._buffered = b""
+
+    async def read_head(self) -> None:
+        while b"\r\n\r\n" not in self._buffered:
+            await self._buffer()
+        head, _, self._buffered = self._buffered.partition(b"\r\n\r\n")
+        status_line, *lines = head.decode().lower().split("\r\n")
+        self.status, self.headers = int(status_line.split()[1]), dict(line.split(": ", 1) for line in lines)
+
+    async def read(self, size: int) -> bytes:
+        """Return the next `size` bytes."""
+        while len(self._buffered) < size:
+            await self._buffer()
+        data, self._buffered = self._buffered[:size], self._buffered[size:]
+        return data
+
+    async def skip(self) -> int:
+        """Discard some bytes, and return their number."""
+        if not self._buffered:
+            try:
+                if size := self._connection.recv_into(_UNUSED, 0, socket.MSG_TRUNC):
+                    return size
+                raise ConnectionError("the body broke off")
+            except BlockingIOError:
+                await self._buffer()
+        return len(await self.read(len(self._buffered)))
+
+    async def _buffer(self) -> None:
+        if not (data := await asyncio.get_running_loop().sock_recv(self._connection, 16384)):
+            raise ConnectionError("the response broke off")
+        self._buffered += data
+
+
+@asynccontextmanager
+async def request(link: Link, server: tuple[str, int], line: str, *headers: str) -> AsyncIterator[Response]:
+    """Send a request such as `GET /v2/` over a new connection. Raises `OSError`."""
+    with link.socket() as connection:
+        response, host = Response(connection), f"Host: {server[0]}:{server[1]}"
+        async with asyncio.timeout(RESPONSE_S_MAX):
+            await asyncio.get_running_loop().sock_connect(connection, server)
+            connection.sendall("\r\n".join([f"{line} HTTP/1.1", host, *headers, "", ""]).encode())
+            await response.read_head()
+        yield response

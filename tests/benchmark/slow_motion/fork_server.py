@@ -1,0 +1,54 @@
+"""Imports the agent once, and forks one for each line of JSON on stdin. That saves most of their memory and start time.
+
+It runs as a script, with the code under test on `PYTHONPATH`. So it imports nothing from `tests`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import os
+import signal
+import sys
+from importlib import import_module
+from pathlib import Path
+
+from mirror import cli
+from mirror.commands.loading import defer_libraries
+from mirror.core.content import trace
+
+PRELOADED = "uvloop", "mirror.app.agent", "mirror.app.lifecycle", "mirror.commands.serve", "mirror.stores.containerd"
+
+
+def main() -> None:
+    gc.disable()
+    defer_libraries()
+    # gRPC's timers bypass the slowed clock. Without it, an agent behaves as it does while containerd is down.
+    sys.modules["grpc"] = sys.modules["mirror.stores.containerd.client"] = None
+    for name in PRELOADED:
+        import_module(name)
+    gc.freeze()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    print("ready", flush=True)
+    for line in sys.stdin:
+        if not os.fork():
+            os._exit(run_agent(**json.loads(line)))
+
+
+def run_agent(arguments: list[str], namespace: str, groups: list[str], log: str) -> int:
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    with Path(log).open("w") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    with Path(namespace).open() as file:
+        assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
+    for group in groups:
+        Path(group, "cgroup.procs").write_text("0")
+    trace._random.seed()  # otherwise all agents would draw the same request ids
+    gc.enable()
+    return cli.run(arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,118 @@
+"""A stand-in for containerd, which makes the same requests and writes the same files.
+
+It downloads three layers at a time, resumes a body that breaks off, and falls back to the registry if the agent fails a
+request. It checks the length and the start of each object, but not the zeros that follow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from tests.benchmark.slow_motion import registry
+from tests.benchmark.slow_motion.client import Response, request
+from tests.benchmark.slow_motion.network import HUB_ADDRESS, Link
+from tests.benchmark.slow_motion.registry import Blob, Image, Rate
+
+AGENT, REGISTRY = ("127.0.0.1", 29990), (HUB_ADDRESS, registry.PORT)
+HEADERS = "User-Agent: containerd/v2.1.0", f"Accept: {registry.INDEX}, {registry.MANIFEST}, */*"
+STORE_BYTES_PER_S = 1e9
+"""How fast the runtime stores one layer."""
+BREAKS_MAX = 3
+"""How often containerd reopens a body without getting a further byte."""
+PULL_S_MAX = 300.0
+
+
+class PullError(Exception):
+    """containerd would have failed the pull."""
+
+
+class Pull:
+    """One pull by tag. `metadata_s` is the time until it had the tag, the manifests and the config."""
+
+    def __init__(self, link: Link, content_dir: Path, *, direct: bool) -> None:
+        self.seconds = self.metadata_s = 0.0
+        self.fallbacks = 0
+        self.error = ""
+        self._link, self._content_dir = link, content_dir
+        self._servers = [REGISTRY] if direct else [AGENT, REGISTRY]
+        self._headers = list(HEADERS)
+        self._slots = asyncio.Semaphore(3)
+
+    async def run(self, image: Image) -> None:
+        began = time.monotonic()
+        try:
+            async with asyncio.timeout(PULL_S_MAX), asyncio.TaskGroup() as layers:
+                await self._ask_in_turn(f"manifests/{image.tag}", image.index, None)
+                await self._download("manifests", image.index)
+                await self._download("manifests", image.manifest)
+                await self._download("blobs", image.config)
+                self.metadata_s = time.monotonic() - began
+                for layer in image.layers:
+                    layers.create_task(self._download("blobs", layer))
+        except* (PullError, TimeoutError) as errors:
+            self.error = repr(errors.exceptions[0])
+        self.seconds = time.monotonic() - began
+
+    async def _download(self, kind: str, blob: Blob) -> None:
+        name, breaks = blob.digest.removeprefix("sha256:"), 0
+        ingest = self._content_dir / "ingest" / name
+        async with self._slots:
+            ingest.mkdir()
+            (ingest / "ref").write_text(f"k8s.io/1/layer-{blob.digest}")
+            with (ingest / "data").open("wb", buffering=0) as file:
+                while (had := file.tell()) < blob.size:
+                    await self._ask_in_turn(f"{kind}/{blob.digest}", blob, file)
+                    breaks = 0 if file.tell() > had else breaks + 1
+                    if breaks > BREAKS_MAX:
+                        raise PullError(f"{blob.digest} keeps breaking off")
+            (ingest / "data").rename(self._content_dir / "blobs/sha256" / name)
+            shutil.rmtree(ingest)
+
+    async def _ask_in_turn(self, path: str, blob: Blob, file: BinaryIO | None) -> None:
+        """Append to `file` what the first working server sends. Without a file, only resolve the path."""
+        for server in self._servers:
+            with suppress(OSError):
+                return await self._ask(server, f"/v2/{registry.REPOSITORY}/{path}?ns={registry.NAME}", blob, file)
+            self.fallbacks += 1
+        raise PullError(f"no server has {path}")
+
+    async def _ask(self, server: tuple[str, int], path: str, blob: Blob, file: BinaryIO | None) -> None:
+        rest = [f"Range: bytes={file.tell()}-"] if file and file.tell() else []
+        for _ in range(3):  # a challenge, a redirect and the object
+            line = f"{'GET' if file else 'HEAD'} {path}"
+            async with request(self._link, server, line, *self._headers, *rest) as response:
+                if response.status == 401:
+                    async with request(self._link, REGISTRY, "GET /token"):
+                        self._headers = [*HEADERS, f"Authorization: Bearer {self._link.address}"]
+                elif response.status == 307:
+                    path = response.headers["location"]
+                elif response.status != (206 if rest else 200):
+                    break
+                elif response.headers["docker-content-digest"] != blob.digest:
+                    raise PullError(f"{path} has the wrong digest")
+                else:
+                    return await _store(response, blob, file) if file else None
+        raise ConnectionError(f"the status is {response.status}")
+
+
+async def _store(response: Response, blob: Blob, file: BinaryIO) -> None:
+    """Append the body to the file, until it ends or breaks off. containerd does not resume after a reset."""
+    rate, start = Rate(STORE_BYTES_PER_S), blob.start[file.tell() :]
+    with suppress(ConnectionError):
+        try:
+            if await response.read(len(start)) != start:
+                raise PullError(f"{blob.digest} has wrong bytes")
+            file.write(start)
+            while file.tell() < blob.size:
+                size = await response.skip()
+                await rate.take(size)
+                file.truncate(file.seek(file.tell() + size))
+        except ConnectionResetError as error:
+            raise PullError(f"the connection for {blob.digest} was reset") from error
+    if file.tell() > blob.size:
+        raise PullError(f"{blob.digest} is too long")
