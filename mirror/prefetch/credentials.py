@@ -68,6 +68,12 @@ def find_login(file: Path | None, repository: Repository, setting: str = "prefet
     return login
 
 
+def list_scopes(file: Path, setting: str) -> list[str]:
+    """Return the hosts for which a file has a login, each with its path if it has one. This blocks while it reads."""
+    entries = (_read(file, setting) or {}).get("auths", {})
+    return sorted({"/".join(filter(None, _split(key.rpartition("@")[2]))) for key in entries if _login(entries[key])})
+
+
 async def find_basic_header(file: Path | None, setting: str, repository: Repository) -> str | None:
     """Return the Authorization header with a repository's credentials, or None. The file is read in a thread."""
     login = await in_thread_or_here(find_login, file, repository, setting) if file else None
