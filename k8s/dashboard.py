@@ -121,17 +121,26 @@ def savings() -> Iterator[Stat]:
     served, downloaded = in_range("served_bytes"), in_range("upstream_bytes")
     yield number(
         "Registry traffic saved",
-        "Bytes served to runtimes, less the bytes downloaded from registries.",
+        "Bytes served to runtimes, less the bytes downloaded from registries. A failed pull saves nothing.",
         f"clamp_min({served} - {downloaded}, 0)",
         "decbytes",
     )
     yield number(
         "Downloaded from registries", "By agents. Direct pulls by runtimes are not included.", downloaded, "decbytes"
     )
+    yield (
+        number(
+            "Cache hit ratio",
+            "Share of the served bytes that did not come from a registry.",
+            hit_ratio(),
+            "percentunit",
+        )
+        .no_value("No pulls")
+        .span(3)
+    )
     yield number(
-        "Cache hit ratio", "Share of the served bytes that did not come from a registry.", hit_ratio(), "percentunit"
-    ).no_value("No pulls")
-    yield number("Pulls", "Images that were downloaded through an agent.", in_range("pulls"))
+        "Pulls", "Images that were downloaded through an agent, without the failed pulls.", in_range("pulls")
+    ).span(2)
     yield number(
         "Registry pulls saved",
         "Pulls whose manifest came from the cluster. They do not count against a registry's pull limit.",
@@ -139,8 +148,19 @@ def savings() -> Iterator[Stat]:
     )
     yield number(
         "Pulls served during outages",
-        "Pulls by tag that got the last known image while the registry was down or rate limited.",
+        "Pulls by tag that got all of the last known image while the registry was down or rate limited. A pull may be "
+        "counted half a minute late.",
         in_range("outage_pulls"),
+    )
+    yield (
+        number(
+            "Failed pulls",
+            "Pulls that neither the cluster nor the registry could serve. Each retry counts. `skvaller top` on the "
+            "node shows the images and the reasons.",
+            in_range("failed_pulls"),
+        )
+        .thresholds(colours("text", Threshold(1, "red")))
+        .span(3)
     )
 
 

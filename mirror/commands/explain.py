@@ -107,7 +107,17 @@ def _next_source(part: dict[str, Any], *, pushed: bool) -> str:
 
 def _pull_summary(answer: dict[str, Any]) -> Iterator[str]:
     """Describe how long the latest pull took, which object was the slowest, and why."""
-    requests = _latest_pull(answer)
+    requests, pull = _latest_pull(answer), answer.get("pull")
+    if pull and pull["outcome"] == "failed":
+        yield f"The latest pull FAILED after {pull['duration_s']:.2f} s, because {pull['reason']}."
+        return
+    if pull and pull["outcome"] == "fallback":
+        yield f"The latest pull was left to the registry, because {pull['reason']}."
+        yield "The agent does not see whether the runtime succeeded there."
+    if pull and not requests:
+        got = size_text(sum(pull["bytes"].values()))
+        yield f"The latest pull spent {pull['duration_s']:.2f} s at the mirror, and got {got} from it."
+        return
     if not requests:
         yield "This node has not pulled the image through the mirror recently, so there are no timings."
         if not answer["last"]:  # otherwise the runtime did ask the agent
@@ -115,6 +125,8 @@ def _pull_summary(answer: dict[str, Any]) -> Iterator[str]:
         return
     total_s = max(_end(last) for _, last in requests) - min(last["at"] for _, last in requests)
     size = sum(last["bytes"] for _, last in requests)
+    if pull:  # it also includes repeated requests for one object, such as its ranges
+        total_s, size = pull["duration_s"], sum(pull["bytes"].values())
     yield f"The latest pull took {total_s:.2f} s for {size_text(size)}, not counting unpacking after the last byte."
     if direct := sum(last["source"] == "aside" for _, last in requests):
         yield f"Requests left to the registry, whose time is not included: {direct}."
@@ -128,7 +140,11 @@ def _pull_summary(answer: dict[str, Any]) -> Iterator[str]:
 def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     """Return the requests of the latest pull that downloaded anything, each with the name of its object."""
     objects = [(f"{part['role']} {part['digest']}", part["last"]) for part in answer["parts"] if part["last"]]
-    fetched = [(name, last) for name, last in objects if last["method"] == "GET"]
+    # The last request for an object may belong to an earlier attempt, or to another image that shares the object.
+    # Agents of earlier releases report no IDs, so only the pauses separate their pulls.
+    root = next((part["last"] for part in answer["parts"]), None) or {}
+    pull_id = answer["pull"]["id"] if answer.get("pull") else root.get("pull", 0)
+    fetched = [(name, last) for name, last in objects if last["method"] == "GET" and last.get("pull", 0) == pull_id]
     pull: list[tuple[str, dict[str, Any]]] = []
     # Start with the download that ended last, and go back in time. An earlier download belongs to the same pull if it
     # ended at most `PULL_GAP_S_MAX` before the first one in `pull` began.
@@ -137,7 +153,7 @@ def _latest_pull(answer: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
             pull.append((name, last))
     # The request that resolved the image's name counts only if it came shortly before the downloads. A later one
     # belongs to a pod that found the image already on this node.
-    lookup = answer["last"]
+    lookup = answer["last"] if (answer["last"] or {}).get("pull", 0) == pull_id else None
     if pull and lookup and 0 < min(each["at"] for _, each in pull) - lookup["at"] <= PULL_GAP_S_MAX + lookup["seconds"]:
         pull.append(("resolving the name", lookup))
     return pull

@@ -104,10 +104,12 @@ def _traffic_rows(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     sources = ", ".join(f"{size_text(size)} from {source}" for source, size in by_source.most_common() if size)
     yield "pulled", sources or "nothing since the agent started"
     repeated = status.get("repeated_bytes", 0)  # bytes served twice: for a prefetch, and again for the pull
-    if (total := by_source.total() - repeated) > 0:
+    if (total := by_source.total() - repeated - status.get("unsaved_bytes", 0)) > 0:
         saved = max(0, total - status["upstream_bytes"])
         once = f" ({size_text(repeated)} were prefetched, then pulled, and count once)" if repeated else ""
         yield "saved", f"{size_text(saved)} of registry traffic, {saved / total:.0%} of what this node pulled{once}"
+    if failed := status.get("failed_pulls"):
+        yield "failed", f"{count_text(failed, 'pull')} since the agent started; `skvaller top` shows the latest"
     if sent := status.get("peer_bytes"):
         yield "uploaded", f"{size_text(sent)} to other nodes"
     slots = f"{status['uploads']} of {status['upload_slots']} upload slots in use"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +24,8 @@ INTERVAL_S: Final = 1.0
 """The interval at which the screen is refreshed."""
 PULLS_SHOWN: Final = 12
 """The maximum number of recent responses on the screen."""
+UNSERVED_SHOWN: Final = 4
+"""The maximum number of images on the screen whose latest pull failed or fell back to the registry."""
 PREFETCHES_SHOWN: Final = 8
 """The maximum number of prefetch jobs on the screen."""
 SLOW_S: Final = 1.0
@@ -69,16 +72,17 @@ def _run(options: argparse.Namespace) -> int:
 def _fetch_views(agent: str) -> dict[str, Any]:
     view_names = ("status", "transfers", "pulls")
     view = {view_name: ask_agent(agent, view_name) for view_name in view_names} | {"image_counts": image_counts(agent)}
-    try:
-        return view | {"prefetch": ask_agent(agent, "prefetch")}
-    except AgentError:  # an agent of an earlier release
-        return view
+    with suppress(AgentError):  # agents of earlier releases lack these views
+        view["prefetch"] = ask_agent(agent, "prefetch")
+        view["image_pulls"] = ask_agent(agent, "image-pulls")
+    return view
 
 
 def top_lines(view: dict[str, Any]) -> Iterator[str]:
     """Format the status, the transfers, the unfinished or failed prefetch jobs, and the latest pulls."""
     yield from status_lines(view["status"], view.get("image_counts"))
     yield ""
+    yield from _unserved_lines(view.get("image_pulls", []))
     yield from transfer_lines(view["transfers"])
     yield ""
     if prefetched := list(islice(node_rows(view.get("prefetch", {}), only_open=True), PREFETCHES_SHOWN)):
@@ -86,12 +90,30 @@ def top_lines(view: dict[str, Any]) -> Iterator[str]:
         yield from (printable("  ".join(row)).rstrip() for row in prefetched)
         yield ""
     yield "recently served:"
-    for pull in view["pulls"][:PULLS_SHOWN]:
+    failed = {pull["id"] for pull in view.get("image_pulls", ()) if pull["outcome"] == "failed"}
+    for pull in islice((each for each in view["pulls"] if each["digest"]), PULLS_SHOWN):
         at = time.strftime("%H:%M:%S", time.localtime(pull["at"]))
         route = route_text(pull["source"], pull["holder"], pull["reader"] if pull["face"] == "peer" else None)
         what = f"{size_text(pull['bytes'])} {route} in {pull['duration_s']:.2f} s"
         remarks = steps_text(pull["steps"], pull["holder"]) + _wait_text(pull)
+        remarks += "; its pull FAILED" * (pull.get("pull") in failed)
         yield printable(f"{at}  {pull['repository']} {pull['digest'][:19]}  {what}{remarks}")
+
+
+def _unserved_lines(pulls: list[dict[str, Any]]) -> Iterator[str]:
+    """List the images whose latest pull failed, and then those whose latest pull fell back to the registry."""
+    latest = {pull["image"]: pull for pull in reversed(pulls)}
+    unserved = [pull for pull in latest.values() if pull["outcome"] != "served"]
+    if not unserved:
+        return
+    yield "not served by the mirror:"
+    for pull in sorted(unserved, key=lambda each: (each["outcome"] != "failed", -each["id"]))[:UNSERVED_SHOWN]:
+        at = time.strftime("%H:%M:%S", time.localtime(pull["at"]))
+        yield printable(f"{at}  {'FAILED' if pull['outcome'] == 'failed' else 'left to the registry'}  {pull['image']}")
+        yield printable(f"  {pull['reason']}")
+    if len(unserved) > UNSERVED_SHOWN:
+        yield f"and {len(unserved) - UNSERVED_SHOWN} more; `skvaller top --json` lists them"
+    yield ""
 
 
 def _wait_text(pull: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@
     event: members     at the start, and when a member joins, leaves, or changes its state or number of keys
     event: transfers   at the start, while transfers make progress, and once when the last has ended
     event: pulls       the latest ones at the start, then those that have ended since
+    event: image-pulls at the start, and when a pull begins, makes progress or fails
 
 Each event's data is the JSON of the view of that name (`mirror.admin.api.views`). The format is specified in
 "Server-sent events" in the HTML standard.
@@ -55,6 +56,7 @@ class EventStream:
             while not self._stopping():
                 views = {"status": self._views.status(), "members": self._views.members()}
                 views["transfers"] = self._views.transfers()
+                views["image-pulls"] = self._views.image_pulls()
                 for name, value in views.items():
                     data = orjson.dumps(value)
                     if sent.get(name) != data:

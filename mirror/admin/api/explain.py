@@ -17,7 +17,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from mirror.core.content.manifest import descriptors
 from mirror.core.content.platforms import HERE, platform_of, preference
@@ -31,13 +31,14 @@ from mirror.core.oci import (
     Tag,
     manifest_media_type,
 )
+from mirror.core.registry_state import State
 from mirror.p2p.cluster.members import Index
 from mirror.p2p.cluster.tag_precedence import Origin
 from mirror.pull.outages.token_servers import rule_text
-from mirror.pull.policy import Refused
+from mirror.pull.policy import Refused, Tags, is_loopback
 from mirror.pull.tag_resolution import TagCache, judge_deletion
 from mirror.upstream.challenge import Challenge
-from mirror.upstream.error_responses import TokenServerError, is_caused_by
+from mirror.upstream.error_responses import OutageError, TokenServerError, is_caused_by
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -45,9 +46,11 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Content, Source
     from mirror.core.observability.journal import Entry, Journal
     from mirror.core.oci import Descriptor, Reference, Repository
+    from mirror.p2p.cluster.keys import TagStatus
     from mirror.p2p.cluster.members import Holder
     from mirror.p2p.peers.ranking import PeerRanking
     from mirror.pull.policy import Policy
+    from mirror.upstream.source import Upstream
 
     GetToken = Callable[[str, Challenge], Awaitable[str | None]]
 
@@ -58,7 +61,18 @@ CANDIDATES_SHOWN_MAX: Final = 16
 """The maximum number of holders that are listed for one object."""
 ANSWER_S_MAX: Final = 20.0
 """The time limit for examining the objects. After it, the explanation is marked as incomplete."""
+DOWN_S_MAX: Final = 8.0
+"""How long a registry that is known to be down gets to resolve the tag."""
 
+_KEEP_COST: Final = (
+    "With that rule, a client with a wrong or missing password gets the last known image instead of an error, even if "
+    "the image is private or outdated"
+)
+_REGISTRY_REMARKS: Final[dict[State | None, str]] = {
+    State.DOWN: ". The registry is down, so a pull that needs this object fails",
+    State.RATE_LIMITED: ". The registry is rate limiting, so a pull that needs this object may fail",
+    State.CUT_OFF: ". Only the runtime reaches the registry, so it downloads this object itself",
+}
 _ORIGINS: Final = {
     Origin.PUSH: "it was pushed",
     Origin.REGISTRY: "the registry confirmed it",
@@ -121,6 +135,7 @@ class Explanation:
     - `parts` lists the image's objects.
     - `complete` is False if time ran out or there are more than `PARTS_MAX` objects.
     - `pushed` is True for a pushed image. The source `upstream` then means the cluster's own copies.
+    - `pull` is this node's latest pull of the image (`mirror.core.observability.pulls.Pull.describe`).
     """
 
     image: str
@@ -131,6 +146,7 @@ class Explanation:
     parts: list[Part] = field(default_factory=list)
     complete: bool = True
     pushed: bool = False
+    pull: dict[str, Any] | None = None
 
 
 class Cluster(Index, Protocol):
@@ -168,6 +184,8 @@ class Explainer:
     """Whether a registry name is one for pushed images. `upstream` then stands for the nodes that hold those images."""
     get_token: GetToken | None = None
     """Gets an anonymous token from the server that a registry's challenge names."""
+    registries: Upstream | None = None
+    """Provides each registry's state, and makes the further requests with which a pull examines a 404."""
 
     async def explain(self, repository: Repository, reference: Reference, kind: Kind = Kind.MANIFEST) -> Explanation:
         """Explain an image, or a blob by its digest. Raises `SourceError` if the tag cannot be resolved."""
@@ -180,6 +198,11 @@ class Explainer:
         policy = self.policy()
         explanation = Explanation(name, str(digest), meaning, last, policy.is_protected(repository.registry))
         explanation.pushed = self.is_pushed(repository.registry)
+        for pull in self.journal.pulls.latest():
+            is_same = pull.digest == str(digest) if pull.digest else pull.name == str(reference)
+            if is_same and pull.repository == str(repository):
+                explanation.pull = pull.describe()
+                break
         mirrored = policy.mirrors(repository, reference)
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
@@ -193,21 +216,36 @@ class Explainer:
         """Return the reference's digest, and a text that says how it was determined."""
         if isinstance(reference, Digest):
             return reference, "the name contains the digest"
+        is_pushed, rules = self.is_pushed(repository.registry), self.policy().of(repository.registry)
+        is_shared = not (is_pushed or self._why_bypassed(repository, reference))
+        if self.knowledge and is_shared and rules.tag_rule(repository.name, reference) is Tags.CLUSTER:
+            fresh = self.knowledge.known(repository, reference, time.time()).fresh(time.time(), rules.tag_ttl_s)
+            if fresh:
+                return fresh, 'the registry resolved it recently, and tags = "cluster" reuses that answer'
+        request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT)
         try:
-            descriptor = await self.upstream.resolve(Request(repository, Kind.MANIFEST, reference, accept=ACCEPT))
+            descriptor = await self._ask_registry(request)
         except SourceError as error:
-            return self._resolve_in_cluster(repository, reference, error)
-        is_pushed = self.is_pushed(repository.registry)
+            return await self._resolve_in_cluster(request, reference, error)
         return (
             descriptor.digest,
             "it is the newest push to the cluster" if is_pushed else "the registry resolved it just now",
         )
 
-    def _resolve_in_cluster(self, repository: Repository, tag: Tag, error: SourceError) -> tuple[Digest, str]:
+    async def _ask_registry(self, request: Request) -> Descriptor:
+        registry = request.repository.registry
+        try:
+            async with asyncio.timeout(DOWN_S_MAX if self._state(registry) is State.DOWN else None):
+                return await self.upstream.resolve(request)
+        except TimeoutError:
+            raise OutageError(f"{registry} does not answer") from None
+
+    async def _resolve_in_cluster(self, request: Request, tag: Tag, error: SourceError) -> tuple[Digest, str]:
         """Return a tag's last known digest after the registry failed with `error`, and a text that explains it.
 
         Raises `error` if the cluster does not know the tag.
         """
+        repository = request.repository
         digest = self.cluster.last_known(repository, tag)
         if digest is None:
             raise error
@@ -221,32 +259,72 @@ class Explainer:
             others = ", ".join(sorted({name for fact in known.facts for name in fact.platforms}))
             return digest, f"a pull fails: {error}, and nodes hold this tag only for {others}, not for {HERE}"
         description += f"; {_ORIGINS[known.meaning.origin]} {_date(known.meaning.at_ms)}"
-        if isinstance(error, RefusedError) and error.status == 404:
-            deletion = judge_deletion(known, self.copies, self.policy(), repository.registry)
-            if deletion is None:
-                return digest, f"a pull fails: the registry does not have this tag, and no node can serve {digest}"
-            return digest, deletion.reason if deletion.kept else f"a pull fails: {deletion.reason}"
+        if bypass := self._why_bypassed(repository, tag):
+            return digest, f"{description}. A pull does not get this digest from the mirror, because {bypass}"
+        if deletion := await self._explain_deletion(request, digest, known, error):
+            return digest, deletion
         if known.is_withheld:
             return digest, f"{description}. The tag was invalidated, so a pull fails until the registry resolves it"
-        if is_refused or isinstance(error, TokenServerError):
-            description += self._who_is_served(repository.registry, is_refused=is_refused)
+        description += self._who_is_served(repository.registry, error, is_refused=is_refused)
         if not self.copies(digest):
             description += ". No node can serve all of this image, and an older one is never served in its place"
         return digest, description
 
-    def _who_is_served(self, registry: str, *, is_refused: bool) -> str:
-        """Return a sentence that says whether clients get the last known image, or "" if there is nothing to add.
+    def _why_bypassed(self, repository: Repository, tag: Tag) -> str:
+        """Return why only the registry can resolve a tag for this node, or "" if the cluster can."""
+        policy, registry = self.policy(), repository.registry
+        if not policy.mirroring:
+            return "the kill switch has turned mirroring off"
+        if not policy.mirrors(repository, tag) or policy.of(registry).tag_rule(repository.name, tag) is Tags.NEVER:
+            return "the registry rules exclude the tag from mirroring"
+        if self._state(registry) is State.CUT_OFF:
+            return "the runtime reaches the registry and asks it directly"
+        return "a loopback name means another registry on each machine" * is_loopback(registry)
 
-        `is_refused` is true after a 401 or 403, and false after another failure of the token server.
+    async def _explain_deletion(self, request: Request, digest: Digest, known: TagStatus, error: SourceError) -> str:
+        """Say what a pull gets if the registry lacks the tag, or return "" if `error` does not mean that.
+
+        The steps are those of `mirror.pull.tag_resolution.Tags`.
         """
-        fails = ". A pull by tag fails unless the registry accepts the client's credentials"
-        if self.policy().is_protected(registry):
-            return fails
+        if not isinstance(error, RefusedError) or error.status != 404:
+            return ""
+        registries = self.registries
+        if isinstance(self.upstream, _Anonymous):
+            request = self.upstream.with_token(request)
+        if (
+            registries
+            and (known.answer or known.verified)
+            and await registries.is_gone(request.by_digest(digest), error)
+        ):
+            return ""
+        deletion = judge_deletion(known, self.copies, self.policy(), request.repository.registry)
+        if deletion is None:
+            return f"a pull fails: the registry does not have this tag, and no node can serve {digest}"
+        if registries and not await registries.shows_repository(request, digest):
+            return (
+                "a pull without credentials fails: the registry answers 404 for the whole repository, which may be "
+                'private, so even deleted = "keep" does not apply. To share an image that no registry has, use '
+                "`skvaller load`"
+            )
+        return deletion.reason if deletion.kept else f"a pull fails: {deletion.reason}"
+
+    def _who_is_served(self, registry: str, error: SourceError, *, is_refused: bool) -> str:
+        """Return sentences that say which clients get the last known image, or "" if all of them do in an outage."""
+        policy, fails = self.policy(), ". A pull by tag fails unless the registry accepts the client's credentials"
+        if policy.is_protected(registry):
+            if is_refused or isinstance(error, TokenServerError):
+                return fails
+            is_open = policy.opens_unasked(registry) and isinstance(error, OutageError)
+            return "" if is_open else ". The registry is protected, so a pull fails unless it was authorized recently"
         if not is_refused:
             return ""
-        if self.policy().of(registry).refused is Refused.KEEP:
+        if policy.of(registry).refused is Refused.KEEP:
             return f". Refused clients get this image because of {rule_text(registry)}"
-        return f"{fails}. If it refuses everyone by mistake, set {rule_text(registry)}"
+        return f"{fails}. If it refuses everyone by mistake, set {rule_text(registry)}. {_KEEP_COST}"
+
+    def _state(self, registry: str) -> State | None:
+        status = self.registries.condition.status(registry) if self.registries else None
+        return status.state if status else None
 
     async def _walk(self, parts: list[Part], repository: Repository, root: Part, *, mirrored: bool) -> bool:
         """Add the objects to `parts`, breadth first. Returns False if there are more than `PARTS_MAX`."""
@@ -267,6 +345,8 @@ class Explainer:
                 part.source, part.why = "aside", "the kill switch has turned mirroring off; see `skvaller mirroring`"
             elif not (mirrored and self.policy().mirrors(repository, request.digest)):
                 part.source, part.why = "aside", "the registry rules exclude it from mirroring"
+            if part.source in {"upstream", "aside"}:
+                part.why += _REGISTRY_REMARKS.get(self._state(repository.registry), "")
             # `preference` is None for a platform that this machine cannot run.
             if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
                 for child in await self._read_manifest(part, request):
@@ -355,9 +435,12 @@ class _Anonymous:
     async def open(self, request: Request) -> Content:
         return await self._ask(self._upstream.open, request)
 
+    def with_token(self, request: Request) -> Request:
+        return replace(request, authorization=self._authorization)
+
     async def _ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
         try:
-            return await ask(replace(request, authorization=self._authorization))
+            return await ask(self.with_token(request))
         except RefusedError as refusal:
             challenge = Challenge.find(refusal.headers) if refusal.status == 401 else None
             if challenge is None or self._authorization is not None:
@@ -371,7 +454,7 @@ class _Anonymous:
             if token is None:
                 raise
             self._authorization = f"Bearer {token}"
-        return await ask(replace(request, authorization=self._authorization))
+        return await ask(self.with_token(request))
 
 
 def _date(at_ms: int) -> str:

@@ -42,7 +42,7 @@ POLL_INTERVAL_S_MIN: Final = 2.0
 class Served:
     """What an agent has served to its clients, and what it needed registries for.
 
-    - `bytes` and `pulls` count what was served, from any source.
+    - `bytes` and `pulls` count what was served from any source, except by the cluster for pulls that failed.
     - `upstream_bytes` counts what was downloaded from registries, whether it was served once, often or not at all.
     - `upstream_pulls` counts the image manifests that were downloaded from registries.
     """

@@ -103,12 +103,14 @@ class Views:
             "settings": of(self.settings_shown),
             "find": find,
             "pulls": pulls,
+            "image-pulls": of(self.image_pulls),
         }
 
     def status(self) -> dict[str, Any]:
         """The agent's identity and problems, the cluster's size, and traffic and gossip counters since it started."""
         gauges, counters = self.node.gauges(), self.node.counters
         by_source = self.metrics.client_bytes()
+        self.journal.pulls.review()
         return {
             "name": self.settings.name,
             "cluster": self.settings.cluster,
@@ -122,6 +124,8 @@ class Views:
             "index": {name: getattr(gauges, name) for name in ("keys", "pairs", "owners_behind", "lag_seconds")},
             "client_bytes": by_source,
             "repeated_bytes": self.metrics.repeats.bytes,
+            "unsaved_bytes": self.journal.pulls.unsaved_bytes,
+            "failed_pulls": self.journal.pulls.failed_pulls,
             "peer_bytes": self.metrics.peer_bytes_given(),
             "upstream_bytes": self.metrics.fetched_bytes(),
             "new_containers": self.metrics.new_containers(),
@@ -218,8 +222,12 @@ class Views:
         }
 
     def pulls(self, after: int = 0, limit: int = PULLS_SHOWN) -> list[dict[str, Any]]:
-        """List up to `limit` recent responses that had content, newest first, and only those numbered above `after`."""
+        """List the latest `limit` responses that had content or failed a pull, with a number above `after`."""
         return [asdict(entry) for entry in self.journal.recent(after, limit)]
+
+    def image_pulls(self) -> list[dict[str, Any]]:
+        """List the latest pulls of this node's clients with their outcomes, newest first."""
+        return [pull.describe() for pull in self.journal.pulls.latest()[:PULLS_SHOWN]]
 
     def settings_shown(self) -> list[dict[str, Any]]:
         """List the settings with their values and help texts, and the registry rules in force.

@@ -1,12 +1,11 @@
 // Draws this node's recent activity in the first view: throughput by source over time, and the latest pulls.
 
-import { durationText, element, imageText, sizeText, timeText } from "./dom.js";
+import { durationText, element, shortName, sizeText, timeText } from "./dom.js";
 import { badge } from "./panels.js";
 import { table } from "./table.js";
 
 const WINDOW_S = 60;
-const PULLS_SHOWN = 6;
-const PAUSE_S = 10; // a longer pause between the objects of one repository starts another pull
+const PULLS_SHOWN = 8;
 const SOURCES = ["upstream", "peer", "peer_in_flight", "in_flight", "store"];
 
 /** Bytes per second that this node served to its runtime, by source, while the page was open. */
@@ -45,29 +44,33 @@ export class Throughput {
   }
 }
 
-/** One row for each of the runtime's latest pulls. `objects` are the responses from api/pulls, the newest first. */
-export function showLatestPulls(place, objects) {
-  const pulls = [];
-  for (const object of objects.filter((each) => each.face === "client")) {
-    let pull = pulls.findLast((each) => each.repository === object.repository);
-    if (!pull || pull.began - (object.at + object.duration_s) > PAUSE_S) {
-      pull = { repository: object.repository, tags: new Set(), began: Infinity, ended: 0, bytes: new Map() };
-      pulls.push(pull);
-    }
-    if (object.tag) pull.tags.add(object.tag);
-    pull.began = Math.min(pull.began, object.at);
-    pull.ended = Math.max(pull.ended, object.at + object.duration_s);
-    pull.bytes.set(object.source, (pull.bytes.get(object.source) ?? 0) + object.bytes);
+/** One row for each of the latest pulls, which are given newest first. Failed attempts at one image share a row. */
+export function showLatestPulls(place, pulls) {
+  const shown = [];
+  for (const pull of pulls) {
+    const later = shown.findLast((each) => each.image === pull.image);
+    if (later?.outcome === "failed" && pull.outcome === "failed") later.attempts += 1;
+    else shown.push({ ...pull, attempts: 1 });
   }
-  const rows = pulls.slice(0, PULLS_SHOWN).map(({ repository, tags, began, ended, bytes }) => [
-    imageText(repository, tags),
-    timeText(began),
-    [...bytes].sort(([, a], [, b]) => b - a).flatMap(([source]) => [badge(source), " "]),
-    sizeText(sum([...bytes.values()])),
-    durationText(ended - began),
+  const rows = shown.slice(0, PULLS_SHOWN).map((pull) => [
+    [element("span", { title: pull.image }, shortName(pull.image)), remark(pull)],
+    timeText(pull.at),
+    sourcesOf(pull).flatMap((source) => [badge(source), " "]),
+    pull.outcome === "failed" ? "" : sizeText(sum(Object.values(pull.bytes))),
+    durationText(pull.duration_s),
   ]);
-  const heads = ["Latest pulls", "Time", "Source", { text: "Size", kind: "number" }, { text: "Duration", kind: "number" }];
+  const heads = ["Latest pulls", { text: "Time", kind: "key" }, "Source", { text: "Size", kind: "number" }, { text: "Duration", kind: "number" }];
   place.replaceChildren(rows.length ? table("Latest pulls", heads, rows) : element("p", { class: "empty" }, "This node has not pulled anything yet."));
+}
+
+function sourcesOf({ outcome, bytes }) {
+  return outcome === "served" ? Object.keys(bytes).sort((a, b) => bytes[b] - bytes[a]) : [outcome];
+}
+
+function remark({ outcome, reason, attempts, last_known: isLastKnown }) {
+  if (outcome === "failed") return element("p", { class: "error" }, `Failed${attempts > 1 ? ` ${attempts} times` : ""}, because ${reason}`);
+  if (outcome === "fallback") return element("p", { class: "why" }, `Left to the registry, because ${reason}`);
+  return isLastKnown ? element("p", { class: "why" }, "The tag's last known image, during an outage") : null;
 }
 
 const sum = (numbers) => numbers.reduce((total, each) => total + each, 0);

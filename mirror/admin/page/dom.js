@@ -55,6 +55,7 @@ export const numberText = (number) => number.toLocaleString("en");
 export const countText = (number, noun) => `${numberText(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const words = (name) => name.replaceAll("_", " ");
 export const shortDigest = (digest) => digest.slice(0, digest.indexOf(":") + 13);
+export const shortName = (image) => image.replace(/@.*/, shortDigest);
 /** A repository with the tags that were pulled from it, which are given newest first. */
 export const imageText = (repository, tags) => (tags.size ? `${repository}:${[...tags].reverse().join(", ")}` : repository);
 export const timeText = (at) => new Date(at * 1000).toLocaleTimeString("en-GB");

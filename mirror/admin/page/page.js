@@ -7,9 +7,10 @@ import { ImageList } from "./images.js";
 import { ClusterMap } from "./map.js";
 import { showExplained, showFound, showHerd, showMember, showPulls, showSettings, showTransfers, showZones } from "./panels.js";
 import { showPrefetching } from "./prefetch.js";
+import { showProblems } from "./problems.js";
 import { showPushed } from "./pushed.js";
 import { Rates } from "./rates.js";
-import { showRunning } from "./running.js";
+import { coverageTile, showRunning } from "./running.js";
 
 const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
 const THEMES = ["system", "light", "dark"];
@@ -18,6 +19,7 @@ const SILENCE_MS = 5000; // without an event for this long, the connection is sh
 const HERD_MS = 1500; // how often the nodes that pull the selected object are polled
 const SAVINGS_MS = 5000;
 const IMAGES_MS = 10000;
+const COVERAGE_MS = 15000;
 const PREFETCH_MS = 2000;
 const SIZES_MS = 1000; // the faster interval while image sizes are still arriving
 
@@ -27,7 +29,7 @@ const OBJECT_S = 8; // the window for rates: a slow client's progress stalls for
 const rates = new Rates(OBJECT_S);
 const served = new Rates();
 let herdRates = new Rates(OBJECT_S);
-const state = { status: null, savings: null, running: null, members: [], transfers: { answers: [], fetching: [] }, pulls: [], holders: null, watched: null, view: "cluster" };
+const state = { status: null, savings: null, running: null, coverage: null, members: [], transfers: { answers: [], fetching: [] }, pulls: [], imagePulls: [], holders: null, watched: null, view: "cluster" };
 const map = new ClusterMap(byId("map"), (member) => showMember(byId("node-detail"), member), showTip);
 
 const images = new ImageList((name) => {
@@ -68,7 +70,11 @@ function listen() {
   });
   on("pulls", (pulls) => {
     state.pulls = [...pulls, ...state.pulls.filter((old) => old.number < pulls.at(-1).number)].slice(0, PULLS_KEPT);
-    showLatestPulls(byId("latest-pulls"), state.pulls);
+    if (state.view === "pulls") show();
+  });
+  on("image-pulls", (pulls) => {
+    state.imagePulls = pulls;
+    showLatestPulls(byId("latest-pulls"), pulls);
     if (state.view === "pulls") show();
   });
   feed.addEventListener("error", () => {
@@ -89,13 +95,6 @@ setInterval(() => {
   if (performance.now() - lastEventAt > SILENCE_MS) link("lost");
 }, 1000);
 
-function showProblems(problems) {
-  byId("problems").hidden = !problems.length;
-  const text = ({ level, what, why, remedy }) => element("li", { class: level }, element("b", {}, `${level === "problem" ? "Problem" : "Warning"}: ${what}`), ` ${why} ${remedy}`);
-  const items = problems.map(text);
-  if (byId("problems").textContent !== items.map((item) => item.textContent).join("")) byId("problems").replaceChildren(...items);
-}
-
 // The tiles at the top.
 
 function takeStatus(status) {
@@ -107,7 +106,7 @@ function takeStatus(status) {
   who.replaceChildren(element("b", {}, status.name), ` · cluster ${status.cluster}${status.zone ? ` · zone ${status.zone}` : ""} · ${status.version} · up ${durationText(status.uptime_s)}`);
   document.title = `${status.name} – Skvaller`;
   showTiles(status);
-  showProblems(status.problems ?? []);
+  showProblems(byId("problems"), status.problems ?? []);
   if (state.view === "gossip") show();
 }
 
@@ -125,13 +124,14 @@ function showTiles(status) {
     ["Nodes alive", numberText(status.members.alive ?? 0), gone ? `${numberText(gone)} suspect or down` : "all healthy"],
     ["Saved on this node", saved(here), pulls(here)],
     ["Saved in the cluster", saved(cluster), pulls(cluster) + (told < nodes ? `, on ${countText(told, "node")}` : "")],
+    ...(state.coverage?.total ? [coverageTile(state.coverage)] : []),
     ["To the runtime now", `${sizeText(toRuntime)}/s`, `${sizeText(toPeers)}/s to other nodes`],
     ["Downloads now", numberText(status.transfers), `${status.uploads} of ${status.upload_slots} uploads`],
     ["Objects known", numberText(status.index.keys), status.index.owners_behind ? `${status.index.lag_seconds.toFixed(1)} s behind` : "up to date"],
   ];
   const { here: found = 0, pulled = 0 } = status.new_containers ?? {};
   if (found + pulled) tiles.push(["Containers started", numberText(found + pulled), `${numberText(pulled)} waited for an image pull`]);
-  byId("tiles").replaceChildren(...tiles.map(([name, value, more]) => element("div", {}, element("dt", {}, name), element("dd", {}, value, " ", element("small", {}, more)))));
+  byId("tiles").replaceChildren(...tiles.map(([name, value, more, kind]) => element("div", { class: kind }, element("dt", {}, name), element("dd", {}, value, " ", element("small", {}, more)))));
 }
 
 // Polling, only while the page is visible.
@@ -162,9 +162,14 @@ async function pollImages() {
 
 async function pollRunning() {
   if (state.view !== "images") return 100;
-  state.running = await ask("running");
+  state.running = state.coverage = await ask("running");
   showRunning(byId("running"), state.running);
   return IMAGES_MS;
+}
+
+async function pollCoverage() {
+  if (state.view !== "images") state.coverage = await ask("running", { summary: "" });
+  return COVERAGE_MS;
 }
 
 async function pollPrefetching() {
@@ -236,7 +241,7 @@ async function pollHerd() {
 function show() {
   if (state.view === "images") images.show(alive());
   if (state.view === "transfers") showTransfers(byId("transfer-tree"), state.transfers, state.status?.name ?? "this node", rates, watch);
-  if (state.view === "pulls") showPulls(byId("pull-list"), state.pulls, byId("pull-text").value.trim(), byId("pull-peers").checked);
+  if (state.view === "pulls") showPulls(byId("pull-list"), state.pulls, state.imagePulls, byId("pull-text").value.trim(), byId("pull-peers").checked);
   if (state.view === "gossip" && state.status) gossip.show(byId("charts"), byId("counters"));
   if (state.view === "cluster") map.lay();
 }
@@ -293,4 +298,4 @@ theme(THEMES.includes(localStorage.getItem("theme")) ? localStorage.getItem("the
 choose(VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "cluster");
 showLatestPulls(byId("latest-pulls"), []);
 listen();
-for (const poll of [pollHerd, pollSavings, pollImages, pollRunning, pollPrefetching, pollPushed]) keepPolling(poll);
+for (const poll of [pollHerd, pollSavings, pollImages, pollRunning, pollCoverage, pollPrefetching, pollPushed]) keepPolling(poll);

@@ -1,6 +1,6 @@
 // Draws the page's lists and trees. Each `show` function takes the element to fill, and data from the local API.
 
-import { bar, durationText, element, imageText, numberText, redraw, shortDigest, sizeText, timeText, words } from "./dom.js";
+import { bar, durationText, element, imageText, numberText, redraw, shortDigest, shortName, sizeText, timeText, words } from "./dom.js";
 import { table } from "./table.js";
 
 const PULLS_SHOWN = 200;
@@ -186,33 +186,39 @@ function herdRow(node, size, rates) {
   return element("div", { class: "flow" }, element("span", {}, ...name), element("span", { class: "why" }, why));
 }
 
-export function showPulls(place, pulls, text, withPeers) {
+/** The recent responses, grouped by pull. `imagePulls` has the outcomes of the latest pulls. */
+export function showPulls(place, pulls, imagePulls, text, withPeers) {
+  const byId = new Map(imagePulls.map((each) => [each.id, each]));
+  const failed = new Set(pulls.filter((pull) => pull.status >= 400).map((pull) => pull.pull));
   const wanted = pulls.filter((pull) => (withPeers || pull.face === "client") && matches(pull, text)).slice(0, PULLS_SHOWN);
   if (!wanted.length) return place.replaceChildren(element("p", { class: "empty" }, "No matching pulls."));
-  const rows = [];
-  let group = null;
+  const groups = [];
   for (const pull of wanted) {
     const to = pull.face === "client" ? "" : ` to ${pull.reader || "another node"}`;
-    if (!group || group.key !== pull.repository + to || group.at - pull.at > GROUP_S) {
-      group = { key: pull.repository + to, tags: new Set(), heading: {} };
-      rows.push(group.heading);
-    }
+    const key = pull.pull || pull.repository + to;
+    let group = groups.findLast((each) => each.key === key);
+    if (!group || (!pull.pull && group.at - pull.at > GROUP_S)) groups.push((group = { key, to, repository: pull.repository, tags: new Set(), responses: [] }));
     if (pull.tag) group.tags.add(pull.tag);
-    group.heading.group = imageText(pull.repository, group.tags) + to;
     group.at = pull.at;
-    rows.push(pullRow(pull));
+    group.responses.push(pull);
   }
-  const heads = ["Time", "Object", "From", { text: "Reason", kind: "why" }, number("Bytes"), number("First byte"), number("Duration")];
+  const rows = groups.flatMap(({ key, to, repository, tags, responses }) => {
+    const { image = imageText(repository, tags), outcome = failed.has(key) ? "failed" : "served" } = byId.get(key) ?? {};
+    const heading = element("span", {}, shortName(image) + to, ...(outcome === "served" ? [] : [" ", badge(outcome)]));
+    return [{ group: heading }, ...responses.map(pullRow)];
+  });
+  const heads = [{ text: "Time", kind: "key" }, "Object", "From", { text: "Reason", kind: "why" }, number("Bytes"), number("First byte"), number("Duration")];
   place.replaceChildren(table("Recent pulls", heads, rows));
 }
 
 function pullRow(pull) {
+  const [hasFailed, object] = [pull.status >= 400, pull.digest || pull.reference];
   const why = pull.steps.length ? pull.steps.join(", ") : pull.source === "store" ? "this node had it" : "";
   return [
     element("span", { title: `request ${pull.id}` }, timeText(pull.at)),
-    [pull.kind.replace(/s$/, ""), " ", element("code", { title: pull.digest }, shortDigest(pull.digest))],
-    [badge(pull.source), pull.holder ? ` ${pull.holder}` : null],
-    why + (pull.complete ? "" : " (interrupted)"),
+    [pull.kind.replace(/s$/, ""), " ", element("code", { title: object }, object.includes(":") ? shortDigest(object) : object)],
+    [badge(hasFailed ? "failed" : pull.source), pull.holder ? ` ${pull.holder}` : null],
+    hasFailed ? element("span", { class: "error" }, why && `${why}: `, pull.message) : why + (pull.complete ? "" : " (interrupted)"),
     sizeText(pull.bytes),
     durationText(pull.seconds),
     durationText(pull.duration_s),
@@ -220,7 +226,7 @@ function pullRow(pull) {
 }
 
 function matches(pull, text) {
-  return !text || [`${pull.repository}:${pull.tag}`, pull.digest, pull.holder, pull.reader, pull.id, pull.source].some((field) => field.includes(text));
+  return !text || [`${pull.repository}:${pull.tag}`, pull.digest || pull.reference, pull.holder, pull.reader, pull.id, pull.source].some((field) => field.includes(text));
 }
 
 export function showSettings(place, settings) {

@@ -20,6 +20,15 @@ function verdict(image) {
   return [element("b", { class: "error" }, image.reason), ` ${image.remedy}`, command];
 }
 
+/** The name, value, remark and class of the tile that sums up the report. */
+export function coverageTile({ covered, total, unchecked, unreported_nodes: unreported }) {
+  const tile = ["Running images covered", `${numberText(covered)} of ${numberText(total)}`];
+  const atRisk = total - covered - unchecked;
+  if (atRisk) return [...tile, `${numberText(atRisk)} at risk; see Images`, "bad"];
+  if (unchecked) return [...tile, `${numberText(unchecked)} not checked yet`];
+  return [...tile, unreported.count ? `${countText(unreported.count, "node")} not included` : "can be pulled in an outage"];
+}
+
 let drawn = "";
 
 /** `report` is the local API's list of running images, those at risk first. Draws nothing if there are none. */
@@ -28,7 +37,7 @@ export function showRunning(place, report) {
   const found = report.images.filter((image) => wanted.every((word) => image.name.includes(word) || image.digest.startsWith(word)));
   const shown = found.slice(0, ROWS);
   // Redrawing would clear the selection of a user who is copying a command.
-  const content = JSON.stringify([report.summary, found.length, shown]);
+  const content = JSON.stringify([report.summary, report.command, found.length, shown]);
   if (content === drawn || place.matches(":active")) return;
   drawn = content;
   if (!report.total) return redraw(place);
@@ -41,5 +50,6 @@ export function showRunning(place, report) {
   ]);
   const more = found.length > ROWS ? element("p", { class: "empty" }, `The filter searches ${countText(found.length - ROWS, "more image")}.`) : "";
   redraw(place, element("h2", {}, "Running images"), element("p", { class: "about" }, `${report.summary}.`),
+    report.command ? element("p", { class: "about" }, "To restore the missing layers while the registry is up, run ", element("code", {}, report.command)) : "",
     rows.length ? table("Running images", HEADS, rows) : "", more, element("h2", {}, "Pulled tags"));
 }

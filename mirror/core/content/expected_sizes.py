@@ -54,6 +54,7 @@ class ExpectedSizes:
             data = await read_all(content.body, MANIFEST_BYTES_MAX)
             sizes = {each.digest: each.size for each in listed(data) if each.size}
             self._learn(request.repository, sizes)
+            request.trace.listed = tuple(sizes)
             if content.descriptor.media_type in _IMAGE_TYPES:
                 self._expect(request, sizes)
             content.body = MemoryBody(data)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from mirror.core.errors import CorruptError, OverQuotaError, RefusedError, SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from mirror.core.content.source import Content, Request
     from mirror.core.oci import Digest
@@ -134,6 +134,10 @@ class RequestTrace:
     id: str = field(default_factory=lambda: _random.getrandbits(64).to_bytes(8).hex())
     watch: Callable[[Step], None] | None = None
     steps: list[Step] = field(default_factory=list)
+    is_last_known: bool = False
+    """Whether the requested tag got its last known image because of an outage."""
+    listed: Collection[Digest] = ()
+    """The objects that the requested manifest lists, if the agent has read it."""
 
     @classmethod
     def of(cls, header: str | None, watch: Callable[[Step], None]) -> RequestTrace:

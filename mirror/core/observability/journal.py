@@ -12,7 +12,7 @@ response to a HEAD.
 The journal keeps:
 
 - the responses in progress;
-- the latest `RECENT_MAX` finished responses with content, except pieces;
+- the latest `RECENT_MAX` finished responses with content, except pieces, and those at which a pull failed;
 - the last response for each of the `ENTRIES_MAX` objects and tags that local clients requested most recently.
 """
 
@@ -21,14 +21,15 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from cachetools import FIFOCache
 
 from mirror.core.observability.logs import ResponseLogRecord
-from mirror.core.observability.text import route_text, size_text, steps_text
+from mirror.core.observability.pulls import PullTracker
+from mirror.core.observability.text import route_text, short_reference, size_text, steps_text
 from mirror.core.oci import Tag
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class Entry:
     | `source`, `holder` | where the content came from, and the peer's name if it came from one |
     | `message` | why there was no content; in the log, this key has the whole line instead |
     | `id` | the request's ID, with which its log line ends |
-    | `number` | grows by one with each finished response that had content, except pieces |
+    | `number` | grows by one with each entry of `Journal.recent` |
     | `face` | the listener: `client`, `peer`, or `piece` for a piece sent to a peer |
     | `kind` | `manifests` or `blobs` |
     | `reader` | the member that sent the request |
@@ -75,6 +76,7 @@ class Entry:
     | `steps` | messages about the sources that were tried |
     | `tag` | the requested tag, or the tag that was just resolved to this manifest |
     | `resolved` | the digest that a HEAD request for a tag returned |
+    | `pull` | the ID of the client's pull (`mirror.core.observability.pulls`), or 0 |
     """
 
     at: float
@@ -100,6 +102,7 @@ class Entry:
     source_s: float = 0.0
     tag: str = ""
     resolved: str = ""
+    pull: int = 0
 
     def __str__(self) -> str:
         """The entry as a log line."""
@@ -107,9 +110,11 @@ class Entry:
 
 
 class Journal:
-    """The recent responses, and those in progress."""
+    """The recent responses, and those in progress. `pulls` groups those to clients into image pulls."""
 
-    def __init__(self) -> None:
+    def __init__(self, pulls: PullTracker | None = None) -> None:
+        self.pulls = pulls or PullTracker()
+        self.pulls.on_failure = self._add_failure
         self._last: FIFOCache[tuple[str, str], Entry] = FIFOCache(ENTRIES_MAX)
         self._recent: deque[Entry] = deque(maxlen=RECENT_MAX)
         self._running: dict[ResponseRecord, str] = {}
@@ -128,7 +133,8 @@ class Journal:
         return self._last.get((registry, path))
 
     def recent(self, after: int = 0, limit: int = RECENT_MAX) -> list[Entry]:
-        """The latest responses with content whose number is above `after`, newest first."""
+        """The latest responses that had content or failed a pull, newest first, with a number above `after`."""
+        self.pulls.review()
         return list(islice((entry for entry in reversed(self._recent) if entry.number > after), limit))
 
     def running(self) -> Iterator[Entry]:
@@ -140,9 +146,12 @@ class Journal:
         """Record that a status line is sent. A response without content is logged now, and any other when it ends."""
         if answer.content is not None:
             self._running[answer] = face
+            if face == "client":
+                self.pulls.begin(answer)
         elif answer.request is not None:
             entry = _entry(answer, face, 0)
             if face == "client":
+                self.pulls.end(answer, entry)
                 self._remember(answer.request, entry)
                 if answer.described:
                     self._remember_tag(entry, str(answer.described))
@@ -159,10 +168,15 @@ class Journal:
         entry = _entry(answer, face, self._number)
         self._recent.append(entry)
         if face == "client":
+            self.pulls.end(answer, entry)
             resolved_from = self._tags.pop((entry.repository, entry.digest), "")
             entry.tag = entry.tag or resolved_from
             self._remember(answer.request, entry)
         _write(logging.INFO, entry)
+
+    def _add_failure(self, miss: Entry) -> None:
+        self._number += 1
+        self._recent.append(replace(miss, number=self._number))
 
     def _remember_tag(self, entry: Entry, digest: str) -> None:
         """Record that a HEAD for a tag returned `digest`. A HEAD for the digest itself clears an earlier tag."""
@@ -245,7 +259,7 @@ def _level(entry: Entry) -> int:
 
 def _line(entry: Entry) -> str:
     reader = None if entry.face == "client" else entry.reader
-    what = f"{entry.repository} {entry.kind.removesuffix('s')} {_short(entry.reference)}"
+    what = f"{entry.repository} {entry.kind.removesuffix('s')} {short_reference(entry.reference)}"
     if entry.resolved:
         line = f"{entry.repository}:{entry.tag} resolved to {entry.resolved} in {entry.seconds:.2f} s"
     elif entry.digest:
@@ -255,12 +269,6 @@ def _line(entry: Entry) -> str:
         why = f": {entry.message}" if entry.message else ""
         line = f"{what}: answered {entry.status}{whom} after {entry.seconds:.2f} s{why}"
     return f"{line}{steps_text(entry.steps, entry.holder)} [{entry.id}]"
-
-
-def _short(reference: str) -> str:
-    """A tag, or a digest with its first 12 digits. That is enough for `skvaller find` and `skvaller explain`."""
-    algorithm, colon, digits = reference.partition(":")
-    return f"{algorithm}{colon}{digits[:12]}"
 
 
 def _timing(entry: Entry) -> str:

@@ -20,10 +20,11 @@ from prometheus_client.registry import CollectorRegistry
 
 from mirror.core.content.trace import HERD, MISSES, StepKind
 from mirror.core.observability.gossip_metrics import GossipCollector
+from mirror.core.observability.pulls import INDEXES, PullTracker
 from mirror.core.observability.registry_metrics import RegistryCollector, is_test_pull
 from mirror.core.observability.repeats import Repeats
 from mirror.core.observability.run_metrics import RunCollector, Totals
-from mirror.core.oci import DOCKER_LIST, OCI_INDEX, Kind
+from mirror.core.oci import Kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from prometheus_client.samples import Sample
 
     from gossip import Node
+    from mirror.core.content.source import Request
     from mirror.core.content.trace import ResponseRecord, Step
     from mirror.core.registry_state import Status
 
@@ -44,7 +46,6 @@ THROUGHPUT_BYTES_MIN: Final = 1_000_000
 """The minimum size of a response whose throughput is recorded. That of a smaller one would mostly reflect latency."""
 
 PREFETCH_RESULTS: Final = ("present", "pulled", "refused", "disk", "deleted")
-INDEXES: Final = {OCI_INDEX, DOCKER_LIST}
 
 _FIRST_BYTE_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25)
 _THROUGHPUT_BYTES_S: Final = (1e6, 3e6, 1e7, 3e7, 1e8, 2e8, 4e8, 8e8, 1.6e9, 3.2e9)
@@ -64,7 +65,7 @@ class Metrics:
         self.registry = CollectorRegistry()
         self.zone = zone
         self.repeats = Repeats()
-        self._outage_pulls = 0
+        self.tracker = PullTracker()
         self._upstream_pulls: Callable[[], int] = int
         self._registries: set[str] = set()
         self._listeners: dict[str, ListenerObserver] = {}
@@ -74,7 +75,7 @@ class Metrics:
         self.bytes = self._counter(
             "content_bytes", "Bytes of content served to clients and peers.", "face", "source", "registry"
         )
-        self.pulls = self._counter("pulls", "Image pulls, by the source of the manifest.", "source")
+        self.pulls = self._counter("pulls", "Image pulls that began, by the source of the manifest.", "source")
         self.incomplete = self._counter(
             "incomplete_answers", "Responses that either side aborted before the last byte.", "face", "source"
         )
@@ -250,17 +251,20 @@ class Metrics:
     def watch_registries(self, states: Callable[[], Mapping[str, Status]]) -> None:
         """Export the state of each registry; it is read at each scrape."""
         self.registry.register(RegistryCollector(states, self.registry_label))
+        self.tracker.states = states
 
-    def served_in_outage(self, _request: object) -> None:
-        """Count a pull that got the last known image of its tag."""
-        self._outage_pulls += 1
+    def served_in_outage(self, request: Request) -> None:
+        """Record that a tag got its last known image. The pull is counted when it has the rest of the image too."""
+        request.trace.is_last_known = True
 
     def totals(self) -> Totals:
         """The agent's totals since it started.
 
         A prefetched image is served twice: to the prefetcher, and later to the runtime. The second time (`repeats`) is
-        subtracted from `served_bytes` and `pulls`, so that each image counts once.
+        subtracted from `served_bytes` and `pulls`, so that each image counts once. So is what the cluster has sent for
+        pulls that failed.
         """
+        self.tracker.review()
         served, pulls = sum(self.client_bytes().values()), self.client_pulls()
         failed = [
             sample
@@ -269,11 +273,12 @@ class Metrics:
             and not is_test_pull(sample.labels["registry"])
         ]
         return Totals(
-            served_bytes=served - self.repeats.bytes,
+            served_bytes=max(0, served - self.repeats.bytes - self.tracker.unsaved_bytes),
             upstream_bytes=self.fetched_bytes(),
-            pulls=sum(pulls.values()) - self.repeats.pulls,
+            pulls=max(0, sum(pulls.values()) - self.repeats.pulls - self.tracker.unsaved_pulls),
             upstream_pulls=self._upstream_pulls(),
-            outage_pulls=self._outage_pulls,
+            outage_pulls=self.tracker.outage_pulls,
+            failed_pulls=self.tracker.failed_pulls,
             errors=int(sum(sample.value for sample in (*failed, *_samples(self.blamed)))),
         )
 

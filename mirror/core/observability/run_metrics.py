@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Totals(NamedTuple):
-    """Counts since the agent started. None of them ever decreases."""
+    """Counts since the agent started. A count can decrease a little when the outcome of a pull becomes known."""
 
     served_bytes: int
     upstream_bytes: int
@@ -32,14 +32,18 @@ class Totals(NamedTuple):
     upstream_pulls: int
     outage_pulls: int
     errors: int
+    failed_pulls: int
 
 
 HELP: Final = {
-    "served_bytes": "Bytes served to clients. A prefetch and its pull count once.",
+    "served_bytes": "Bytes served to clients, less those from the cluster for failed pulls. A prefetch and its pull "
+    "count once.",
     "upstream_bytes": "Bytes downloaded from all registries.",
-    "pulls": "Image pulls. A prefetch and its pull count once.",
+    "pulls": "Image pulls, less the failed ones whose manifest came from the cluster. A prefetch and its pull count "
+    "once.",
     "upstream_pulls": "Image pulls whose manifest came from a registry.",
-    "outage_pulls": "Pulls by tag that got the last known image while the registry was down or rate limited.",
+    "outage_pulls": "Pulls by tag that got all of the last known image while the registry was down or rate limited.",
+    "failed_pulls": "Pulls that failed because neither the cluster nor the registry could serve them.",
     "errors": "Client requests that failed with a 5xx status, and objects that did not match their digest.",
 }
 
@@ -49,6 +53,7 @@ class RunCollector(Collector):
 
     def __init__(self, totals: Callable[[], Totals]) -> None:
         self._totals = totals
+        self._exported = dict.fromkeys(Totals._fields, 0)
         self._run = secrets.token_hex(4)
         self._started_at = time.monotonic()
 
@@ -60,5 +65,7 @@ class RunCollector(Collector):
         yield start
         for name, value in self._totals()._asdict().items():
             family = CounterMetricFamily(f"skvaller_run_{name}", HELP[name], labels=["run"])
-            family.add_metric([self._run], value)
+            # Prometheus would take a decrease for a restart, so the counter stands still until the total catches up.
+            self._exported[name] = max(self._exported[name], value)
+            family.add_metric([self._run], self._exported[name])
             yield family

@@ -30,6 +30,12 @@ def size_text(size: float) -> str:
     raise AssertionError
 
 
+def short_reference(reference: str) -> str:
+    """A tag, or a digest with its first 12 digits. That is enough for `skvaller find` and `skvaller explain`."""
+    algorithm, colon, digits = reference.partition(":")
+    return f"{algorithm}{colon}{digits[:12]}"
+
+
 def source_text(source: str, holder: str) -> str:
     """Where content came from. `source` and `holder` are those of a `mirror.core.content.source.Content`."""
     if source == "store":

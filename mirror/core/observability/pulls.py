@@ -1,0 +1,336 @@
+"""Groups the requests of this node's clients into image pulls, and decides how each pull ended.
+
+A runtime tells a mirror neither which pull a request belongs to, nor whether the pull worked, so both are inferred. A
+pull begins with the request for an image's name. A later request belongs to the latest pull whose manifests list the
+object, or else to the latest pull of the repository. A pull is *open* until it has been quiet for `QUIET_S`.
+
+A *miss* is a request that the agent answered with an error, and has not served since. The runtime then asks the
+registry itself, which is usually harmless. The pull counts as failed only in these cases:
+
+- The registry is down. A refusal or a rate limit counts only when the pull closes, because the client may still come
+  back with a token, or get past the limit.
+- The client starts another pull, and again finds no source for the same object. So the registry did not serve it
+  either. This covers pulls by digest and failures of a blob store, which do not change a registry's state.
+
+The results are only reported. They never decide how a request is answered.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, Final
+
+from cachetools import FIFOCache, LRUCache
+
+from mirror.core.observability.registry_metrics import is_test_pull
+from mirror.core.observability.text import short_reference
+from mirror.core.oci import DOCKER_LIST, OCI_INDEX, Kind
+from mirror.core.registry_state import State
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from mirror.core.content.trace import ResponseRecord
+    from mirror.core.observability.journal import Entry
+    from mirror.core.registry_state import Status
+
+QUIET_S: Final = 30.0
+"""The time without a response after which a pull closes. The agent answers a request, and detects an outage, sooner."""
+RETRY_S_MAX: Final = 360.0
+"""The time within which another pull counts as a retry. It is a little more than the kubelet's longest backoff."""
+REVIEW_INTERVAL_S: Final = 1.0
+"""The minimum time between two reviews of the open pulls that are caused by requests."""
+PULLS_MAX: Final = 256
+"""The maximum number of open pulls, and of pulls that are kept for display."""
+CANDIDATES_MAX: Final = 16
+"""The number of a repository's latest pulls among which a request's pull is searched."""
+OBJECTS_MAX: Final = 8192
+"""The maximum number of digests that are remembered from manifests. They take about 1.5 MB."""
+IMAGE_OBJECTS_MAX: Final = 256
+"""The maximum number of objects that are tracked for one manifest or one pull."""
+
+INDEXES: Final = {OCI_INDEX, DOCKER_LIST}
+_REFUSALS: Final = frozenset({401, 403})
+_DOCTORS_REPOSITORY: Final = "docker.io/library/skvaller-doctor-"
+
+
+class Outcome(StrEnum):
+    """How a pull has gone so far, by its name in JSON."""
+
+    SERVED = "served"
+    FALLBACK = "fallback"
+    """The agent left a request to the registry, and has no sign that the runtime failed there."""
+    FAILED = "failed"
+
+
+@dataclass(slots=True, eq=False)
+class Pull:
+    """One attempt of a client to pull an image. All times are monotonic.
+
+    - `name` is the tag or digest with which it began, and `digest` is what that resolved to. Either may be "".
+    - `is_last_known` means that the tag got its last known image because of an outage.
+    - `running` is the number of responses in progress, and `received` has the objects that were sent in full.
+    - `manifests` has the image manifests that were sent, and `manifests_saved` counts those from the cluster.
+    - `misses` has the misses by tag or digest. `bypassed` is one for a manifest that the runtime then got itself.
+    - `counted` is what the pull has added to the counters of `PullTracker`.
+    """
+
+    id: int
+    repository: str
+    name: str
+    began_at: float
+    answered_at: float
+    ended_at: float
+    digest: str = ""
+    is_open: bool = True
+    is_listed: bool = False
+    is_last_known: bool = False
+    running: int = 0
+    received: set[str] = field(default_factory=set)
+    manifests: set[str] = field(default_factory=set)
+    manifests_saved: int = 0
+    bytes: Counter[str] = field(default_factory=Counter)
+    misses: dict[str, Entry] = field(default_factory=dict)
+    bypassed: Entry | None = None
+    failure: Entry | None = None
+    counted: tuple[int, int, int, int] = (0, 0, 0, 0)
+    unix_offset_s: float = field(default_factory=lambda: time.time() - time.monotonic())
+
+    def describe(self) -> dict[str, Any]:
+        """Return the pull as JSON. `at` is in Unix time, and `bytes` has the bytes from each source."""
+        miss = self.failure or next(iter(self.misses.values()), self.bypassed)
+        return {
+            "id": self.id,
+            "image": self.repository + (f"{'@' if ':' in self.name else ':'}{self.name}" if self.name else ""),
+            "at": self.began_at + self.unix_offset_s,
+            "duration_s": self.ended_at - self.began_at,
+            "bytes": dict(self.bytes),
+            "last_known": self.is_last_known,
+            "outcome": Outcome.FAILED if self.failure else Outcome.FALLBACK if miss else Outcome.SERVED,
+            "reason": _reason(miss) if miss else "",
+        }
+
+
+class PullTracker:
+    """The recent pulls, and counters of their outcomes. Call `review` before you read a counter.
+
+    - `outage_pulls` counts the pulls that got a last known image, and everything else that they requested.
+    - `failed_pulls` counts the pulls that failed.
+    - `unsaved_pulls` and `unsaved_bytes` count the image manifests and the bytes from the cluster that are no savings:
+      their pull has failed, or is still running during an outage.
+
+    The owner sets `states`, which returns the registries' states, and `on_failure`, which gets a failed pull's miss.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.states: Callable[[], Mapping[str, Status]] = dict
+        self.on_failure: Callable[[Entry], None] = lambda _: None
+        self.outage_pulls = self.failed_pulls = self.unsaved_pulls = self.unsaved_bytes = 0
+        self._clock = clock
+        self._reviewed_at = clock()
+        self._last_id = 0
+        self._open: dict[int, Pull] = {}
+        self._by_repository: dict[str, list[Pull]] = {}
+        self._listed: deque[Pull] = deque(maxlen=PULLS_MAX)
+        self._running: dict[ResponseRecord, Pull] = {}
+        self._missed_by: FIFOCache[tuple[str, str], Pull] = FIFOCache(PULLS_MAX)
+        self._children: LRUCache[str, frozenset[str]] = LRUCache(OBJECTS_MAX, len)
+        """The objects that each manifest lists. A retry needs them, because it does not download the manifest again."""
+
+    def latest(self) -> list[Pull]:
+        """Return the recent pulls, newest first. A lookup of a name at a working registry is not among them."""
+        self.review()
+        return sorted(self._listed, key=lambda pull: -pull.id)
+
+    def begin(self, answer: ResponseRecord) -> None:
+        """Record that a response with content has started."""
+        if pull := self._assign(answer):
+            pull.running += 1
+            self._running[answer] = pull
+            self._count(pull)
+
+    def end(self, answer: ResponseRecord, entry: Entry) -> None:
+        """Record the end of any response, and write the ID of its pull into `entry`."""
+        pull = self._assign(answer) if answer.content is None else self._running.pop(answer, None)
+        if pull is None:
+            return
+        entry.pull, pull.ended_at = pull.id, self._clock()
+        if (content := answer.content) is not None:
+            pull.running -= 1
+            pull.bytes[entry.source] += entry.bytes
+            if entry.complete and not content.partial and len(pull.received) < IMAGE_OBJECTS_MAX:
+                pull.received.add(entry.digest)
+            if entry.complete and entry.kind == Kind.MANIFEST.value and content.descriptor.media_type not in INDEXES:
+                pull.manifests.add(entry.digest)
+                pull.manifests_saved += entry.source != "upstream"
+        elif entry.status >= 400 and len(pull.misses) < IMAGE_OBJECTS_MAX:
+            self._miss(pull, entry)
+        self._count(pull)
+
+    def review(self) -> None:
+        """Judge the open pulls again, because an outage is often detected after a miss. Close the quiet ones."""
+        now = self._reviewed_at = self._clock()
+        for pull in list(self._open.values()):
+            if not pull.running and now - pull.ended_at > QUIET_S:
+                self._close(pull)
+            else:
+                self._judge(pull)
+
+    def _assign(self, answer: ResponseRecord) -> Pull | None:
+        """Return the pull of a response that starts now, or None if it is not part of a pull."""
+        request, now = answer.request, self._clock()
+        assert request is not None
+        repository, reference = str(request.repository), str(request.reference)
+        is_blob, is_tag = request.kind is Kind.BLOB, ":" not in reference
+        if (
+            (is_blob and answer.method == "HEAD")
+            or reference.startswith("sha256-")  # the tag of an image's signatures, which a pull can do without
+            or is_test_pull(request.repository.registry)
+            or repository.startswith(_DOCTORS_REPOSITORY)
+        ):
+            return None
+        if now - self._reviewed_at > REVIEW_INTERVAL_S:
+            self.review()
+        latest = reversed(self._by_repository.get(repository, [])[-CANDIDATES_MAX:])
+        pulls = [each for each in latest if each.answered_at <= answer.began_at or not each.name]
+        if is_tag or answer.method == "HEAD":
+            pull = next((each for each in pulls if each.name == reference and _continues(each, answer)), None)
+        elif pull := self._find(pulls, reference, is_blob=is_blob):
+            _forget_overcome_misses(pull, is_blob=is_blob)
+        pull = pull or self._start(repository, "" if is_blob else reference, answer.began_at)
+        pull.is_last_known |= request.trace.is_last_known
+        if digest := answer.content.descriptor.digest if answer.content else answer.described:
+            if pull.misses.pop(reference, None) and not pull.misses:
+                pull.failure = None
+            if not is_blob:
+                pull.digest = pull.digest or str(digest)
+            if 0 < len(request.trace.listed) <= IMAGE_OBJECTS_MAX:
+                self._children[str(digest)] = frozenset(map(str, request.trace.listed))
+        return pull
+
+    def _find(self, pulls: list[Pull], digest: str, *, is_blob: bool) -> Pull | None:
+        """Return the pull to which a download belongs. `pulls` are the candidates, newest first."""
+        if needing := next((pull for pull in pulls if self._needs(pull, digest)), None):
+            return needing
+        for pull in pulls:  # Docker and ctr download several manifests of an index
+            if digest in self._children.get(pull.digest, ()) and digest not in pull.received:
+                return pull
+        # The manifest that lists the object has not passed through the agent, or it came from the store unread.
+        pulls = [pull for pull in pulls if (is_blob or not pull.manifests) and (pull.digest or not pull.failure)]
+        return max(pulls, key=lambda pull: bool(pull.digest), default=None)
+
+    def _needs(self, pull: Pull, digest: str) -> bool:
+        """Whether an object is known to be a part of a pull's image, and the pull has not received it."""
+        if digest in pull.received:
+            return False
+        parents = pull.manifests or (pull.digest, *self._children.get(pull.digest, ()))
+        return digest in {pull.name, pull.digest} or any(digest in self._children.get(each, ()) for each in parents)
+
+    def _is_over(self, pull: Pull) -> bool:
+        """Whether a pull has all blobs of its image, or has closed. A runtime skips the layers that it already has."""
+        lists = [self._children.get(each) for each in pull.manifests]
+        return not pull.is_open or (bool(lists) and all(blobs and blobs <= pull.received for blobs in lists))
+
+    def _start(self, repository: str, name: str, began_at: float) -> Pull:
+        if len(self._open) >= PULLS_MAX:
+            self._close(next(iter(self._open.values())))
+        self._last_id += 1
+        pull = self._open[self._last_id] = Pull(self._last_id, repository, name, began_at, self._clock(), self._clock())
+        self._by_repository.setdefault(repository, []).append(pull)
+        return pull
+
+    def _close(self, pull: Pull) -> None:
+        pull.is_open = False
+        self._judge(pull)
+        self._count(pull)
+        pull.received.clear()
+        del self._open[pull.id]
+        self._by_repository[pull.repository].remove(pull)
+        if not self._by_repository[pull.repository]:
+            del self._by_repository[pull.repository]
+
+    def _miss(self, pull: Pull, miss: Entry) -> None:
+        pull.misses[miss.reference] = miss
+        status = self._status(pull)
+        if miss.status == 503 and not miss.tag and not (status and status.state is State.CUT_OFF):
+            earlier = self._missed_by.get(key := (pull.repository, miss.reference), pull)
+            self._missed_by[key] = pull
+            if miss.reference in earlier.misses and 0 < pull.began_at - earlier.ended_at < RETRY_S_MAX:
+                self._fail(earlier, earlier.misses[miss.reference])
+                self._fail(pull, miss)
+        self._judge(pull)
+        if pull.failure and miss.method == "GET":
+            # containerd lets only one pull at a time download an object. Other pulls that need it wait unseen.
+            for other in self._by_repository.get(pull.repository, ()):
+                if other.is_last_known and self._needs(other, miss.reference):
+                    other.misses.setdefault(miss.reference, miss)
+                    self._fail(other, miss)
+
+    def _judge(self, pull: Pull) -> None:
+        """Mark a pull as failed if it has a miss during an outage."""
+        if pull.failure or not pull.misses:
+            return
+        status = self._status(pull)
+        state = status.state if status and self._clock() - status.lasted_s <= pull.ended_at + QUIET_S else None
+        for miss in pull.misses.values():
+            is_certain = pull.is_last_known or (state is State.DOWN and miss.status not in _REFUSALS)
+            if is_certain or (not pull.is_open and state in {State.DOWN, State.RATE_LIMITED}):
+                self._fail(pull, miss)
+
+    def _status(self, pull: Pull) -> Status | None:
+        return self.states().get(pull.repository.partition("/")[0])
+
+    def _fail(self, pull: Pull, miss: Entry) -> None:
+        if pull.failure is None:
+            pull.failure = miss
+            self.on_failure(miss)
+            self._count(pull)
+
+    def _count(self, pull: Pull) -> None:
+        """Bring the counters and the list up to date after a pull has changed."""
+        has_failed = pull.failure is not None
+        is_unsaved = has_failed or (pull.is_last_known and not self._is_over(pull))
+        counts = (
+            int(pull.is_last_known and not is_unsaved),
+            int(has_failed),
+            pull.manifests_saved if is_unsaved else 0,
+            pull.bytes.total() - pull.bytes["upstream"] if is_unsaved else 0,
+        )
+        self.outage_pulls += counts[0] - pull.counted[0]
+        self.failed_pulls += counts[1] - pull.counted[1]
+        self.unsaved_pulls += counts[2] - pull.counted[2]
+        self.unsaved_bytes += counts[3] - pull.counted[3]
+        pull.counted = counts
+        if not pull.is_listed and (has_failed or pull.is_last_known or pull.running or _has_fallen_back(pull)):
+            pull.is_listed = True
+            self._listed.append(pull)
+
+
+def _continues(pull: Pull, answer: ResponseRecord) -> bool:
+    """Whether another request for a pull's name is part of that pull: it brings a login, or is the GET after a HEAD."""
+    assert answer.request is not None
+    if miss := pull.misses.get(pull.name):
+        is_login = miss.status == 401 and answer.request.authorization is not None
+        return is_login or (miss.method, answer.method) == ("HEAD", "GET")
+    return answer.method == "GET" and not (pull.bytes or pull.running)
+
+
+def _forget_overcome_misses(pull: Pull, *, is_blob: bool) -> None:
+    """Record that a client has resolved the tag if it downloads anything, and has the manifest if that is a blob."""
+    for reference, miss in list(pull.misses.items()):
+        if not pull.failure and (miss.tag or (is_blob and miss.kind == Kind.MANIFEST.value)):
+            del pull.misses[reference]
+            pull.bypassed = pull.bypassed if miss.tag else miss
+
+
+def _has_fallen_back(pull: Pull) -> bool:
+    """Whether a pull has a miss other than the registry's usual answers to a name, which are 401 and 404."""
+    return any(miss.status >= 500 or reference != pull.name for reference, miss in pull.misses.items())
+
+
+def _reason(miss: Entry) -> str:
+    what = "tag" if miss.tag else miss.kind.removesuffix("s")
+    return f"the mirror had no source for {what} {short_reference(miss.reference)}: {miss.message}"

@@ -1,0 +1,81 @@
+"""Feeds a journal and its metrics with a client's requests, on a clock that the test moves."""
+
+import time
+
+from mirror.core.content.source import Content, MemoryBody, Request
+from mirror.core.content.trace import ResponseRecord
+from mirror.core.observability.journal import Journal
+from mirror.core.observability.metrics import Metrics
+from mirror.core.observability.pulls import PullTracker
+from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest, Kind, Repository, Tag
+from mirror.core.registry_state import State
+from mirror.upstream.health import RegistryHealth
+
+REPOSITORY = Repository("registry.test", "app")
+SIZE = 100
+
+
+def digest(name):
+    """The digest for a name. A tag resolves to that of its own name."""
+    return name if isinstance(name, Digest) else Digest.of(name.encode())
+
+
+class History:
+    """Each request takes 0.1 s, and each object has `SIZE` bytes and comes from a peer."""
+
+    def __init__(self, state):
+        self.now = time.monotonic()
+        self.metrics, self.health = Metrics(), RegistryHealth(lambda: self.now)
+        self.metrics.tracker = PullTracker(lambda: self.now)
+        self.metrics.watch_registries(self.health.states)
+        self.journal = Journal(self.metrics.tracker)
+        self._observer = self.journal.face("client", self.metrics.face("client"))
+        self.report(state)
+
+    def report(self, state):
+        self.health.report(REPOSITORY.registry, state, "it is down" * (state is not State.UP))
+
+    def start(self, tag, *blobs):
+        self.tag(tag)
+        self.manifest(tag, *blobs)
+
+    def tag(self, name, status=200, authorization=None, image=None):
+        request = Request(REPOSITORY, Kind.MANIFEST, Tag(name), authorization=authorization)
+        if status == 200 and self.health.is_down(REPOSITORY.registry):
+            self.metrics.served_in_outage(request)
+        self._answer("HEAD", request, status, described=digest(image or name) if status == 200 else None)
+
+    def manifest(self, name, *listed, media_type=OCI_MANIFEST):
+        request = Request(REPOSITORY, Kind.MANIFEST, digest(name))
+        request.trace.listed = [digest(each) for each in listed]
+        self._answer("GET", request, 200, media_type)
+
+    def blob(self, name, status=200):
+        self._answer("GET", Request(REPOSITORY, Kind.BLOB, digest(name)), status)
+
+    def pulls(self):
+        return [pull.describe() for pull in self.journal.pulls.latest()]
+
+    def outcomes(self):
+        return [(each["image"].partition(":")[2], each["outcome"]) for each in reversed(self.pulls())]
+
+    def counts(self):
+        """The totals of pulls and bytes that are not 0."""
+        return {name: value for name, value in self.metrics.totals()._asdict().items() if value and name != "errors"}
+
+    def exported(self, total):
+        families = {each.name: each for each in self.metrics.registry.collect()}
+        return families[f"skvaller_run_{total}"].samples[0].value
+
+    def _answer(self, method, request, status, media_type=OCTET_STREAM, described=None):
+        answer = ResponseRecord(self.now, method, request=request, status=status, described=described, duration_s=0.1)
+        self.now += 0.1
+        if status != 200:
+            answer.message = "it is down <b>now</b>"
+        elif method == "GET":
+            descriptor = Descriptor(media_type, request.digest, SIZE)
+            answer.content = Content(descriptor, range(SIZE), MemoryBody(b""), "peer", "node-b")
+            answer.progress, answer.complete = lambda: SIZE, True
+        self._observer.answered(answer)
+        if answer.content:
+            self._observer.ended(answer)

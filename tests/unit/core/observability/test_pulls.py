@@ -1,0 +1,123 @@
+"""Requests are grouped into pulls, and a pull counts as served or failed only if it was."""
+
+import pytest
+
+from mirror.commands.top import _unserved_lines
+from mirror.core.observability.pulls import PULLS_MAX, QUIET_S
+from mirror.core.oci import OCI_INDEX
+from mirror.core.registry_state import State
+from tests.support.pull_history import History, digest
+
+
+def test_retries_without_a_layer_are_failures_and_neither_served_nor_saved():
+    node = History(State.DOWN)
+    node.start("v1", "config", "layer")
+    node.blob("config")
+    assert node.counts() == {}, "the outcome is not known yet"
+    for _ in range(2):
+        node.blob("layer", 503)
+        node.now += 10
+        node.tag("v1")
+    node.blob("layer", 503)
+    node.now += 2 * QUIET_S
+    assert node.outcomes() == [("v1", "failed")] * 3
+    assert node.counts() == {"failed_pulls": 3}
+    assert [each.status for each in node.journal.recent()] == [503, 503, 503, 200, 200]
+    _, line, reason, _ = _unserved_lines(node.pulls())
+    assert line.endswith("FAILED  registry.test/app:v1")
+    assert f"no source for blob {str(digest('layer'))[:19]}: it is down" in reason
+
+
+@pytest.mark.parametrize("has_layer", [False, True])
+def test_a_pull_in_an_outage_counts_when_it_is_complete_or_quiet(has_layer):
+    node = History(State.DOWN)
+    node.start("v1", "config", "layer")
+    node.blob("config")
+    if has_layer:
+        node.now += 2 * QUIET_S
+    else:
+        node.blob("layer")
+    assert node.counts() == {"outage_pulls": 1, "pulls": 1, "served_bytes": 200 if has_layer else 300}
+
+
+@pytest.mark.parametrize("state", [State.UP, State.CUT_OFF])
+@pytest.mark.parametrize("status", [401, 404, 503])
+def test_a_fallback_to_a_working_registry_is_no_failure_even_if_an_outage_follows(state, status):
+    node = History(state)
+    node.start("v1", "layer")
+    node.blob("layer", status)
+    node.now += 2 * QUIET_S
+    node.report(State.DOWN)
+    assert node.outcomes() == [("v1", "fallback")]
+    assert node.counts() == {"pulls": 1, "served_bytes": 100}
+    assert [each.status for each in node.journal.recent()] == [200]
+
+
+@pytest.mark.parametrize(("status", "state"), [(503, State.DOWN), (401, State.DOWN), (503, State.RATE_LIMITED)])
+def test_an_unknown_tag_has_failed_if_the_outage_is_detected_afterwards(status, state):
+    node = History(State.UP)
+    node.tag("v1", status)
+    node.now += 20
+    node.report(state)
+    node.now += 20
+    assert node.outcomes() == [("v1", "failed")]
+
+
+@pytest.mark.parametrize(("state", "outcome"), [(State.UP, "failed"), (State.CUT_OFF, "fallback")])
+def test_a_retry_shows_that_a_pull_failed_without_a_known_outage(state, outcome):
+    node = History(state)
+    node.start("v1", "layer")
+    node.blob("layer", 503)
+    exported = node.exported("pulls")
+    node.now += 300
+    node.tag("v1")
+    node.blob("layer", 503)
+    assert node.outcomes() == [("v1", outcome)] * 2
+    assert ("pulls" in node.counts()) == (outcome == "fallback")
+    assert node.exported("pulls") == exported == 1, "a counter never decreases"
+
+
+def test_of_simultaneous_pulls_of_a_repository_only_those_that_need_the_layer_fail():
+    node = History(State.DOWN)
+    node.tag("v1")
+    node.start("v1", "old")
+    node.start("v2", "new")
+    node.blob("old", 503)
+    node.blob("new")
+    assert node.outcomes() == [("v1", "failed"), ("v1", "failed"), ("v2", "served")]
+
+
+def test_a_challenge_an_attestation_and_missing_signatures_are_part_of_one_good_pull():
+    node = History(State.DOWN)
+    node.tag("v1", 401)
+    assert node.outcomes() == []
+    node.tag("v1", authorization="Bearer token")
+    node.manifest("v1", "image", "attestation", media_type=OCI_INDEX)
+    node.manifest("image", "layer")
+    node.manifest("attestation", "statement")
+    node.blob("statement")
+    assert node.counts() == {}
+    node.tag(f"sha256-{'0' * 64}", 503)
+    node.blob("layer")
+    node.now += 2 * QUIET_S
+    assert node.outcomes() == [("v1", "served")]
+
+
+def test_a_pull_whose_runtime_got_past_a_rate_limit_has_not_failed():
+    node = History(State.RATE_LIMITED)
+    node.tag("v1", 503)
+    node.manifest("v1", "layer")
+    node.blob("layer")
+    node.now += 2 * QUIET_S
+    assert node.outcomes() == [("v1", "served")]
+
+
+def test_lookups_at_a_working_registry_are_not_listed_and_the_list_is_bounded():
+    node = History(State.UP)
+    node.tag("v1")
+    node.tag("mistyped", 404)
+    assert node.outcomes() == []
+    for number in range(2 * PULLS_MAX):
+        node.start(f"v{number}", "layer")
+        node.now -= 0.19  # so that no pull closes by itself
+    assert len(node.pulls()) == len(node.journal.pulls._open) == PULLS_MAX
