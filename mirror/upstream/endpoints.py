@@ -291,6 +291,17 @@ class Registries:
         """Whether an endpoint is a cache: a host other than the registry's."""
         return _host(endpoint) not in {name, _host(usual_endpoint(name))}
 
+    def is_address_of(self, name: str, endpoint: Endpoint) -> bool:
+        """Whether an endpoint is the registry itself, at its usual address or at the one in `url` or `server`.
+
+        Docker Hub's address is known, so any other `server` for it is a cache.
+        """
+        if not self.is_cache(name, endpoint):
+            return True
+        itself = self.endpoints(name)[-1]
+        is_replaced = itself.is_proxy and (name in KNOWN or self._taken(name).replaces_registry)
+        return endpoint.url == itself.url and not is_replaced
+
     def login_host(self, name: str, endpoint: Endpoint) -> str | None:
         """The name under which an auth file has an endpoint's login; None if the agent must not log in there."""
         host = _host(endpoint) if self.is_cache(name, endpoint) else name
