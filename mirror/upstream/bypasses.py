@@ -36,7 +36,8 @@ class Cause(Enum):
         "The agent cannot use the cache {host}: {detail}.",
         (
             "Give the agent the cache's CA: set ca_file in the rule of the registry behind it (in the chart: with "
-            "caConfigMap). Or keep the certificates that hosts.toml names beside that file, where the agent sees them."
+            "caConfigMap). Or keep the certificates that hosts.toml names beside that file, where the agent sees them. "
+            "If the certificate itself is wrong, replace it: until then, pulls by tag get no last known image."
         ),
     )
     HOSTS_FILE = (

@@ -188,6 +188,7 @@ class Upstream:
 
     async def __aexit__(self, *exc_info: object) -> None:
         assert self._client is not None
+        await self._mirrors.aclose()
         await self._client.aclose()
         await self._guard.close()
 
@@ -639,7 +640,7 @@ class Upstream:
                 endpoint.address(path),
                 [*fields, *without(_DEFAULT_HEADERS, [*fields, *endpoint.headers])],
                 private=endpoint.headers,
-                tls=self._registries.contexts(endpoint),
+                tls=await self._registries.load_contexts(endpoint),
                 tls_first=endpoint.tls_first,
             )
         except (OSError, ValueError) as error:
