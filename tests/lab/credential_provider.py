@@ -9,8 +9,8 @@ API_VERSION = "credentialprovider.kubelet.k8s.io/v1"
 SCRIPT = """#!/bin/sh
 read -r request
 case $request in *'"CredentialProviderRequest"'*) ;; *) exit 2 ;; esac
-. "$0.behaviour"
-read -r response < "$0.response"
+. "${0%/*}/behaviour"
+read -r response < "${0%/*}/response"
 printf '%s\\n' "$response"
 """
 
@@ -29,12 +29,12 @@ class CredentialProvider:
         auth = {pattern: {"username": user, "password": password} for pattern, (user, password) in logins.items()}
         response = {"apiVersion": API_VERSION, "kind": "CredentialProviderResponse", "auth": auth}
         response |= {"cacheKeyType": "Registry", "cacheDuration": "0s"}
-        Path(f"{self.path}.response").write_text(json.dumps(response) + "\n")
+        (directory / "response").write_text(json.dumps(response) + "\n")
         self.work()
 
     def run_first(self, commands: str) -> None:
         """From now on, run these shell commands before answering."""
-        Path(f"{self.path}.behaviour").write_text(commands + "\n")
+        self.path.with_name("behaviour").write_text(commands + "\n")
 
     def work(self) -> None:
         self.run_first(":")

@@ -72,6 +72,7 @@ class Container(NamedTuple):
     - `names` are the image's name in the pod's spec and its name in the kubelet's request. Either may be the image ID.
     - `pod` is the pod's ID.
     - `restarts` is the container's restart count.
+    - `name` is the container's name in the pod's spec.
     """
 
     id: str
@@ -79,6 +80,7 @@ class Container(NamedTuple):
     names: tuple[str, ...]
     pod: str
     restarts: int
+    name: str = ""
 
 
 class ImageVolume(NamedTuple):
@@ -115,6 +117,7 @@ class Cri:
                 (each.image.user_specified_image, each.image.image),
                 each.pod_sandbox_id,
                 each.metadata.attempt,
+                each.metadata.name,
             )
             for each in answer.containers
         ]
@@ -131,8 +134,12 @@ class Cri:
         answer = await self._call("RuntimeService/ListPodSandbox", ListPodSandboxRequest(), ListPodSandboxResponse)
         return {each.id: each.created_at for each in answer.items}
 
-    async def pull(self, image: str, login: tuple[str, str] | None, lease: str, timeout_s: float | None) -> None:
+    async def pull(
+        self, image: str, login: tuple[str, str] | None, lease: str, timeout_s: float | None, server: str = ""
+    ) -> None:
         """Pull and unpack an image. `login` is a user name and a password.
+
+        If `server` is a URL, containerd uses the login only at that host. Otherwise it uses it at every mirror too.
 
         Raises `PullError` if the pull fails or exceeds `timeout_s`, and `UnavailableError` if the runtime stops or has
         no CRI plugin. Cancelling the call cancels the pull. If `lease` names a containerd lease, the data that a
@@ -140,7 +147,7 @@ class Cri:
         """
         request = PullImageRequest(image=ImageSpec(image=image))
         if login:
-            request.auth.CopyFrom(AuthConfig(username=login[0], password=login[1]))
+            request.auth.CopyFrom(AuthConfig(username=login[0], password=login[1], server_address=server))
         pull = self._method("ImageService/PullImage", request, PullImageResponse)
         try:
             await pull(request, timeout=timeout_s, metadata=((LEASE_HEADER, lease),) if lease else ())

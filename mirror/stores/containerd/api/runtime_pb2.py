@@ -27,7 +27,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mirror/stores/containerd/api/runtime.proto\x12\x10skvaller.runtime\"\"\n\x0fVersionResponse\x12\x0f\n\x07version\x18\x01 \x01(\t\"8\n\tImageSpec\x12\r\n\x05image\x18\x01 \x01(\t\x12\x1c\n\x14user_specified_image\x18\x12 \x01(\t\"0\n\nAuthConfig\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"j\n\x10PullImageRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12*\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x1c.skvaller.runtime.AuthConfig\"&\n\x11PullImageResponse\x12\x11\n\timage_ref\x18\x01 \x01(\t\"J\n\x05Image\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\trepo_tags\x18\x02 \x03(\t\x12\x14\n\x0crepo_digests\x18\x03 \x03(\t\x12\x0c\n\x04size\x18\x04 \x01(\x04\"@\n\x12ImageStatusRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\"=\n\x13ImageStatusResponse\x12&\n\x05image\x18\x01 \x01(\x0b\x32\x17.skvaller.runtime.Image\"\x13\n\x11ListImagesRequest\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.skvaller.runtime.Image\"$\n\x11\x43ontainerMetadata\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\xa5\x01\n\tContainer\x12\n\n\x02id\x18\x01 \x01(\t\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12\x35\n\x08metadata\x18\x03 \x01(\x0b\x32#.skvaller.runtime.ContainerMetadata\x12*\n\x05image\x18\x04 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12\x11\n\timage_ref\x18\x05 \x01(\t\"\x17\n\x15ListContainersRequest\"I\n\x16ListContainersResponse\x12/\n\ncontainers\x18\x01 \x03(\x0b\x32\x1b.skvaller.runtime.Container\"3\n\x05Mount\x12*\n\x05image\x18\t \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\":\n\x0f\x43ontainerStatus\x12\'\n\x06mounts\x18\x0e \x03(\x0b\x32\x17.skvaller.runtime.Mount\".\n\x16\x43ontainerStatusRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"L\n\x17\x43ontainerStatusResponse\x12\x31\n\x06status\x18\x01 \x01(\x0b\x32!.skvaller.runtime.ContainerStatus\",\n\nPodSandbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_at\x18\x04 \x01(\x03\"\x17\n\x15ListPodSandboxRequest\"E\n\x16ListPodSandboxResponse\x12+\n\x05items\x18\x01 \x03(\x0b\x32\x1c.skvaller.runtime.PodSandboxb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*mirror/stores/containerd/api/runtime.proto\x12\x10skvaller.runtime\"\"\n\x0fVersionResponse\x12\x0f\n\x07version\x18\x01 \x01(\t\"8\n\tImageSpec\x12\r\n\x05image\x18\x01 \x01(\t\x12\x1c\n\x14user_specified_image\x18\x12 \x01(\t\"H\n\nAuthConfig\x12\x10\n\x08username\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x16\n\x0eserver_address\x18\x04 \x01(\t\"j\n\x10PullImageRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12*\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x1c.skvaller.runtime.AuthConfig\"&\n\x11PullImageResponse\x12\x11\n\timage_ref\x18\x01 \x01(\t\"J\n\x05Image\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\trepo_tags\x18\x02 \x03(\t\x12\x14\n\x0crepo_digests\x18\x03 \x03(\t\x12\x0c\n\x04size\x18\x04 \x01(\x04\"@\n\x12ImageStatusRequest\x12*\n\x05image\x18\x01 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\"=\n\x13ImageStatusResponse\x12&\n\x05image\x18\x01 \x01(\x0b\x32\x17.skvaller.runtime.Image\"\x13\n\x11ListImagesRequest\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.skvaller.runtime.Image\"2\n\x11\x43ontainerMetadata\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\xa5\x01\n\tContainer\x12\n\n\x02id\x18\x01 \x01(\t\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12\x35\n\x08metadata\x18\x03 \x01(\x0b\x32#.skvaller.runtime.ContainerMetadata\x12*\n\x05image\x18\x04 \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\x12\x11\n\timage_ref\x18\x05 \x01(\t\"\x17\n\x15ListContainersRequest\"I\n\x16ListContainersResponse\x12/\n\ncontainers\x18\x01 \x03(\x0b\x32\x1b.skvaller.runtime.Container\"3\n\x05Mount\x12*\n\x05image\x18\t \x01(\x0b\x32\x1b.skvaller.runtime.ImageSpec\":\n\x0f\x43ontainerStatus\x12\'\n\x06mounts\x18\x0e \x03(\x0b\x32\x17.skvaller.runtime.Mount\".\n\x16\x43ontainerStatusRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"L\n\x17\x43ontainerStatusResponse\x12\x31\n\x06status\x18\x01 \x01(\x0b\x32!.skvaller.runtime.ContainerStatus\",\n\nPodSandbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_at\x18\x04 \x01(\x03\"\x17\n\x15ListPodSandboxRequest\"E\n\x16ListPodSandboxResponse\x12+\n\x05items\x18\x01 \x03(\x0b\x32\x1c.skvaller.runtime.PodSandboxb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,41 +39,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_IMAGESPEC']._serialized_start=100
   _globals['_IMAGESPEC']._serialized_end=156
   _globals['_AUTHCONFIG']._serialized_start=158
-  _globals['_AUTHCONFIG']._serialized_end=206
-  _globals['_PULLIMAGEREQUEST']._serialized_start=208
-  _globals['_PULLIMAGEREQUEST']._serialized_end=314
-  _globals['_PULLIMAGERESPONSE']._serialized_start=316
-  _globals['_PULLIMAGERESPONSE']._serialized_end=354
-  _globals['_IMAGE']._serialized_start=356
-  _globals['_IMAGE']._serialized_end=430
-  _globals['_IMAGESTATUSREQUEST']._serialized_start=432
-  _globals['_IMAGESTATUSREQUEST']._serialized_end=496
-  _globals['_IMAGESTATUSRESPONSE']._serialized_start=498
-  _globals['_IMAGESTATUSRESPONSE']._serialized_end=559
-  _globals['_LISTIMAGESREQUEST']._serialized_start=561
-  _globals['_LISTIMAGESREQUEST']._serialized_end=580
-  _globals['_LISTIMAGESRESPONSE']._serialized_start=582
-  _globals['_LISTIMAGESRESPONSE']._serialized_end=643
-  _globals['_CONTAINERMETADATA']._serialized_start=645
-  _globals['_CONTAINERMETADATA']._serialized_end=681
-  _globals['_CONTAINER']._serialized_start=684
-  _globals['_CONTAINER']._serialized_end=849
-  _globals['_LISTCONTAINERSREQUEST']._serialized_start=851
-  _globals['_LISTCONTAINERSREQUEST']._serialized_end=874
-  _globals['_LISTCONTAINERSRESPONSE']._serialized_start=876
-  _globals['_LISTCONTAINERSRESPONSE']._serialized_end=949
-  _globals['_MOUNT']._serialized_start=951
-  _globals['_MOUNT']._serialized_end=1002
-  _globals['_CONTAINERSTATUS']._serialized_start=1004
-  _globals['_CONTAINERSTATUS']._serialized_end=1062
-  _globals['_CONTAINERSTATUSREQUEST']._serialized_start=1064
-  _globals['_CONTAINERSTATUSREQUEST']._serialized_end=1110
-  _globals['_CONTAINERSTATUSRESPONSE']._serialized_start=1112
-  _globals['_CONTAINERSTATUSRESPONSE']._serialized_end=1188
-  _globals['_PODSANDBOX']._serialized_start=1190
-  _globals['_PODSANDBOX']._serialized_end=1234
-  _globals['_LISTPODSANDBOXREQUEST']._serialized_start=1236
-  _globals['_LISTPODSANDBOXREQUEST']._serialized_end=1259
-  _globals['_LISTPODSANDBOXRESPONSE']._serialized_start=1261
-  _globals['_LISTPODSANDBOXRESPONSE']._serialized_end=1330
+  _globals['_AUTHCONFIG']._serialized_end=230
+  _globals['_PULLIMAGEREQUEST']._serialized_start=232
+  _globals['_PULLIMAGEREQUEST']._serialized_end=338
+  _globals['_PULLIMAGERESPONSE']._serialized_start=340
+  _globals['_PULLIMAGERESPONSE']._serialized_end=378
+  _globals['_IMAGE']._serialized_start=380
+  _globals['_IMAGE']._serialized_end=454
+  _globals['_IMAGESTATUSREQUEST']._serialized_start=456
+  _globals['_IMAGESTATUSREQUEST']._serialized_end=520
+  _globals['_IMAGESTATUSRESPONSE']._serialized_start=522
+  _globals['_IMAGESTATUSRESPONSE']._serialized_end=583
+  _globals['_LISTIMAGESREQUEST']._serialized_start=585
+  _globals['_LISTIMAGESREQUEST']._serialized_end=604
+  _globals['_LISTIMAGESRESPONSE']._serialized_start=606
+  _globals['_LISTIMAGESRESPONSE']._serialized_end=667
+  _globals['_CONTAINERMETADATA']._serialized_start=669
+  _globals['_CONTAINERMETADATA']._serialized_end=719
+  _globals['_CONTAINER']._serialized_start=722
+  _globals['_CONTAINER']._serialized_end=887
+  _globals['_LISTCONTAINERSREQUEST']._serialized_start=889
+  _globals['_LISTCONTAINERSREQUEST']._serialized_end=912
+  _globals['_LISTCONTAINERSRESPONSE']._serialized_start=914
+  _globals['_LISTCONTAINERSRESPONSE']._serialized_end=987
+  _globals['_MOUNT']._serialized_start=989
+  _globals['_MOUNT']._serialized_end=1040
+  _globals['_CONTAINERSTATUS']._serialized_start=1042
+  _globals['_CONTAINERSTATUS']._serialized_end=1100
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_start=1102
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_end=1148
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_start=1150
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_end=1226
+  _globals['_PODSANDBOX']._serialized_start=1228
+  _globals['_PODSANDBOX']._serialized_end=1272
+  _globals['_LISTPODSANDBOXREQUEST']._serialized_start=1274
+  _globals['_LISTPODSANDBOXREQUEST']._serialized_end=1297
+  _globals['_LISTPODSANDBOXRESPONSE']._serialized_start=1299
+  _globals['_LISTPODSANDBOXRESPONSE']._serialized_end=1368
 # @@protoc_insertion_point(module_scope)
