@@ -55,8 +55,13 @@ seeding:
   # Through a Lease, whose holder acts as the seed. The agents create it, and get permissions for only that Lease.
   lease: false
 
-# Additional seeds, such as another release's Service or machines outside the cluster: host:port of a router port, or
-# the URL of a page that lists them.
+# The API server's URL, as `kubectl cluster-info` prints it. With it, the agent of a new node starts before kube-proxy
+# and the network plugin (docs/guides/new-nodes.md). Agents then use the node's DNS, so they cannot resolve Services, and
+# they discover each other through the Lease, whatever `seeding` says.
+apiServer: ""
+
+# Additional seeds, such as another release's Service or machines outside the cluster: host:port of a router port, the
+# URL of a page that lists them, or lease:NAME for the Lease of another release in this namespace.
 seeds: []
 
 # The ports on every node. client listens on 127.0.0.1, the others on the node's address. See
@@ -216,6 +221,10 @@ prefetch:
   # A pull secret in the release's namespace for private images. Read the warning in
   # docs/guides/prefetching.md#private-images first.
   pullSecret: ""
+  # Prefetch private images and restore their layers with the kubelet's credential provider. Either true, if `platform`
+  # is aks, bottlerocket, eks or gke, or the provider's path on the node, followed by its arguments. Read
+  # docs/guides/new-nodes.md#use-the-nodes-identity first.
+  provider: false
   # Prefetch new versions of the images that a node runs. Either true, or a list of repositories such as
   # [quay.io/team/*].
   rollouts: false

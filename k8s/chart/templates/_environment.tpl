@@ -30,6 +30,7 @@
 {{- end }}
 
 {{- define "skvaller.settings" -}}
+{{ include "skvaller.apiServerVariables" . }}
 - name: SKVALLER_NAME
   valueFrom:
     fieldRef:
@@ -132,6 +133,10 @@
 {{- if or .Values.hosts.enabled .Values.containerd.enabled }}
 - name: SKVALLER_REGISTRIES_DIR
   value: {{ include "skvaller.certsDirs" . | quote }}
+{{- end }}
+{{- with include "skvaller.provider" . | fromYaml }}
+- name: SKVALLER_PREFETCH_PROVIDER
+  value: {{ .command | quote }}
 {{- end }}
 {{- with .Values.prefetch }}
 {{- if .joinPercent }}

@@ -53,19 +53,6 @@ seLinuxOptions:
 {{- end }}
 {{- end }}
 
-{{/* SKVALLER_SEEDS: the headless Service, the Lease, and the value `seeds`. The Service's name has no dots, so that
-     the pod's namespace is searched first, and discovery does not wait for name servers outside the cluster. */}}
-{{- define "skvaller.seeds" -}}
-{{- $seeds := list }}
-{{- if .Values.seeding.service }}
-{{- $seeds = append $seeds (printf "%s:%v" (include "skvaller.name" .) .Values.ports.router) }}
-{{- end }}
-{{- if .Values.seeding.lease }}
-{{- $seeds = append $seeds (printf "lease:%s" (include "skvaller.name" .)) }}
-{{- end }}
-{{- join "," (concat $seeds .Values.seeds) }}
-{{- end }}
-
 {{- define "skvaller.tokenMount" -}}
 - name: token
   mountPath: /var/run/secrets/kubernetes.io/serviceaccount

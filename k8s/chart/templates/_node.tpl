@@ -1,4 +1,5 @@
-{{/* The node's directories with the runtime's settings: its hosts.toml files, and the CAs that it trusts. */}}
+{{/* The node's directories with the runtime's settings: its hosts.toml files, the CAs that it trusts, and the kubelet's
+     credential provider. */}}
 
 {{/* containerd's config_path: hosts.certsDir, or containerd's default. */}}
 {{- define "skvaller.certsDirs" -}}
@@ -52,6 +53,10 @@
        elsewhere, but cannot where /etc is read-only, as on Talos. Such systems have /etc/pki. */}}
 {{- $mayBeReadOnly := or (hasPrefix "/etc/cri/" .Values.hosts.certsDir) (and .Values.containerd.enabled (not .Values.hosts.enabled)) }}
 {{- $_ := set $dirs "node-trust-bundles" (dict "path" (ternary "/etc/pki" "/etc/pki/ca-trust/extracted" $mayBeReadOnly)) }}
+{{- end }}
+{{- /* The whole directory, because a missing file would keep the pod from starting. */}}
+{{- with include "skvaller.provider" . | fromYaml }}
+{{- $_ := set $dirs "node-provider" (dict "path" .directory "mountPath" "/run/skvaller/provider") }}
 {{- end }}
 {{- /* A container does not start if two read-only mounts overlap, so extraVolumeMounts take precedence. */}}
 {{- range $name, $dir := $dirs }}

@@ -5,6 +5,10 @@ name: secret
 image: {{ include "skvaller.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 args: [secret, --name, {{ include "skvaller.name" . }}, --key, {{ .Values.secret.key }}, --output, /etc/skvaller/secret/{{ .Values.secret.key }}]
+{{- with include "skvaller.apiServerVariables" . }}
+env:
+  {{- . | nindent 2 }}
+{{- end }}
 resources:
   {{- include "skvaller.smallResources" . | nindent 2 }}
 volumeMounts:

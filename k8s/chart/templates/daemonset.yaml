@@ -28,8 +28,13 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
+      {{- if .Values.apiServer }}
+      # The node's own name servers work before kube-proxy and the network plugin do.
+      dnsPolicy: Default
+      {{- else }}
       # Only the cluster's DNS can resolve the seed Service.
       dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
       {{- include "skvaller.dnsConfig" . | nindent 6 }}
       serviceAccountName: {{ $name }}
       # The variables for a Service named skvaller would look like the agent's settings.
@@ -122,7 +127,7 @@ spec:
             - name: secret
               mountPath: /etc/skvaller/secret
               readOnly: true
-            {{- if .Values.seeding.lease }}
+            {{- if include "skvaller.leases" . }}
             {{- include "skvaller.tokenMount" . | nindent 12 }}
             {{- end }}
             # The agent reaches registries with the runtime's settings and CAs, and doctor reads the runtime's configuration.
@@ -189,6 +194,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
+            {{- with include "skvaller.apiServerVariables" . }}{{ . | nindent 12 }}{{ end }}
           resources:
             {{- include "skvaller.smallResources" . | nindent 12 }}
           securityContext:
@@ -250,6 +256,6 @@ spec:
             path: {{ $dir.path }}
             type: DirectoryOrCreate
         {{- end }}
-        {{- if or .Values.seeding.lease .Values.startupTaint (include "skvaller.makesSecret" .) }}
+        {{- if or (include "skvaller.leases" .) .Values.startupTaint (include "skvaller.makesSecret" .) }}
         {{- include "skvaller.tokenVolume" . | nindent 8 }}
         {{- end }}

@@ -1,12 +1,14 @@
 {{- include "skvaller.defaults" . -}}
 {{- if .Values.jobs.enabled }}
+{{- with dict "Values" (deepCopy .Values) "Release" .Release "Chart" .Chart }}
+{{- include "skvaller.discoverThroughService" .Values }}
 {{- $name := printf "%s-jobs" (include "skvaller.name" .) }}
 {{- $selector := include "skvaller.jobsSelector" . | fromYaml }}
 {{- $labels := merge (deepCopy $selector) (include "skvaller.labels" . | fromYaml) | toYaml }}
 {{- $disk := printf "%dG" (int .Values.jobs.diskGigabytes) }}
 {{- /* The cache shrinks when the node's disk gets full, so a quarter is requested: default EKS nodes have only 18 GB. */}}
 {{- $diskRequest := printf "%dM" (mul .Values.jobs.diskGigabytes 250) }}
-{{- $usesApi := or .Values.seeding.lease (include "skvaller.makesSecret" .) }}
+{{- $usesApi := or (include "skvaller.leases" .) (include "skvaller.makesSecret" .) }}
 # Agents for builds and CI jobs (docs/guides/ci-jobs.md): ordinary pods, without access to their node.
 apiVersion: apps/v1
 kind: Deployment
@@ -107,7 +109,7 @@ spec:
               mountPath: /etc/skvaller/login
               readOnly: true
             {{- end }}
-            {{- if .Values.seeding.lease }}
+            {{- if include "skvaller.leases" . }}
             {{- include "skvaller.tokenMount" . | nindent 12 }}
             {{- end }}
             {{- with include "skvaller.settingsMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
@@ -188,4 +190,5 @@ spec:
   # Registries can be anywhere.
   egress:
     - {}
+{{- end }}
 {{- end }}

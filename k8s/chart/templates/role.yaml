@@ -1,6 +1,6 @@
 {{- include "skvaller.defaults" . -}}
 {{- $name := include "skvaller.name" . }}
-{{- if or .Values.seeding.lease (include "skvaller.makesSecret" .) .Values.securityContextConstraints }}
+{{- if or (include "skvaller.leases" .) (include "skvaller.makesSecret" .) .Values.securityContextConstraints }}
 # The pods' API permissions, each limited to one named object.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -17,11 +17,11 @@ rules:
     resourceNames: [{{ $name }}]
     verbs: [get, update]
   {{- end }}
-  {{- if .Values.seeding.lease }}
+  {{- with include "skvaller.leases" . }}
   # Create and renew the Lease through which agents find each other. A PUT creates it, so resourceNames applies.
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    resourceNames: [{{ $name }}]
+    resourceNames: [{{ . }}]
     verbs: [get, create, update]
   {{- end }}
   {{- with .Values.securityContextConstraints }}

@@ -1,5 +1,6 @@
 {{- include "skvaller.defaults" . -}}
-{{- if .Values.seeding.service }}
+{{- /* With apiServer, job agents use it. So do the old agents during the rollout that sets that value. */}}
+{{- if or .Values.seeding.service .Values.apiServer }}
 # This name resolves to all agents, and a new agent can join through any of them. It includes agents that are not ready,
 # so that the first ones find each other.
 apiVersion: v1
