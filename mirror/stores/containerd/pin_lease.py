@@ -44,8 +44,8 @@ RENEWAL_INTERVAL_S: Final = 6 * 3600.0
 CALLS_MAX: Final = 16
 """The maximum number of pins that one `PinLease.step` adds. The number that it releases is not limited.
 
-Adding many pins, as in a renewal, must not delay the pin of a layer that was just pulled. That layer can only be pinned
-in the next step, and containerd discards it about 200 ms after the pull.
+Adding many pins, as in a renewal, must not delay the pin of a layer that is being pulled. That layer can only be pinned
+after this step, and its response waits for that.
 """
 
 
@@ -78,6 +78,12 @@ class PinLease:
             return self._held | await self._containerd.leased(self._namespace, RENEWING)
         return set(self._held)
 
+    async def hold(self, digest: Digest) -> None:
+        """Add one pin, unless the lease has it."""
+        if digest not in self._held:
+            await self._containerd.hold(self._namespace, self._name, digest)
+            self._held.add(digest)
+
     async def step(self, wanted: Sequence[Digest]) -> bool:
         """Bring the lease closer to holding exactly `wanted`, and renew the lease if that is due.
 
@@ -86,8 +92,7 @@ class PinLease:
         """
         missing = [digest for digest in reversed(wanted) if digest not in self._held]
         for digest in missing[:CALLS_MAX]:
-            await self._containerd.hold(self._namespace, self._name, digest)
-            self._held.add(digest)
+            await self.hold(digest)
         if len(missing) > CALLS_MAX:
             return False
         for digest in sorted(self._held.difference(wanted)):

@@ -3,7 +3,8 @@
 With `discard_unpacked_layers`, containerd deletes a layer about 200 ms after the pull, unless a containerd *lease*
 holds it. To *pin* an object is to add it to the agent's lease (`mirror.stores.containerd.pin_lease`). The agent pins
 each new object in all configured namespaces, and releases pins when their total size exceeds a limit. A pin has no
-effect in a namespace that does not have the object.
+effect in a namespace that does not have the object. A layer that comes through the agent is pinned before containerd
+gets it (`mirror.stores.containerd.pin_first`). Any other object is pinned when its file appears.
 
 Pins keep an image pullable after the kubelet has deleted it. That is wrong for a *recalled* image, whose tag an
 operator has invalidated. Its manifests are released, so containerd deletes them together with the image.
@@ -54,6 +55,7 @@ from mirror.core.threads import in_thread
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.discards import VANISHED_MAX, Discards
+from mirror.stores.containerd.pin_first import ExpectedBlobs, PendingPin
 from mirror.stores.containerd.pin_lease import PinLease
 from mirror.stores.inventory import take_inventory
 
@@ -135,6 +137,7 @@ class Pins:
         self._dropped: dict[Digest, str] = {}  # fresh objects that are not pinned, with the reason
         self._discards = Discards(socket, namespaces, content, lambda digest: self._dropped.get(digest, ""))
         self._events: deque[StoreEvent] = deque()
+        self._expected = ExpectedBlobs()
         self._woken = asyncio.Event()
         self._images_in_use: frozenset[Digest] = frozenset()
         self._parts: dict[Digest, frozenset[Digest]] = {}  # the objects of each image in use
@@ -171,7 +174,14 @@ class Pins:
 
     def holds(self, digests: Iterable[Digest]) -> bool:
         """Whether all these blobs are among the wanted pins."""
-        return self._pinned.digests().issuperset(digests)
+        return all(digest in self._pinned for digest in digests)
+
+    def expect(self, digest: Digest) -> PendingPin | None:
+        """Start to pin a blob that containerd is about to download. Returns None if it is already pinned."""
+        if digest in self._pinned:
+            return None
+        self._woken.set()
+        return self._expected.add(digest)
 
     async def pin(self, digests: Iterable[Digest]) -> None:
         """Pin blobs within the usual limits, and wait until the leases are up to date."""
@@ -214,6 +224,7 @@ class Pins:
         while True:
             self._woken.clear()
             waiting, recalled = len(self._waiting), set(self._recalled)  # later calls belong to the next round
+            await self._expected.hold_in(leases)
             await self._apply_events()
             # Dropped pins free no space until containerd has collected its garbage. Do not measure the disk before
             # that, or further pins would be dropped.
@@ -222,7 +233,7 @@ class Pins:
                 for digest in await in_thread(_manifests, recalled, self._content.file):
                     self._pinned.discard(digest)
                 awaits_collection = True
-            wanted = self._pinned.in_order()
+            wanted = self._pinned.in_order() + self._expected.digests()
             if not all([await lease.step(wanted) for lease in leases]):
                 continue
             self._recalled -= recalled
@@ -293,6 +304,7 @@ class Pins:
                     with suppress(UnavailableError):  # an unreadable file cannot be served either
                         if pin := await self._pin(digest):
                             self._add(pin)
+                    self._expected.discard(digest)
                 case ContentRemoved(digest):
                     self._pinned.discard(digest)
 
@@ -346,6 +358,9 @@ class Newest:
         self.bytes_max = bytes_max
         self.in_use: frozenset[Digest] = frozenset()
         self._pins: dict[Digest, Pin] = {}
+
+    def __contains__(self, digest: Digest) -> bool:
+        return digest in self._pins
 
     def digests(self) -> set[Digest]:
         """The pinned objects."""

@@ -24,6 +24,7 @@ from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.ingests import find_ingest
 from mirror.stores.containerd.moved_root import RootWatch, ask_directory
 from mirror.stores.containerd.names import ImageNames, read_sources
+from mirror.stores.containerd.pin_first import PinFirst
 from mirror.stores.containerd.pins import IMAGE_GC_PERCENT, Pins
 from mirror.stores.containerd.unpinned import Unpinned
 from mirror.stores.notes import has_invalidation
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
     from typing import Never
 
-    from mirror.core.content.source import Request
+    from mirror.core.content.source import Request, Source
     from mirror.core.disk import DiskGuard, Share
     from mirror.core.oci import Repository
     from mirror.stores import Ingest, StoreEvent, TagSet
@@ -167,6 +168,10 @@ class ContainerdStore:
         if self._pins is None:
             raise UnavailableError("containerd has not reported its content directory yet")
         return self._pins
+
+    def pinning_first(self, source: Source) -> Source:
+        """Wrap the source of this node's clients, so that each layer is pinned before containerd gets it."""
+        return PinFirst(source, lambda digest: self._pins.expect(digest) if isinstance(self._pins, Pins) else None)
 
     def use(self, images: Collection[Digest]) -> None:
         """Set the root digests of the images whose pinned layers are released last."""
