@@ -16,6 +16,9 @@ by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, t
 nodes may fail, for example with full disks. So after each *round* (a *turn* in the code) of `TURN_S` without a new
 copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
 
+If no node has a copy, because containerd has discarded the layers, the nodes that run the image get the first round to
+themselves. Only they can restore a private image, and the others then copy it from them.
+
 This module deletes no copy. During a partition both sides make copies, which is harmless.
 
 This module does no I/O: time is an argument, and the index is in memory.
@@ -234,7 +237,10 @@ class Shortages:
         if now < shortage.acts_at:
             return False
         turns = min(1 + int((now - max(shortage.acts_at, shortage.changed)) // TURN_S), TURNS_MAX)
-        return me in spread.in_turn()[: lacking * turns]
+        order = spread.in_turn()
+        if not copies and (running := [name for name in order if name in spread.users]):
+            return me in running[: lacking * turns] + order[: lacking * (turns - 1)]
+        return me in order[: lacking * turns]
 
     def keep(self, images: Collection[bytes]) -> None:
         """Forget every image except `images`, the ones that are still in use."""

@@ -49,6 +49,20 @@ def test_lasting_nodes_come_first_and_then_nodes_that_run_the_image() -> None:
     assert Spread(b"image", 2, [], others, lasting={"7"}, users={"3"}).in_turn()[:2] == ["7", "3"]
 
 
+def test_an_image_without_a_copy_is_restored_where_it_runs_before_lasting_nodes_copy_it() -> None:
+    members = [LiveMember(name, "") for name in ("worker", "system-1", "system-2")]
+    shortages, lasting = Shortages(), {"system-1", "system-2"}
+
+    def fetching(holders: int, now: float) -> set[str]:
+        spread = Spread(b"image", 2, members[:holders], members[holders:], lasting, users={"worker"})
+        return {each.name for each in spread.others if shortages.is_turn(each.name, spread, now)}
+
+    assert fetching(0, 0) == set()
+    assert fetching(0, PATIENCE_S) == {"worker"}
+    assert fetching(0, PATIENCE_S + TURN_S) == {"worker", *lasting}, "the worker's disk may be full"
+    assert len(fetching(1, PATIENCE_S + TURN_S) & lasting) == 1
+
+
 def test_with_enough_copies_only_a_node_that_places_them_better_makes_another() -> None:
     one, two, three, four = (LiveMember(f"spot-{number}", zone) for number, zone in enumerate("aaab"))
     first, second = (LiveMember(f"system-{number}", "a") for number in range(2))
