@@ -66,6 +66,7 @@ class Cluster:
     async def join(self, nodes: list[KubeNode], taint: str = "") -> None:
         """Start the kubelets of these nodes, and wait until they are ready."""
         for node in nodes:
+            await node.start_network()
             await node.join(kubernetes() / "kubelet", self._lab.gateway, taint)
         self.nodes += nodes
 

@@ -90,8 +90,7 @@ class ControlPlane:
 
     async def start_controllers(self) -> None:
         """Start the controller manager and the scheduler."""
-        common = (f"--kubeconfig={self.kubeconfig}", "--leader-elect=false", "--bind-address=127.0.0.1")
-        ports = {"kube-controller-manager": 10257, "kube-scheduler": 10259}
+        common = (f"--kubeconfig={self.kubeconfig}", "--leader-elect=false", "--secure-port=0")
         more = {
             "kube-controller-manager": (
                 f"--service-account-private-key-file={self.directory}/accounts.key",
@@ -101,13 +100,8 @@ class ControlPlane:
             ),
             "kube-scheduler": (),
         }
-        for program, port in ports.items():
-            certificates = f"--cert-dir={self.directory}/{program}-certificates"
-            await self._start(
-                self._process(
-                    program, self._programs / program, *common, f"--secure-port={port}", certificates, *more[program]
-                )
-            )
+        for program, flags in more.items():
+            await self._start(self._process(program, self._programs / program, *common, *flags))
 
     def make_kubeconfig(self, name: str, group: str, address: str | None = None) -> Path:
         """Credentials of a user of that name and group, to be used at an address of the API server."""

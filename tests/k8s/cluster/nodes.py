@@ -13,6 +13,7 @@ import os
 import random
 import re
 import secrets
+import signal
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -57,6 +58,7 @@ class KubeNode:
         unshare = ("unshare", "--mount", "--propagation=slave")
         self._holder = node.process("mounts", [*unshare, "sh", "-c", _MOUNTS, "sh", node.directory])
         self.kubelet: Process
+        self.kubelet_flags: list[str] = []
 
     async def boot(self, sandbox_image: str, *, discards_layers: bool) -> None:
         """Replace the lab's containerd with one that runs in the node's mount namespace and has never pulled."""
@@ -65,8 +67,6 @@ class KubeNode:
         await run("sh", "-c", _DISK, "sh", directory, str(DISK_BYTES))
         await self._holder.start()
         await until((directory / "run" / "mounted").exists, 10)
-        network = {"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}
-        (directory / "cni" / "none.conflist").write_text(json.dumps(network))
 
         text = await self.inside("containerd", "config", "default")
         text = _replace(text, r"sandbox = '.*'", f"sandbox = '{sandbox_image}'")
@@ -99,13 +99,26 @@ class KubeNode:
             f"--node-labels=topology.kubernetes.io/zone=zone-{self.name}",
             *([f"--register-with-taints={taint}=:NoSchedule"] if taint else []),
         ]
-        self.kubelet = node.process("kubelet", [*self._enter(), kubelet, *flags])
-        # This rule replaces kube-proxy for the only Service that the pods need.
-        await node.run(
+        self.kubelet = node.process("kubelet", [*self._enter(), kubelet, *flags, *self.kubelet_flags])
+        await self.kubelet.start()
+
+    async def start_network(self) -> None:
+        """Do the work of a network plugin and of kube-proxy. Before that, the node is not ready and has no Services."""
+        network = {"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}
+        (self.node.directory / "cni" / "none.conflist").write_text(json.dumps(network))
+        # The pods need only the API server's Service.
+        await self.node.run(
             *("iptables", "-t", "nat", "-A", "OUTPUT", "-d", SERVICE_ADDRESS, "-p", "tcp", "--dport", "443"),
             *("-j", "DNAT", "--to-destination", f"{self._plane.address}:{API_PORT}"),
         )
-        await self.kubelet.start()
+
+    async def power_off(self) -> None:
+        """Cut the node off, and then kill its kubelet and its containers."""
+        await run("ip", "link", "set", self.node.link, "down")
+        await self.kubelet.kill()
+        for pid in await self.processes_of(""):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     async def inside(self, *command: str | Path) -> str:
         """Run a command in the node's mount namespace, and return its output."""
