@@ -33,7 +33,7 @@ class History:
         self.report(state)
 
     def report(self, state):
-        self.health.report(REPOSITORY.registry, state, "it is down" * (state is not State.UP))
+        self.health.report(REPOSITORY.registry, state, "it answered <b>503</b>" * (state is not State.UP))
 
     def start(self, tag, *blobs):
         self.tag(tag)
@@ -71,7 +71,7 @@ class History:
         answer = ResponseRecord(self.now, method, request=request, status=status, described=described, duration_s=0.1)
         self.now += 0.1
         if status != 200:
-            answer.message = "it is down <b>now</b>"
+            answer.message = f"the registry answered {status}"
         elif method == "GET":
             descriptor = Descriptor(media_type, request.digest, SIZE)
             answer.content = Content(descriptor, range(SIZE), MemoryBody(b""), "peer", "node-b")

@@ -66,7 +66,8 @@ DOWN_S_MAX: Final = 8.0
 
 _KEEP_COST: Final = (
     "With that rule, a client with a wrong or missing password gets the last known image instead of an error, even if "
-    "the image is private or outdated"
+    "the image is private or outdated. That includes a runtime whose login is in containerd's configuration or from "
+    "`docker login`, unless the agent has a login too"
 )
 _REGISTRY_REMARKS: Final[dict[State | None, str]] = {
     State.DOWN: ". The registry is down, so a pull that needs this object fails",
@@ -345,10 +346,10 @@ class Explainer:
                 part.source, part.why = "aside", "the kill switch has turned mirroring off; see `skvaller mirroring`"
             elif not (mirrored and self.policy().mirrors(repository, request.digest)):
                 part.source, part.why = "aside", "the registry rules exclude it from mirroring"
-            if part.source in {"upstream", "aside"}:
+            can_run = preference(part.platform) is not None
+            if part.source in {"upstream", "aside"} and (can_run or not part.platform):
                 part.why += _REGISTRY_REMARKS.get(self._state(repository.registry), "")
-            # `preference` is None for a platform that this machine cannot run.
-            if kind is Kind.MANIFEST and (part.source != "upstream" or preference(part.platform) is not None):
+            if kind is Kind.MANIFEST and (part.source != "upstream" or can_run):
                 for child in await self._read_manifest(part, request):
                     if (digest := Digest.parse(child.digest)) not in seen:
                         seen.add(digest)

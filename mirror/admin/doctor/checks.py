@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from mirror.admin.doctor.cluster_checks import CLUSTER_CHECKS
 from mirror.admin.doctor.docker import check_docker, is_docker_host
 from mirror.admin.doctor.findings import Finding, Level
+from mirror.admin.doctor.logins import check_logins
 from mirror.admin.doctor.spegel import check_spegel
 from mirror.admin.doctor.storage import (
     check_copies,
@@ -575,6 +576,7 @@ NODE_CHECKS: Final[tuple[Check, ...]] = (
     check_snapshotter,
     check_igzip,
     check_private,
+    check_logins,
 )
 DOCKER_HOST_CHECKS: Final[tuple[Check, ...]] = (
     check_agent,
@@ -586,6 +588,7 @@ DOCKER_HOST_CHECKS: Final[tuple[Check, ...]] = (
     check_podman,
     check_podman_files,
     check_private,
+    check_logins,
 )
 """The checks for a machine whose runtime is Docker.
 
@@ -598,6 +601,7 @@ PODMAN_CHECKS: Final[tuple[Check, ...]] = (
     check_podman,
     check_podman_files,
     check_private,
+    check_logins,
 )
 STORAGE_CHECKS: Final[tuple[Check, ...]] = (check_disks, check_push_here, check_push_capacity, check_copies)
 

@@ -301,12 +301,13 @@ def check_cut_off(facts: NodeFacts) -> Iterator[Finding]:
             else "If the runtime has a proxy, run `skvaller install` again (in the chart: HTTPS_PROXY in extraEnv). "
             "Otherwise check the agent's name servers, and firewall rules for its service or pod.",
         )
+    cost = "The runtime resolves its tags and fetches what no node has, so a rollout can cost a copy for each node."
     for bypass in (facts.agent or {}).get("bypasses", ()):
         yield Finding(
-            "registries",
+            bypass.get("check", "registries"),
             Level.WARNING,
             bypass["what"],
-            "The runtime resolves its tags and fetches what no node has, so a rollout can cost a copy for each node.",
+            bypass.get("why", cost),
             bypass["remedy"],
         )
 

@@ -153,6 +153,7 @@ class NodeFacts:
     | `running` | the summary of the report on running images (`mirror.admin.coverage.report`) |
     | `full_directories` | the agent's directories that are short of free space (`mirror.admin.api.disks`) |
     | `unprotected` | one private repository for each registry whose images are shared without protection |
+    | `logins` | the hosts at which the agent logs in for its clients (`mirror.admin.api.logins`) |
     """
 
     agent_url: str
@@ -186,3 +187,4 @@ class NodeFacts:
     unprotected: Mapping[str, str] = field(default_factory=dict)
     running: Mapping[str, Any] = field(default_factory=dict)
     spegel: tuple[SpegelLeftovers, ...] = ()
+    logins: Mapping[str, Mapping[str, list[str]]] = field(default_factory=dict)

@@ -113,9 +113,9 @@ async def gather(places: DoctorPaths) -> NodeFacts:
     hosts = _read_hosts(certs_dir)
     runtime, probe = await _ask_runtime(socket, None if agent is None else places.agent_url, hosts)
     connectivity = await _ask_reach(places.agent_url) if agent is not None else {}
-    questions = ("same-registries", "pushed", "disks", "private-images", "running?summary")
+    questions = ("same-registries", "pushed", "disks", "private-images", "running?summary", "logins")
     answers = await asyncio.gather(*(_ask_more(places.agent_url, agent, each) for each in questions))
-    same_registries, pushed, disks, private_images, running = answers
+    same_registries, pushed, disks, private_images, running, logins = answers
     return NodeFacts(
         agent_url=places.agent_url,
         agent=agent,
@@ -138,6 +138,7 @@ async def gather(places: DoctorPaths) -> NodeFacts:
         unknown_images=tuple(same_registries.get("unknown", ())),
         pushed=pushed,
         running=running,
+        logins=logins.get("files", {}),
         unprotected=private_images.get("unprotected", {}),
         full_directories=tuple(disks.get("full", ())),
         **(connectivity or await _probe_members(agent or {})),

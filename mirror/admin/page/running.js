@@ -22,11 +22,11 @@ function verdict(image) {
 
 /** The name, value, remark and class of the tile that sums up the report. */
 export function coverageTile({ covered, total, unchecked, unreported_nodes: unreported }) {
-  const tile = ["Running images covered", `${numberText(covered)} of ${numberText(total)}`];
+  const tile = ["Running images", `${numberText(covered)} of ${numberText(total)}`];
   const atRisk = total - covered - unchecked;
-  if (atRisk) return [...tile, `${numberText(atRisk)} at risk; see Images`, "bad"];
-  if (unchecked) return [...tile, `${numberText(unchecked)} not checked yet`];
-  return [...tile, unreported.count ? `${countText(unreported.count, "node")} not included` : "can be pulled in an outage"];
+  if (atRisk) return [...tile, `covered; ${numberText(atRisk)} at risk`, "bad"];
+  if (unchecked) return [...tile, `covered; ${numberText(unchecked)} unchecked`];
+  return [...tile, unreported.count ? `covered; ${countText(unreported.count, "node")} not included` : "covered in an outage"];
 }
 
 let drawn = "";

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
 
@@ -41,6 +41,8 @@ QUIET_S: Final = 30.0
 """The time without a response after which a pull closes. The agent answers a request, and detects an outage, sooner."""
 RETRY_S_MAX: Final = 360.0
 """The time within which another pull counts as a retry. It is a little more than the kubelet's longest backoff."""
+TOGETHER_S: Final = 5.0
+"""A pull that had been quiet for this long when another one began is not waiting for that one's download."""
 REVIEW_INTERVAL_S: Final = 1.0
 """The minimum time between two reviews of the open pulls that are caused by requests."""
 PULLS_MAX: Final = 256
@@ -54,6 +56,7 @@ IMAGE_OBJECTS_MAX: Final = 256
 
 INDEXES: Final = {OCI_INDEX, DOCKER_LIST}
 _REFUSALS: Final = frozenset({401, 403})
+_OUTAGES: Final = frozenset({State.DOWN, State.RATE_LIMITED})
 _DOCTORS_REPOSITORY: Final = "docker.io/library/skvaller-doctor-"
 
 
@@ -265,7 +268,8 @@ class PullTracker:
         if pull.failure and miss.method == "GET":
             # containerd lets only one pull at a time download an object. Other pulls that need it wait unseen.
             for other in self._by_repository.get(pull.repository, ()):
-                if other.is_last_known and self._needs(other, miss.reference):
+                is_waiting = other.is_last_known and pull.began_at - other.ended_at < TOGETHER_S
+                if is_waiting and self._needs(other, miss.reference):
                     other.misses.setdefault(miss.reference, miss)
                     self._fail(other, miss)
 
@@ -277,7 +281,7 @@ class PullTracker:
         state = status.state if status and self._clock() - status.lasted_s <= pull.ended_at + QUIET_S else None
         for miss in pull.misses.values():
             is_certain = pull.is_last_known or (state is State.DOWN and miss.status not in _REFUSALS)
-            if is_certain or (not pull.is_open and state in {State.DOWN, State.RATE_LIMITED}):
+            if is_certain or (not pull.is_open and state in _OUTAGES):
                 self._fail(pull, miss)
 
     def _status(self, pull: Pull) -> Status | None:
@@ -285,6 +289,11 @@ class PullTracker:
 
     def _fail(self, pull: Pull, miss: Entry) -> None:
         if pull.failure is None:
+            status = self._status(pull)
+            # The request's own error may be only a challenge or a backoff, which does not name the cause.
+            if status and status.state in _OUTAGES and miss.status != 404:
+                state = status.state.value.replace("_", " ")
+                miss = replace(miss, message=f"the registry is {state} ({status.reason})")
             pull.failure = miss
             self.on_failure(miss)
             self._count(pull)

@@ -25,7 +25,7 @@ def test_retries_without_a_layer_are_failures_and_neither_served_nor_saved():
     assert [each.status for each in node.journal.recent()] == [503, 503, 503, 200, 200]
     _, line, reason, _ = _unserved_lines(node.pulls())
     assert line.endswith("FAILED  registry.test/app:v1")
-    assert f"no source for blob {str(digest('layer'))[:19]}: it is down" in reason
+    assert f"no source for blob {str(digest('layer'))[:19]}: the registry is down" in reason
 
 
 @pytest.mark.parametrize("has_layer", [False, True])

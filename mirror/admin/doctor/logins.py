@@ -1,0 +1,37 @@
+"""Says which images the agent's own logins open to the pods on this node (`mirror.admin.api.logins`)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mirror.admin.doctor.findings import Finding, Level
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from mirror.admin.doctor.facts import NodeFacts
+
+
+def check_logins(facts: NodeFacts) -> Iterator[Finding]:
+    """Report each login file. An open login is only a hint, because the operator has chosen it."""
+    for setting, scopes in facts.logins.items():
+        if hosts := ", ".join(scopes["open"]):
+            only_caches = " This file applies only to hosts that are caches." * (setting == "cache_auth_file")
+            yield Finding(
+                "login",
+                Level.HINT,
+                f"Every pod and process on this node can pull whatever the agent's login may pull from {hosts}.",
+                f"The agent logs in for them with {setting}, so they need no pull secret.{only_caches}",
+                "Use a read-only account that sees only the images that all pods may have.",
+            )
+        if hosts := ", ".join(scopes["protected"]):
+            yield Finding("login", Level.OK, f"{setting} opens nothing at protected registries: {hosts}.")
+        if not scopes["open"] and not scopes["protected"]:
+            yield Finding(
+                "login",
+                Level.WARNING,
+                f"{setting} is set, but the agent finds no login in that file.",
+                "Nodes may have to download private layers from the registry themselves.",
+                'Make the file readable, and write {"auths": {"HOST": {"username": "...", "password": "..."}}} into '
+                "it. The agent does not run credential helpers.",
+            )

@@ -1,0 +1,77 @@
+"""`explain` says what a pull would get, and reports the image's own latest pull."""
+
+import time
+from dataclasses import asdict, replace
+from types import SimpleNamespace
+
+import pytest
+
+from mirror.commands.explain import explanation_lines
+from mirror.core.errors import RefusedError
+from mirror.core.oci import Tag
+from mirror.core.registry_state import State
+from mirror.p2p.cluster.tag_precedence import Origin
+from mirror.pull.policy import Authorize, Deleted, Policy, RegistryPolicy, Tags
+from mirror.upstream.error_responses import OutageError
+from tests.support.pull_history import REPOSITORY, History
+from tests.unit.admin.api.test_explain import CONFIG, LAYER, MANIFEST, ROOT, World
+
+
+async def explain(history, failure, *, shows=True, gone=False, **rules):
+    async def shows_repository(*_):
+        return shows
+
+    async def is_gone(*_):
+        return gone
+
+    world = World()
+    world.upstream.failure, world.index.known["v1"], world.store.objects[ROOT] = failure, ROOT, MANIFEST
+    world.policy = Policy({REPOSITORY.registry: RegistryPolicy(**rules)})
+    fact = SimpleNamespace(origin=Origin.REGISTRY, at_ms=time.time() * 1000)
+    known = SimpleNamespace(
+        meaning=fact, answer=fact, last=ROOT, recalled=False, is_withheld=False, fresh=lambda *_: ROOT
+    )
+    explainer = replace(
+        world.explainer,
+        journal=history.journal,
+        knowledge=SimpleNamespace(known=lambda *_: known),
+        copies=lambda _: 1,
+        registries=SimpleNamespace(condition=history.health, shows_repository=shows_repository, is_gone=is_gone),
+    )
+    return "\n".join(explanation_lines(asdict(await explainer.explain(REPOSITORY, Tag("v1")))))
+
+
+@pytest.mark.parametrize(
+    ("state", "failure", "options", "words"),
+    [
+        (State.UP, RefusedError(404), {"deleted": Deleted.KEEP}, "it is served"),
+        (State.UP, RefusedError(404), {"deleted": Deleted.KEEP, "shows": False}, "a pull without credentials fails"),
+        (State.UP, RefusedError(404), {"gone": True}, "the last known digest"),
+        (State.UP, RefusedError(401), {}, "even if the image is private or outdated"),
+        (State.UP, None, {"tags": Tags.CLUSTER}, "reuses that answer"),
+        (State.DOWN, OutageError("down"), {}, "a pull that needs this object fails"),
+        (State.DOWN, OutageError("down"), {"tags": Tags.NEVER}, "does not get this digest"),
+        (State.DOWN, OutageError("down"), {"authorize": Authorize.UPSTREAM}, "is protected, so a pull fails"),
+        (State.CUT_OFF, OutageError("down"), {}, "asks it directly"),
+    ],
+)
+async def test_the_text_follows_the_rules_of_a_pull(state, failure, options, words):
+    assert words in await explain(History(state), failure, **options)
+
+
+async def test_the_latest_pull_includes_neither_an_earlier_attempt_nor_another_image_with_the_same_layer():
+    node = History(State.DOWN)
+    node.tag("v1", image=ROOT)
+    node.manifest(ROOT, CONFIG, LAYER)
+    node.blob(CONFIG)
+    node.blob(LAYER, 503)
+    assert "The latest pull FAILED after 0.40 s" in await explain(node, OutageError("down"))
+    node.now += 10
+    node.tag("v1", image=ROOT)
+    node.blob(LAYER)
+    node.now += 10
+    node.start("v2", CONFIG)
+    node.blob(CONFIG, 503)
+    text = await explain(node, OutageError("down"))
+    assert "The latest pull took 0.20 s for 100 B" in text
+    assert "left to the registry" not in text
