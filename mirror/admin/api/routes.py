@@ -16,6 +16,7 @@ The client port serves it to programs on the same machine. `page_port` serves it
     GET /-/api/transfers                  the transfers in progress
     GET /-/api/herd?digest=sha256:...     the nodes downloading an object, and their sources; optionally &registry=
     GET /-/api/pulls?after=0&limit=100    the objects served most recently, with their source and the reason for it
+    GET /-/api/image-pulls                the latest pulls and their outcomes (`mirror.core.observability.pulls`)
     GET /-/api/reach                      connectivity to and from other nodes (`mirror.admin.api.connectivity`)
     GET /-/api/same-registries            tags that other members verified, but that this node's registry lacks
     GET /-/api/disks                      the agent's directories that are short of free space
