@@ -79,6 +79,7 @@ class AuthenticatedRegistries:
 
     - `get_token` fetches a bearer token; it is `mirror.upstream.source.Upstream.token`.
     - `find_login` returns the account's Basic Authorization header for a repository, or None.
+    - `choose_login` returns the header that may answer a challenge, which can also come from a cache.
     """
 
     def __init__(
@@ -86,12 +87,14 @@ class AuthenticatedRegistries:
         upstream: Source,
         get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
         find_login: Callable[[Repository], Awaitable[str | None]],
+        choose_login: Callable[[Repository, Challenge], Awaitable[str | None]] | None = None,
     ) -> None:
         self.anonymous = Tokens(lambda repository, challenge, _: get_token(repository.registry, challenge, None))
         self._account = Tokens(self._log_in)
         self._upstream = upstream
         self._get_token = get_token
         self._find_login = find_login
+        self._choose_login = choose_login or (lambda repository, _challenge: find_login(repository))
         self._failed: ExpiringCache[bool] = ExpiringCache(LOGIN_PAUSE_S)
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -116,8 +119,9 @@ class AuthenticatedRegistries:
         return await self.anonymous.ask(ask, request)
 
     async def _log_in(self, repository: Repository, challenge: Challenge, from_registry: bool) -> str:
-        registry, login = repository.registry, await self._find_login(repository)
-        if not from_registry:  # a host that the registry redirects to must not get the password
+        # A host that the registry redirects to must not get the password.
+        registry, login = repository.registry, await self._choose_login(repository, challenge)
+        if not from_registry or login is None or self._failed.get((registry, login)):
             raise RefusedError(401)
         try:
             return await self._get_token(registry, challenge, login)

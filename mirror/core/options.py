@@ -6,6 +6,7 @@ Each `read_...` function takes a string and returns a value, or raises a ValueEr
 from __future__ import annotations
 
 import re
+import shlex
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field
 from ipaddress import IPv6Address, ip_address
@@ -222,6 +223,28 @@ def read_images(text: str) -> tuple[str, ...]:
     if len(names) > IMAGES_MAX:
         raise ValueError(f"at most {IMAGES_MAX} images")
     return names
+
+
+def split_command(text: str) -> tuple[dict[str, str], list[str]]:
+    """Split a command line as a shell does, into its leading NAME=VALUE words and the program with its arguments."""
+    allowed = "a program's absolute path, followed by its arguments, quoted as in a shell"
+    try:
+        arguments, variables = shlex.split(text), {}
+    except ValueError:
+        raise ValueError(allowed) from None
+    while arguments and re.match(r"\w+=", arguments[0]):
+        name, _, value = arguments.pop(0).partition("=")
+        variables[name] = value
+    if not arguments or not arguments[0].startswith("/") or "\0" in text:
+        raise ValueError(allowed)
+    return variables, arguments
+
+
+def read_command(text: str) -> str:
+    """Validate a command line for `split_command`. It may be empty."""
+    if text.strip():
+        split_command(text)
+    return text.strip()
 
 
 def read_path(text: str) -> Path:

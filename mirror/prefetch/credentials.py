@@ -23,11 +23,14 @@ from typing import TYPE_CHECKING, Any, Final
 from mirror.core.error_text import describe_error
 from mirror.core.oci import DOCKER_HUB
 from mirror.core.threads import in_thread_or_here
+from mirror.upstream.challenge import basic_header
 
 if TYPE_CHECKING:
     from mirror.core.oci import Repository
 
 FILE_BYTES_MAX: Final = 1024 * 1024
+WITH_FILE: Final = "with the login in the auth file"
+WITHOUT_LOGIN: Final = "without credentials"
 _HUBS: Final = frozenset({"index.docker.io", "registry-1.docker.io"})
 _API: Final = re.compile(r"/v[12]/?$")
 _ENTRY: Final = '{"username": "...", "password": "..."}'
@@ -37,10 +40,21 @@ log = logging.getLogger("mirror.prefetch")
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A user name and a password. Neither appears in `repr`."""
+    """A user name and a password. Neither appears in `repr`. Error messages use `described`."""
 
     username: str = field(repr=False)
     password: str = field(repr=False)
+    described: str = field(default=WITH_FILE, repr=False, compare=False)
+
+    @staticmethod
+    def parse(header: str) -> Login | None:
+        """Return the login in a Basic Authorization header."""
+        return _login({"auth": header.partition(" ")[2]})
+
+    @property
+    def header(self) -> str:
+        """The login as an Authorization header."""
+        return basic_header(self.username, self.password)
 
 
 def find_login(file: Path | None, repository: Repository, setting: str = "prefetch_auth_file") -> Login | None:
@@ -53,10 +67,9 @@ def find_login(file: Path | None, repository: Repository, setting: str = "prefet
     if document is None:
         return None
     entries = document.get("auths", {})
-    keys = sorted((key for key in entries if _covers(key, repository)), key=_precedence, reverse=True)
-    login = next(filter(None, (_login(entries[key]) for key in keys)), None)
+    keys, login = [key for key in entries if covers(key, repository)], best_login(entries, repository)
     helpers = document.get("credHelpers")
-    has_helper = isinstance(helpers, dict) and any(_covers(key, repository) for key in helpers)
+    has_helper = isinstance(helpers, dict) and any(covers(key, repository) for key in helpers)
     if login is None and (keys or has_helper):
         cause = "its entry has no user name and password"
         if has_helper or document.get("credsStore"):
@@ -68,6 +81,12 @@ def find_login(file: Path | None, repository: Repository, setting: str = "prefet
     return login
 
 
+def best_login(entries: dict[str, Any], repository: Repository) -> Login | None:
+    """Return the login of the entry in `auths` that matches a repository best, or None."""
+    keys = sorted((key for key in entries if covers(key, repository)), key=_precedence, reverse=True)
+    return next(filter(None, (_login(entries[key]) for key in keys)), None)
+
+
 def list_scopes(file: Path, setting: str) -> list[str]:
     """Return the hosts for which a file has a login, each with its path if it has one. This blocks while it reads."""
     entries = (_read(file, setting) or {}).get("auths", {})
@@ -77,7 +96,7 @@ def list_scopes(file: Path, setting: str) -> list[str]:
 async def find_basic_header(file: Path | None, setting: str, repository: Repository) -> str | None:
     """Return the Authorization header with a repository's credentials, or None. The file is read in a thread."""
     login = await in_thread_or_here(find_login, file, repository, setting) if file else None
-    return f"Basic {base64.b64encode(f'{login.username}:{login.password}'.encode()).decode()}" if login else None
+    return login.header if login else None
 
 
 def _read(file: Path, setting: str) -> dict[str, Any] | None:
@@ -107,7 +126,8 @@ def _precedence(key: str) -> tuple[int, bool, int, str]:
     return len(path), "*" not in registry, len(registry), key
 
 
-def _covers(key: str, repository: Repository) -> bool:
+def covers(key: str, repository: Repository) -> bool:
+    """Whether a key of `auths`, or a pattern of the kubelet's `matchImages`, matches a repository."""
     registry, path = _split(key)
     return _matches(repository.registry, registry) and (not path or f"{repository.name}/".startswith(f"{path}/"))
 

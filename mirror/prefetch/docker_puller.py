@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Final
 from mirror.config.runtimes.docker_config import dockerd_arguments
 from mirror.config.runtimes.docker_engine import SOCKET, Docker, DockerError
 from mirror.core.errors import UnavailableError, without_credentials
-from mirror.core.oci import Digest, InvalidReferenceError, image_name, parse_image_name
+from mirror.core.oci import DOCKER_HUB, Digest, InvalidReferenceError, image_name, parse_image_name
 from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.keys import Use
+from mirror.prefetch.credentials import WITH_FILE, WITHOUT_LOGIN
+from mirror.prefetch.job_logins import JobLogin
 from mirror.prefetch.pullers import PullFailedError
+from mirror.upstream.endpoints import Endpoint, read_host, usual_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -34,7 +37,7 @@ class DockerPuller:
     """A `Puller` that uses the engine at `socket`.
 
     `runtime_pulls` is called before Docker is told to pull, so that the agent does not take Docker's requests for those
-    of a pod (`mirror.prefetch.pods`).
+    of a pod (`mirror.prefetch.pods`). `own_urls` are the URLs under which Docker may list this agent as a mirror.
     """
 
     disk_factor = 3.0
@@ -42,7 +45,8 @@ class DockerPuller:
     containerd or in the agent's own store.
     """
 
-    def __init__(self, socket: Path, runtime_pulls: Callable[[], None]) -> None:
+    def __init__(self, socket: Path, runtime_pulls: Callable[[], None], own_urls: Collection[str] = ()) -> None:
+        self._own_urls = own_urls
         self._socket = socket
         self._docker = Docker(socket)
         self._runtime_pulls = runtime_pulls
@@ -60,18 +64,44 @@ class DockerPuller:
     async def pull(self, image: str, login: Login | None) -> None:
         """Pull an image as `docker pull` does."""
         registry = parse_image_name(image)[0].registry
-        auth = {"username": login.username, "password": login.password, "serveraddress": registry} if login else None
-        self._runtime_pulls()
-        try:
-            await self._docker.pull(image, auth)
-        except DockerError as error:
-            raise PullFailedError(reason(str(error), has_login=login is not None)) from error
+        described, errors = login.described if login else WITHOUT_LOGIN, []
+        for given in await self._attempts(registry, login) if isinstance(login, JobLogin) else [login]:
+            auth = (
+                {"username": given.username, "password": given.password, "serveraddress": registry} if given else None
+            )
+            self._runtime_pulls()
+            try:
+                await self._docker.pull(image, auth)
+            except DockerError as error:
+                errors.append(str(error))
+            else:
+                return
+        raise PullFailedError(reason(errors[-1], has_login=described != WITHOUT_LOGIN, described=described))
+
+    async def _attempts(self, registry: str, login: JobLogin) -> list[Login | None]:
+        """Return the logins for Docker to try.
+
+        Docker sends a login only to its registry, except that the classic store sends Docker Hub's to all mirrors. If
+        one of them must not have it, Docker gets the job's ticket, which works only at this agent.
+        """
+        real = await login.at(usual_endpoint(registry))
+        if real and registry == DOCKER_HUB and not (engine := await self._docker.engine()).containerd_store:
+            for url in engine.mirrors:
+                if url not in self._own_urls and await login.at(Endpoint(url)) != real:
+                    host = read_host(url)
+                    login.ticket.advice[host] = (
+                        f"Docker would send the login to its mirror {host} too. "
+                        f'To allow that, add the same login for "{host}" to the auth file'
+                    )
+                    login.ticket.is_with_runtime = True
+                    return [login, None]
+        return [real]
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
         """Do nothing: Docker itself cleans up after a cancelled pull."""
 
 
-def reason(text: str, *, has_login: bool) -> str:
+def reason(text: str, *, has_login: bool, described: str = WITH_FILE) -> str:
     """Turn Docker's error text into a message for the user.
 
     Docker's advice to run `docker login` is replaced. That login applies only to the user's own `docker` command, and
@@ -80,7 +110,7 @@ def reason(text: str, *, has_login: bool) -> str:
     if not _REFUSED.search(text):
         return f"Docker says: {without_credentials(text)[:REASON_CHARACTERS_MAX]}"
     if has_login:
-        return "the registry refuses it with the login in the auth file"
+        return f"the registry refuses it {described}"
     return (
         "the registry refuses it without credentials, so it is private or does not exist. Prefetching does not use "
         "Docker's own login: copy ~/.docker/config.json to /etc/skvaller and name the copy in registry_auth_file"

@@ -6,7 +6,6 @@ one object at a time. Its caller, a `mirror.prefetch.pullers.Puller`, decides wh
 
 from __future__ import annotations
 
-import base64
 from contextlib import aclosing, asynccontextmanager, closing
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlencode
@@ -14,14 +13,16 @@ from urllib.parse import urlencode
 from mirror.core.content.http_response import OPENED, read_descriptor, reason
 from mirror.core.content.image_objects import walk_to_image
 from mirror.core.content.source import Request, read_all, read_chunks
-from mirror.core.errors import UnavailableError
-from mirror.core.oci import ACCEPT, MANIFEST_BYTES_MAX, ByteRange, Kind
+from mirror.core.errors import RefusedError, UnavailableError
+from mirror.core.oci import ACCEPT, MANIFEST_BYTES_MAX, ByteRange, Kind, Tag
+from mirror.prefetch.credentials import WITHOUT_LOGIN
 from mirror.prefetch.pods import OWN_CLIENT
 from mirror.prefetch.pullers import PullFailedError
 from mirror.upstream.address_guard import AddressGuard
-from mirror.upstream.challenge import Challenge
+from mirror.upstream.challenge import NO_LOGIN, Challenge
 from mirror.upstream.client import Client
-from mirror.upstream.error_responses import REDIRECTED_HEADER
+from mirror.upstream.error_responses import REDIRECTED_HEADER, is_caused_by
+from mirror.upstream.prefetch_logins import is_ticket
 from mirror.upstream.proxies import Proxies
 
 if TYPE_CHECKING:
@@ -56,16 +57,16 @@ class OwnClient:
         get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
         before: Callable[[Request], Awaitable[None]] | None = None,
     ) -> None:
-        self._url = url
+        self.url = url
         self._get_token = get_token
         self._before = before
 
     @asynccontextmanager
     async def connect(self, repository: Repository, login: Login | None) -> AsyncGenerator[OwnConnection]:
         """Open a connection for the objects of one repository."""
-        client = Client(AddressGuard(lambda: [self._url]), Proxies(), connect_s=SILENCE_S_MAX, silence_s=SILENCE_S_MAX)
+        client = Client(AddressGuard(lambda: [self.url]), Proxies(), connect_s=SILENCE_S_MAX, silence_s=SILENCE_S_MAX)
         async with aclosing(client):
-            yield OwnConnection(client, self._url, repository, login, self._get_token, before=self._before)
+            yield OwnConnection(client, self.url, repository, login, self._get_token, before=self._before)
 
 
 class OwnConnection:
@@ -127,7 +128,7 @@ class OwnConnection:
         response = await self._send(method, request)
         if response.status == 401:  # on the first request, and when the token has expired
             response.close()
-            self._authorization = await self._authorize(response)
+            self._authorization = await self._authorize(request, response)
             response = await self._send(method, request)
         if response.status in OPENED:
             return response
@@ -138,7 +139,7 @@ class OwnConnection:
                     f"the registry redirects to {other}, which requires a login. The agent's credentials "
                     "go only to the registry that they are for: name the image by the host that serves it"
                 )
-            login_text = "with the login in the auth file" if self._login else "without credentials"
+            login_text = self._login.described if self._login else WITHOUT_LOGIN
             raise PullFailedError(f"the registry refuses it {login_text}")
         if response.status == 404:
             raise PullFailedError("the registry does not have it")
@@ -154,18 +155,22 @@ class OwnConnection:
         except (OSError, ValueError) as error:
             raise UnavailableError(f"the agent's own client port does not answer: {reason(error)}") from error
 
-    async def _authorize(self, refusal: Response) -> dict[str, str]:
-        """Return the Authorization header with which to retry after a 401: a bearer token, or else Basic credentials.
+    async def _authorize(self, request: Request, refusal: Response) -> dict[str, str]:
+        """Return the Authorization header with which to retry after a 401: the job's ticket, a token or a password.
 
         If `refusal` has `REDIRECTED_HEADER`, the 401 came from a host that the registry redirects to. The password is
         then not used, so that neither that host nor its token server gets it.
         """
-        basic = None
-        if self._login and REDIRECTED_HEADER not in refusal.headers:
-            secret = f"{self._login.username}:{self._login.password}"
-            basic = f"Basic {base64.b64encode(secret.encode()).decode()}"
-        if challenge := Challenge.find(
-            (name, each) for name in refusal.headers for each in refusal.headers.getall(name)
-        ):
-            return {"Authorization": f"Bearer {await self._get_token(self.repository.registry, challenge, basic)}"}
-        return {"Authorization": basic} if basic else {}
+        if self._login and is_ticket(self._login.header):
+            return {"Authorization": self._login.header}
+        header = self._login.header if self._login and REDIRECTED_HEADER not in refusal.headers else None
+        # With `refused = "keep"`, a client that cannot log in gets a tag's last known image.
+        otherwise = NO_LOGIN if isinstance(request.reference, Tag) and not self._login else None
+        if challenge := Challenge.find(refusal.headers.items()):
+            try:
+                header = f"Bearer {await self._get_token(self.repository.registry, challenge, header)}"
+            except UnavailableError as error:
+                if not (otherwise and is_caused_by(error, RefusedError)):
+                    raise
+        header = header or otherwise
+        return {"Authorization": header} if header else {}

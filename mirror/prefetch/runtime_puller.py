@@ -25,7 +25,7 @@ import hashlib
 import logging
 import re
 import time
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
 from datetime import datetime
 from functools import partial
 from itertools import pairwise
@@ -37,8 +37,10 @@ from mirror.core.errors import SourceError, UnavailableError, without_credential
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest, parse_image_name
 from mirror.core.threads import in_thread
 from mirror.prefetch.containerd_layers import EAGER_SNAPSHOTTERS, put_blobs, put_layers
+from mirror.prefetch.credentials import WITH_FILE, WITHOUT_LOGIN
 from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl
+from mirror.prefetch.job_logins import JobLogin
 from mirror.prefetch.layer_unpacking import LayerUnpacking
 from mirror.prefetch.pullers import PullFailedError
 from mirror.stores.containerd import cri, unpacking
@@ -46,7 +48,7 @@ from mirror.stores.containerd.client import EXPIRES_LABEL, connect
 from mirror.stores.containerd.runtime import NoCriError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
+    from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
@@ -81,7 +83,7 @@ _REASONS: Final = (
     (r"no match for platform", "it does not exist for this node's platform"),
     (
         r"unauthorized|403 forbidden|authorization failed|access denied|may require authorization|no basic auth",
-        "the registry refuses it{}",
+        "the registry refuses it {}",
     ),
     (r"not found|manifest unknown", "the registry does not have it"),
     (r"no space left", "the disk is full"),
@@ -158,21 +160,55 @@ class RuntimePuller:
         if self._namespace != NAMESPACE:
             await _record(unpacker, image, await self._fetch(containerd, unpacker, image, login))
             return
+        is_fetched = False
         try:
             await self._fetch(containerd, unpacker, image, login, runtime_unpacks=True)
+            is_fetched = True
             await self.control.begin_unpacking()  # the runtime's pull only unpacks now, so a pod must not cancel it
         except (PullFailedError, UnavailableError) as error:
             log.debug("%s: the runtime fetches what is missing: %s", image, error)
             self.control.idle.set()  # the job may be cancelled again, because nothing is being unpacked
-        self._runtime_pulls()
-        began_at, credentials = time.time(), (login.username, login.password) if login else None
-        try:
-            async with cri.connect(self._socket) as runtime:
-                await runtime.pull(image, credentials, lease_name(image), PULL_S_MAX)
-        except cri.PullError as error:
-            if "no match for platform" in str(error):
-                await _delete_name(containerd, image, began_at)
-            raise PullFailedError(reason(str(error), has_login=login is not None)) from error
+        began_at, errors = time.time(), []
+        async with (
+            cri.connect(self._socket) as runtime,
+            aclosing(self._attempts(login, is_fetched=is_fetched)) as attempts,
+        ):
+            async for server, given in attempts:
+                self._runtime_pulls()
+                credentials = (given.username, given.password) if given else None
+                try:
+                    await runtime.pull(image, credentials, lease_name(image), PULL_S_MAX, server)
+                except cri.PullError as error:
+                    errors.append(str(error))
+                else:
+                    return
+                if re.search("no match for platform|no space left", errors[-1]):  # no other login would help
+                    del errors[:-1]
+                    break
+        if "no match for platform" in errors[0]:
+            await _delete_name(containerd, image, began_at)
+        raise PullFailedError(reason(errors[0], has_login=bool(login), described=login.described if login else ""))
+
+    async def _attempts(self, login: Login | None, *, is_fetched: bool) -> AsyncGenerator[tuple[str, Login | None]]:
+        """Yield the logins for containerd to try, each with the URL of the only host that may get it.
+
+        The job's ticket comes first if the agent could fetch the image with it. Otherwise containerd probably has to
+        ask the hosts itself. It uses the logins in its own configuration only if it gets none.
+        """
+        if not isinstance(login, JobLogin):
+            yield "", login
+            return
+        login.ticket.is_with_runtime = has_login = login.described != WITHOUT_LOGIN
+        if has_login and is_fetched:
+            yield self._client.url, login
+        real = None
+        for endpoint in login.endpoints:
+            if real := await login.at(endpoint):
+                yield endpoint.url, real
+        if real is None:
+            yield "", None
+        if has_login and not is_fetched:
+            yield self._client.url, login
 
     async def _fetch(
         self,
@@ -270,11 +306,11 @@ def lease_name(image: str) -> str:
     return LEASE + hashlib.sha256(image.encode()).hexdigest()[:16]
 
 
-def reason(text: str, *, has_login: bool) -> str:
+def reason(text: str, *, has_login: bool, described: str = WITH_FILE) -> str:
     """Turn containerd's error text into a short message for the user. An unknown error keeps containerd's wording."""
     for pattern, template in _REASONS:
         if re.search(pattern, text, re.IGNORECASE):
-            return template.format(" with the login in the auth file" if has_login else " without credentials")
+            return template.format(described if has_login else WITHOUT_LOGIN)
     return without_credentials(text.rpartition('": ')[2] or text)[:REASON_CHARACTERS_MAX]
 
 

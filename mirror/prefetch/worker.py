@@ -60,6 +60,7 @@ if TYPE_CHECKING:
 
     from mirror.core.oci import Reference, Repository
     from mirror.prefetch.arrivals import Arrivals, Arrived
+    from mirror.prefetch.job_logins import JobLogins
     from mirror.prefetch.jobs import JobQueue, Status
     from mirror.prefetch.pods import PodPulls
     from mirror.prefetch.pullers import Puller, Stager
@@ -161,6 +162,7 @@ class WorkerDependencies:
     - `guard` enforces the free space that the agent always leaves on a disk.
     - `is_pushed` returns whether an image's name is a pushed tag.
     - `open_restorer` creates the puller that restores layers. Only containerd needs one.
+    - `logins` limits each login to its host. Without it, the puller gets the auth file's login for the registry.
     """
 
     pods: PodPulls
@@ -175,6 +177,7 @@ class WorkerDependencies:
     guard: DiskGuard = field(default_factory=DiskGuard)
     is_pushed: Callable[[str], bool] = lambda _image: False
     open_restorer: Callable[[], Awaitable[Puller]] | None = None
+    logins: JobLogins | None = None
 
 
 class _Fetched(NamedTuple):
@@ -448,7 +451,13 @@ class Worker:
             limits = self._dependencies.limits()
             file = (limits.prefetch_auth_file or limits.registry_auth_file) if status.with_credentials else None
             setting = "prefetch_auth_file" if limits.prefetch_auth_file else "registry_auth_file"
-            await puller.pull(name, await in_thread(find_login, file, repository, setting))
+            logins = self._dependencies.logins
+            # An automatic job uses the node's identity only to complete an image that this node already has.
+            if logins and (status.with_credentials or puller is self._restorer):
+                async with logins.open(repository, file, setting) as login:
+                    await puller.pull(name, login)
+            else:
+                await puller.pull(name, await in_thread(find_login, file, repository, setting))
 
         pulling = asyncio.create_task(pull())
         guards = [

@@ -5,6 +5,9 @@ pull. So after the cluster has served a manifest, one agent *reports* the pull: 
 background, with the client's Authorization header if there was one. A direct pull would have sent the same request. A
 report is never retried, but the next pull makes another attempt.
 
+A report takes the same way through caches as the pull would have. By default it is never sent to Docker Hub itself,
+which would count it against the pull limit.
+
 For a day after a download, the agent advertises a gossip key, so that no node reports that manifest:
 
 - `G<hash>`: the owner has downloaded the manifest, or is doing so. The hash covers its repository and digest.
@@ -74,7 +77,7 @@ class PullReports:
 
     def downloaded(self, request: Request) -> None:
         """Record that this agent has downloaded a manifest from its registry."""
-        if self._is_on(request.repository.registry):
+        if self._is_on(request):
             self._advertise(_key(_DOWNLOADED, request))
 
     def resolved(self, request: Request) -> None:
@@ -87,6 +90,7 @@ class PullReports:
         repository = request.repository
         authorization = request.authorization or self._credentials.get(repository)
         report = Request(repository, Kind.MANIFEST, request.digest, accept=ACCEPT, authorization=authorization)
+        report = replace(report, all_or_nothing=request.all_or_nothing, user_agent=request.user_agent)
         if not self._is_due(report) or len(self._waiting.get(repository, self._waiting)) >= WAITING_MAX:
             return
         if repository not in self._waiting:
@@ -99,13 +103,17 @@ class PullReports:
         for timer in self._expiries.values():
             timer.cancel()
 
-    def _is_on(self, registry: str) -> bool:
-        rule = self._policy().of(registry).report_pulls
-        return not f".{registry}".endswith(f".{DOCKER_HUB}") if rule is None else rule
+    def _is_on(self, request: Request) -> bool:
+        if self._spares_hub(request.repository.registry):
+            return not self._upstream.has_only_hub(request)
+        return self._policy().of(request.repository.registry).report_pulls is not False
+
+    def _spares_hub(self, registry: str) -> bool:
+        return self._policy().of(registry).report_pulls is None and f".{registry}".endswith(f".{DOCKER_HUB}")
 
     def _is_due(self, request: Request) -> bool:
         registry = request.repository.registry
-        if not self._is_on(registry) or self._upstream.condition.is_down(registry):
+        if not self._is_on(request) or self._upstream.condition.is_down(registry):
             return False
         keys = (_key(_DOWNLOADED, request), _attempt_key(request))
         return not any(key in self._expiries or self._node.holders(key, 1) for key in keys)
@@ -132,13 +140,15 @@ class PullReports:
     async def _download(self, request: Request, token: str | None) -> str | None:
         """Download a manifest. `token` is an anonymous token, and the result is the one for the next download."""
         authorization = request.authorization or (token and f"Bearer {token}")
+        upstream = self._upstream
+        download = upstream.open_without_hub if self._spares_hub(request.repository.registry) else upstream.open
         try:
-            content = await self._upstream.open(replace(request, authorization=authorization))
+            content = await download(replace(request, authorization=authorization))
         except RefusedError as refusal:
             if authorization or not (challenge := Challenge.find(refusal.headers)):
                 raise
             token = await self._upstream.token_for_anybody(request.repository.registry, challenge)
-            content = await self._upstream.open(replace(request, authorization=f"Bearer {token}"))
+            content = await download(replace(request, authorization=f"Bearer {token}"))
         await content.body.aclose()
         return token
 

@@ -1,14 +1,20 @@
-"""Fetches a client's token from a token server that needs TLS settings, such as a company's own CA.
+"""Answers a client's token request in place of the registry's token server, where the client needs that.
 
-A registry asks for a login with a *challenge*: a `WWW-Authenticate` header that names a token server, the *realm*.
-containerd contacts that server with the TLS settings of the host that sent the challenge, and it has none for the
-mirror. So the agent replaces such a realm with a URL on the agent, and fetches the token with the client's credentials.
+A registry asks for a login with a *challenge*: a `WWW-Authenticate` header that names a token server, the *realm*. In
+three cases, the agent replaces the realm with a URL on the agent, and fetches the token with the client's credentials:
 
-Copying the settings to the mirror's entry in hosts.toml would be less safe. A cache's `skip_verify` would apply to the
+- The token server needs TLS settings, such as a company's own CA. containerd contacts it with the TLS settings of the
+  host that sent the challenge, and it has none for the mirror.
+- The registry has the rule `refused = "keep"`. A runtime that cannot log in does not come back for the last known
+  image. So it gets a token from the agent anyway, which stands for `NO_LOGIN`. A Basic challenge becomes a bearer
+  challenge for the same reason.
+- The runtime pulls for a prefetch job, with a ticket that only the agent knows (`mirror.upstream.prefetch_logins`).
+
+A token that the agent issues itself is just a Basic header in another form. It grants nothing, and is not stored.
+
+Copying TLS settings to the mirror's entry in hosts.toml would be less safe. A cache's `skip_verify` would apply to the
 registry's token server too. And for an http host with TLS settings, containerd falls back to plain HTTP when port 443
 does not answer, also in a token request that carries a password.
-
-The agent fetches a token only for a GET. A POST that it cannot redirect gets 404, after which clients send a GET.
 
 The agent's URL contains the registry's realm and a MAC of it. So a client cannot make the agent contact a server of the
 client's choice.
@@ -23,25 +29,40 @@ import hmac
 import re
 import secrets
 from typing import TYPE_CHECKING, Final
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 
 from mirror.core.errors import Code, SourceError, error_body
+from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import InvalidReferenceError, parse_registry
 from mirror.pull.oci_api.request import read_registry
-from mirror.upstream.challenge import Challenge
+from mirror.pull.policy import Policy, Refused
+from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header, is_basic
+from mirror.upstream.health import Server
+from mirror.upstream.prefetch_logins import is_ticket
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from gossip import ClusterSecret
     from mirror.upstream.source import Upstream
 
 REALM_PATH: Final = "/-/registry-token/"
+REFUSED_S: Final = 5.0
+"""How long a refused password is not sent again. containerd repeats a refused POST as a GET, and servers lock an
+account after a few failed logins. It is less than the kubelet's shortest backoff.
+"""
+REDIRECTED_S: Final = 3600.0
+"""How long clients are sent straight to a token server that has not answered the agent since it failed."""
 
+_OWN_TOKEN: Final = "skvaller-basic."  # noqa: S105 (a prefix)
+_OWN_BEARER: Final = f"Bearer {_OWN_TOKEN}".encode()
 _CHALLENGE: Final = b"www-authenticate"
 _ERROR: Final = re.compile(rb'[\s,]error\s*=\s*"?([a-z_]+)')
 _NOT_QUOTABLE: Final = re.compile(r'["\\]')
@@ -51,9 +72,12 @@ _URL_CHARACTERS: Final = "%/:?=&@[]!$'()*+,;"
 class TokenRelay:
     """Middleware for the ports that relay the challenges of `upstream`."""
 
-    def __init__(self, secret: ClusterSecret | None, upstream: Upstream) -> None:
+    def __init__(self, secret: ClusterSecret | None, upstream: Upstream, policy: Callable[[], Policy] = Policy) -> None:
         self._keys = secret.derive_all(b"skvaller token realm") if secret else (secrets.token_bytes(32),)
         self._upstream = upstream
+        self._policy = policy
+        self._refused: ExpiringCache[int] = ExpiringCache(REFUSED_S)  # the status, by a MAC of the token request
+        self._unusable: ExpiringCache[bool] = ExpiringCache(REDIRECTED_S)  # by realm
 
     def in_front_of(self, app: ASGIApp, itself: str = "") -> ASGIApp:
         """Return middleware that wraps `app`.
@@ -71,6 +95,10 @@ class TokenRelay:
                 response = await self._answer_token_request(Request(scope, receive))
                 await response(scope, receive, send)
             else:
+                scope["headers"] = [
+                    (name, value.replace(_OWN_BEARER, b"Basic ", 1) if name == b"authorization" else value)
+                    for name, value in scope["headers"]
+                ]
                 await app(scope, receive, send_relayed)
 
         return answer
@@ -79,14 +107,20 @@ class TokenRelay:
         """Whether the client gets a bearer challenge unchanged. `challenge` is None if it cannot be parsed."""
         return challenge is None or not self._upstream.needs_tls_settings(registry, challenge.realm)
 
+    def _keeps(self, registry: str) -> bool:
+        policy = self._policy()
+        return policy.of(registry).refused is Refused.KEEP and not policy.is_protected(registry)
+
     def _with_own_realm(
         self, headers: list[tuple[bytes, bytes]], scope: Scope, itself: str
     ) -> list[tuple[bytes, bytes]]:
-        """Return the headers with a bearer challenge that names the agent's realm, unless `_shows_realm`.
+        """Return the headers with a bearer challenge that names the agent's realm, if the client needs that.
 
         The challenge is rebuilt rather than edited, because a client might find a second realm in the registry's text.
         A bearer challenge that cannot be rebuilt is dropped.
         """
+        if Headers(scope=scope).get("user-agent") == OWN_CLIENT:  # it gets its tokens from `Upstream` directly
+            return headers
         bearers = [value for name, value in headers if name == _CHALLENGE and b"bearer" in value.lower()]
         others = [(name, value) for name, value in headers if name != _CHALLENGE or value not in bearers]
         challenge = Challenge.find(("www-authenticate", each.decode(errors="replace")) for each in bearers)
@@ -94,7 +128,16 @@ class TokenRelay:
             registry = itself or parse_registry(read_registry(scope))
         except InvalidReferenceError:
             return others
-        if self._shows_realm(registry, challenge):
+        keeps = self._keeps(registry)
+        if (
+            keeps
+            and not bearers
+            and any(name == _CHALLENGE and value[:5].lower() == b"basic" for name, value in others)
+        ):
+            challenge = Challenge("", registry)  # the empty realm stands for Basic
+        if challenge and (keeps or self._upstream.prefetch_logins.expects(registry, scope["path"])):
+            others = [each for each in others if each[0] != _CHALLENGE]
+        elif self._shows_realm(registry, challenge):
             return headers
         if challenge is None:
             return others
@@ -114,28 +157,63 @@ class TokenRelay:
             return _refusal(404, "no registry of this cluster has named this token server")
         registry, _, realm = base64.urlsafe_b64decode(encoded + "==").decode().partition(" ")
         try:
-            form = unquote((await http.body()).decode("latin-1"))
+            form = parse_qsl((await http.body()).decode(errors="replace"), keep_blank_values=True)
         except ClientDisconnect:
             return _refusal(400, "the request is incomplete")
         return await self._relay(http, form, registry, realm)
 
-    async def _relay(self, http: Request, form: str, registry: str, realm: str) -> Response:
-        """Redirect a token request to `realm` if the client can follow, and otherwise fetch the token."""
-        url, authorization = token_url(realm, http.query_params.multi_items()), http.headers.get("authorization")
-        # Clients drop the header on a redirect. An identity token works only in a POST.
-        is_reachable = "grant_type=refresh_token" in form or not self._upstream.needs_tls_settings(registry, realm)
-        if authorization is None and is_reachable:
-            return Response(status_code=307, headers={"Location": quote(url, safe=_URL_CHARACTERS)})
-        return await self._fetch(http, registry, url, authorization)
+    async def _relay(self, http: Request, form: list[tuple[str, str]], registry: str, realm: str) -> Response:
+        """Fetch a client's token, or redirect the client to `realm`."""
+        fields, query = dict(form), http.query_params.multi_items()
+        redirect = Response(status_code=307, headers={"Location": quote(token_url(realm, query), safe=_URL_CHARACTERS)})
+        login = header = http.headers.get("authorization")
+        if "password" in fields:  # an OAuth2 request, which the agent makes as a GET
+            login = basic_header(fields.get("username", ""), fields["password"])
+            query += [(name, value) for name, value in form if name == "service"]
+            query += [(name, each) for name, value in form if name == "scope" for each in value.split()]
+        if not realm or is_ticket(login):
+            return _own_token(login)
+        if "refresh_token" in fields and header is None:  # an identity token works only in a POST
+            return redirect
+        # Clients drop the header on a redirect.
+        can_follow = header is None and not self._upstream.needs_tls_settings(registry, realm)
+        is_unusable = self._unusable.get(realm) and self._upstream.condition.failing_s(registry, Server.TOKENS) != 0
+        if can_follow and (is_unusable or not (login or self._keeps(registry))):
+            return redirect
+        return await self._fetch(registry, realm, query, login, redirect if can_follow else None)
 
-    async def _fetch(self, http: Request, registry: str, url: str, authorization: str | None) -> Response:
-        if http.method != "GET":
-            return _refusal(404, "request a token with GET")  # which clients then do
-        try:
-            token = await self._upstream.token(registry, Challenge(url), authorization)
-        except SourceError as error:
-            return _refusal(401, str(error))  # not 5xx: clients would repeat a wrong password, which locks accounts
-        return JSONResponse({"token": token, "access_token": token})
+    async def _fetch(
+        self,
+        registry: str,
+        realm: str,
+        query: list[tuple[str, str]],
+        login: str | None,
+        redirect: Response | None = None,
+    ) -> Response:
+        """Return the token server's answer. If the agent cannot use that server, return `redirect` if there is one."""
+        if not realm:
+            return _own_token(login)
+        key = _mac(self._keys[0], repr((realm, login, sorted(each for each in query if each[0] == "scope"))))
+        if not (status := self._refused.get(key)):
+            try:
+                status, token = await self._upstream.relay_token(registry, token_url(realm, query), login)
+            except SourceError as error:
+                self._unusable.put(realm, value=True)
+                return redirect or _refusal(503, str(error))
+            if token:
+                return JSONResponse(token)
+            if redirect and status in {400, 404, 405}:  # the server may accept only a POST
+                return redirect
+            if login and status in {401, 403}:
+                self._refused.put(key, status)
+        if status in {401, 403, 429} and self._keeps(registry):
+            return _own_token(None)
+        return _refusal(status if 400 <= status < 600 else 502, f"the token server of {registry} answered {status}")
+
+
+def _own_token(login: str | None) -> Response:
+    token = _OWN_TOKEN + (login if login and is_basic(login) else NO_LOGIN).partition(" ")[2]
+    return JSONResponse({"token": token, "access_token": token})
 
 
 def token_url(realm: str, query: list[tuple[str, str]]) -> str:
@@ -148,5 +226,5 @@ def _mac(key: bytes, text: str) -> str:
 
 
 def _refusal(status: int, message: str) -> Response:
-    body = error_body(Code.DENIED, message.encode(errors="replace").decode())
+    body = error_body(Code.DENIED if status < 500 else Code.UNAVAILABLE, message.encode(errors="replace").decode())
     return Response(body, status, media_type="application/json")

@@ -3,8 +3,7 @@
 The agent logs in when a server challenges a client's request, so every client on the node can pull whatever the login
 may pull. If the login does not get the object either, the client gets the challenge, and can use its pull secret.
 
-A password goes only to the host that the file names, and so do its tokens. A token server on another host or port gets
-the password only if the file has the same login for that server, or if it is Docker Hub's.
+`mirror.upstream.login_hosts` decides which host and which token server get a password.
 
 A login is never used for a protected registry (one that authorizes each client), for a cache on the host of such a
 registry, or to prove that an object is public.
@@ -15,6 +14,7 @@ Servers lock an account after a few failed logins, so every failure starts a pau
 |---|---|
 | a 401 for the password, or a token server that must not get it | the login, for `KEEP_S` |
 | no answer or an error from the token server | the login, for `RETRY_S` |
+| a refusal of the token that the login got | that repository, for `KEEP_S` |
 | any other refusal | that repository, for `KEEP_S`; at the second one, a login that has never worked |
 """
 
@@ -25,15 +25,14 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
-from urllib.parse import urlsplit
 
 from mirror.core.content.http_response import OPENED
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.expiring_cache import ENTRIES_MAX, ExpiringCache
-from mirror.core.oci import DOCKER_HUB, Kind, Repository
+from mirror.core.oci import Kind, Repository
 from mirror.upstream.bypasses import Cause
 from mirror.upstream.challenge import Challenge
-from mirror.upstream.endpoints import read_host
+from mirror.upstream.login_hosts import Keyring, choose_login
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -42,9 +41,8 @@ if TYPE_CHECKING:
     from mirror.core.http_client.response import Response
     from mirror.upstream.bypasses import Bypasses
     from mirror.upstream.endpoints import Endpoint, Registries
+    from mirror.upstream.login_hosts import FindLogin as FindLogin  # noqa: PLC0414
 
-    FindLogin = Callable[[Repository], Awaitable[str | None]]
-    """Returns the Basic header for a repository on a host, if the file has one."""
     Send = Callable[[str | None], Awaitable[Response]]
     """Sends a request with this Authorization header, or with the client's own for None."""
 
@@ -60,7 +58,6 @@ if all other requests waited for it.
 """
 
 _DENIED: Final = frozenset({401, 403})
-_HUB_TOKEN_SERVER: Final = "auth.docker.io"  # noqa: S105 (a host name)
 
 
 @dataclass(slots=True, eq=False)
@@ -99,8 +96,8 @@ class AgentLogins:
         self._registries = registries
         self._bypasses = bypasses
         self._get_token = get_token
-        self._for_caches = for_caches
-        self._for_all = for_all
+        self._for_caches = [Keyring("cache_auth_file", for_caches)] if for_caches else []
+        self._for_all = [Keyring("registry_auth_file", for_all)] if for_all else []
         self._account = lru_cache(ENTRIES_MAX)(_Account)
         self._accepted: ExpiringCache[str] = ExpiringCache(KEEP_S)  # by endpoint URL and repository
         self._denied: ExpiringCache[bool] = ExpiringCache(KEEP_S)  # by account and repository
@@ -180,6 +177,8 @@ class AgentLogins:
                 self._bypasses.clear(Cause.LOGIN_FAILED, host)
             elif response.status == 401 and challenge is None:
                 self._pause(account, KEEP_S, "it answered 401")
+            elif response.status in _DENIED and challenge:  # the token server has not refused the password
+                self._denied.put((account, request.repository), value=True)
             elif response.status in _DENIED:
                 self._deny(account, request.repository, f"it answered {response.status}")
             return response
@@ -188,23 +187,13 @@ class AgentLogins:
         self, repository: Repository, endpoint: Endpoint, host: str, challenge: Challenge | None
     ) -> _Account | None:
         """Look up the login for an endpoint, and pause it if the challenge's token server must not get it."""
-        # The repository's name may have a prefix at a cache.
-        path = urlsplit(endpoint.address(f"/v2/{repository.name}/manifests/")).path
-        name = path.removeprefix("/v2/").removesuffix("/manifests/").strip("/")
-        is_cache = self._registries.is_cache(repository.registry, endpoint)
-        for find in filter(None, (self._for_caches if is_cache else None, self._for_all)):
-            if password := await find(Repository(host, name)):
-                break
-        else:
+        keyrings = self._for_caches * self._registries.is_cache(repository.registry, endpoint) + self._for_all
+        choice = await choose_login(self._registries, keyrings, repository, endpoint, challenge)
+        if choice is None:
             return None
-        account = self._account(host, password)
-        if challenge and not account.is_paused:
-            server = read_host(challenge.realm)
-            is_own = server == read_host(endpoint.url) or (host, server) == (DOCKER_HUB, _HUB_TOKEN_SERVER)
-            if endpoint.url.startswith("https:") and not challenge.realm.startswith("https:"):
-                self._pause(account, KEEP_S, "its token server has no TLS")
-            elif not is_own and await find(Repository(server, name)) != password:
-                self._pause(account, KEEP_S, f"its token server is {server}, and the file lacks that login for it")
+        account = self._account(host, choice.password)
+        if choice.objection and not account.is_paused:
+            self._pause(account, KEEP_S, choice.objection)
         return account
 
     async def _bearer(self, account: _Account, repository: Repository, challenge: Challenge) -> str | None:

@@ -56,11 +56,21 @@ class Cause(Enum):
         "The agent cannot log in to {host}: {detail}.",
         "Check the login in registry_auth_file or cache_auth_file. The agent tries again within five minutes.",
     )
+    PROVIDER = (
+        "The credential provider {host} {detail}.",
+        (
+            "Compare prefetch_provider (in the chart: prefetch.provider) with the path, args and env in the kubelet's "
+            "configuration. If the provider is not meant for this image, set prefetch_provider_images."
+        ),
+    )
 
     def describe(self, host: str, detail: str) -> dict[str, str]:
         """Return `what` happens, and its `remedy`."""
         what, remedy = self.value
-        return {"what": what.format(host=host, detail=detail), "remedy": remedy}
+        described = {"what": what.format(host=host, detail=detail), "remedy": remedy}
+        if self is Cause.PROVIDER:  # it does not affect the pulls of pods
+            described |= {"check": "prefetching", "why": "Images that need its login are not prefetched or restored."}
+        return described
 
 
 class Bypasses:
@@ -85,7 +95,7 @@ class Bypasses:
         self._details[cause, host] = detail, repository
         if (cause, host) not in self._logged:
             self._logged[cause, host] = True
-            log.warning("%s %s", *cause.describe(host, detail).values())
+            log.warning("%(what)s %(remedy)s", cause.describe(host, detail))
 
     def clear(self, cause: Cause, host: str) -> None:
         """Record that a bypass has ended."""

@@ -11,13 +11,18 @@ import re
 from codecs import BOM_UTF8
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode, urlsplit
 
 import orjson
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+
+NO_LOGIN: Final = "Basic Og=="
+"""The Authorization header with an empty name and password. It marks a client that has been challenged and could not
+log in (`mirror.pull.token_relay`), and is not sent to any server.
+"""
 
 _NAME = r"[A-Za-z0-9!#$%&'*+.^_`|~-]+"
 _PART = re.compile(rf'({_NAME})(?:\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+)))?')
@@ -78,6 +83,17 @@ def read_token(body: bytes) -> str | None:
         return None
     token = (answer.get("token") or answer.get("access_token")) if isinstance(answer, dict) else None
     return token if isinstance(token, str) and token.isascii() and token.isprintable() else None
+
+
+def read_lifetime(body: bytes) -> dict[str, object]:
+    """The fields that say when a token expires, from a response in which `read_token` has found one."""
+    answer = orjson.loads(body.removeprefix(BOM_UTF8))
+    return {name: answer[name] for name in ("expires_in", "issued_at") if name in answer}
+
+
+def basic_header(username: str, password: str) -> str:
+    """The Authorization header for a user name and a password."""
+    return "Basic " + base64.b64encode(f"{username}:{password}".encode(errors="replace")).decode()
 
 
 def is_basic(authorization: str | None) -> bool:

@@ -31,6 +31,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
+from cachetools import FIFOCache
+
 from mirror.compat import released
 from mirror.core.content.http_response import (
     OPENED,
@@ -48,6 +50,7 @@ from mirror.core.content.source import MemoryBody, ObservedBody
 from mirror.core.content.verification import open_verified, read_manifest_type
 from mirror.core.errors import CorruptError, OverQuotaError, RefusedError, SourceError, UnavailableError, UnusableError
 from mirror.core.oci import (
+    DOCKER_HUB,
     DOCKER_LIST,
     MANIFEST_BYTES_MAX,
     OCI_INDEX,
@@ -61,9 +64,9 @@ from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.agent_logins import AgentLogins
 from mirror.upstream.blob_url import BlobUrl
 from mirror.upstream.bypasses import Bypasses
-from mirror.upstream.challenge import Challenge, is_basic, read_token
+from mirror.upstream.challenge import NO_LOGIN, Challenge, is_basic, read_lifetime, read_token
 from mirror.upstream.client import Client, RedirectError, without
-from mirror.upstream.endpoints import Endpoint
+from mirror.upstream.endpoints import Endpoint, read_host
 from mirror.upstream.error_responses import (
     RETRY_S,
     CutOffError,
@@ -74,8 +77,10 @@ from mirror.upstream.error_responses import (
     not_allowed,
     read_failure,
 )
-from mirror.upstream.health import SILENT_S, RegistryHealth, Server
+from mirror.upstream.health import REGISTRIES_MAX, SILENT_S, RegistryHealth, Server
+from mirror.upstream.login_hosts import Keyring, choose_login
 from mirror.upstream.mirrors import MIRROR_S_MAX, Mirrors
+from mirror.upstream.prefetch_logins import PrefetchLogins, is_ticket
 from mirror.upstream.proxies import Proxies
 from mirror.upstream.ranges import Downloads, ParallelBody, is_worth_splitting
 
@@ -85,8 +90,9 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Body, Content, Request
     from mirror.core.http_client.response import Response
     from mirror.core.oci import Reference, Repository, Tag
-    from mirror.upstream.agent_logins import FindLogin
     from mirror.upstream.endpoints import Registries, RuntimeTls
+    from mirror.upstream.login_hosts import FindLogin
+    from mirror.upstream.mirrors import Ask
 else:
     __getattr__ = released.names_of(__name__)
 
@@ -178,6 +184,8 @@ class Upstream:
         self._logins = AgentLogins(
             registries, self.bypasses, self._own_token, for_caches=find_login, for_all=find_registry_login
         )
+        self.prefetch_logins = PrefetchLogins(registries, self._own_token)
+        self._challenges: FIFOCache[tuple[str, str], Challenge | None] = FIFOCache(REGISTRIES_MAX)  # by registry, host
         self._mirrors = Mirrors(registries, self.condition, self.bypasses, self._ping)
         self._downloads = Downloads(connections_max, peer_bytes, ranges_rule)
 
@@ -211,8 +219,25 @@ class Upstream:
 
     async def open(self, request: Request) -> Content:
         """Open an object by digest. `mirror.core.content.verification` says which objects are verified first."""
+        return await self._open_first(request, self._open)
+
+    def has_only_hub(self, request: Request) -> bool:
+        """Whether Docker Hub's own endpoint is the only one for a request."""
+        return all(map(_is_hub, self._registries.route(request)))
+
+    async def open_without_hub(self, request: Request) -> Content:
+        """Open an object as `open` does, but fail instead of asking Docker Hub's own endpoint."""
+
+        async def open_at(endpoint: Endpoint, request: Request) -> Content:
+            if _is_hub(endpoint):
+                raise RefusedError(404)
+            return await self._open(endpoint, request)
+
+        return await self._open_first(request, open_at)
+
+    async def _open_first(self, request: Request, open_at: Ask[Content]) -> Content:
         with request.trace.failures_of("upstream"):
-            content = await self._mirrors.first(request, self._open)
+            content = await self._mirrors.first(request, open_at)
         registry = request.repository.registry
         if isinstance(content.body, MemoryBody):  # it is complete, and callers check for this type
             self._fetched(registry, len(content.body.data))
@@ -234,6 +259,46 @@ class Upstream:
         If the registry uses TLS, so must its token server. Otherwise others could read the token and use it.
         """
         return await self._token(registry, challenge, {"Authorization": authorization} if authorization else {})
+
+    async def relay_token(self, registry: str, url: str, authorization: str | None) -> tuple[int, dict[str, object]]:
+        """Request a client's token. Return the status, and with 200 the response. Raises `UnavailableError`."""
+        headers = {"Authorization": authorization} if authorization else {}
+        response = await self._ask_token_server(registry, Challenge(url), headers)
+        if response.status != 200:
+            response.close()
+            return response.status, {}
+        token, body = await _read_token(registry, response)
+        return 200, {"token": token, "access_token": token, **read_lifetime(body)}
+
+    async def challenge_of(self, registry: str, endpoint: Endpoint) -> Challenge | None:
+        """Return the bearer challenge of an endpoint's host. None if it has none, or if the agent cannot ask it."""
+        key = registry, read_host(endpoint.url)
+        known = next((each for each in self._registries.endpoints(registry) if read_host(each.url) == key[1]), None)
+        if known and key not in self._challenges:
+            with suppress(UnavailableError, TimeoutError):
+                async with asyncio.timeout(GREETING_S_MAX):
+                    response = await self._exchange("GET", registry, known, "/v2/", {})
+                response.close()
+                self._record_challenge(registry, known, response)
+        return self._challenges.get(key)
+
+    async def job_agent_login(self, find: FindLogin, repository: Repository, challenge: Challenge) -> str | None:
+        """Return the login in `job_auth_file` for the endpoint that has sent a challenge, if it may have one."""
+        keyrings = [Keyring("job_auth_file", find, is_pull_secret=True)]
+        for endpoint in reversed(self._registries.endpoints(repository.registry)):
+            sent = self._challenges.get((repository.registry, read_host(endpoint.url)))
+            if sent and read_host(sent.realm) == read_host(challenge.realm):
+                choice = await choose_login(self._registries, keyrings, repository, endpoint, challenge)
+                return choice.password if choice and not choice.objection else None
+        return None
+
+    def _record_challenge(self, registry: str, endpoint: Endpoint, response: Response) -> None:
+        if response.status != 401:
+            return
+        if challenge := Challenge.find(response.headers.items()):
+            self._registries.challenged(registry, endpoint, challenge.realm)
+        if "WWW-Authenticate" in response.headers and not response.other_origin:
+            self._challenges[registry, read_host(endpoint.url)] = challenge
 
     async def try_token(self, registry: str, challenge: Challenge) -> str | None:
         """Test a token server by requesting an anonymous token.
@@ -260,9 +325,9 @@ class Upstream:
         """Fetch a token with the agent's own login. A redirect to another server does not get the login."""
         return await self._token(registry, challenge, {}, password)
 
-    async def _token(
+    async def _ask_token_server(
         self, registry: str, challenge: Challenge, headers: Mapping[str, str], login: str | None = None
-    ) -> str:
+    ) -> Response:
         server = f"the token server of {registry}"
         if not login and self._itself(registry).url.startswith("https:") and not challenge.realm.startswith("https:"):
             raise UnavailableError(f"{registry} names a token server without TLS")
@@ -274,17 +339,20 @@ class Upstream:
             raise
         if _is_answer(response):
             self.condition.answered(registry, Server.TOKENS)
+        return response
+
+    async def _token(
+        self, registry: str, challenge: Challenge, headers: Mapping[str, str], login: str | None = None
+    ) -> str:
+        response = await self._ask_token_server(registry, challenge, headers, login)
         if response.status != 200:
             response.close()
-            message = f"{server} answered {response.status}"
+            message = f"the token server of {registry} answered {response.status}"
             if response.status in {401, 403, 429}:
                 cause = OverQuotaError(message) if response.status == 429 else RefusedError(response.status)
                 raise TokenServerError(message) from cause
             raise TokenServerError(message, RETRY_S) if _is_server_error(response) else UnavailableError(message)
-        token = read_token(await _read(response, TOKEN_BYTES_MAX, server))
-        if token is None:
-            raise UnavailableError(f"{server} sent no token")
-        return token
+        return (await _read_token(registry, response))[0]
 
     async def greet(self, registry: str, authorization: str | None) -> None:
         """Request `/v2/`, and raise `RefusedError` with the registry's challenge if it requires authentication.
@@ -552,12 +620,14 @@ class Upstream:
         itself = endpoint == self._itself(registry)
         path = _path(endpoint, request.repository, request.kind, request.reference, is_mirror=not itself)
 
-        async def send(login: str | None) -> Response:
-            headers = _headers(method, replace(request, authorization=None) if login else request)
+        async def send_as(authorization: str | None, login: str | None = None) -> Response:
+            headers = _headers(method, replace(request, authorization=authorization))
             response = await self._send(method, registry, endpoint, path, headers, login=login)
-            if response.status == 401 and (challenge := Challenge.find(response.headers.items())):
-                self._registries.challenged(registry, endpoint, challenge.realm)
+            self._record_challenge(registry, endpoint, response)
             return response
+
+        async def send(login: str | None) -> Response:
+            return await (send_as(None, login) if login else self.prefetch_logins.send(request, endpoint, send_as))
 
         response = await self._logins.send(request, endpoint, send)
         # Docker Hub's pull limit counts only downloads of manifests.
@@ -592,12 +662,17 @@ class Upstream:
 
         - While the agent is cut off, nothing is sent and `CutOffError` is raised.
         - An Authorization header with a token for one of the registry's mirrors is removed.
+
+        No endpoint gets a prefetch job's ticket or `NO_LOGIN`, which have a meaning only for the agent.
         """
+        authorization = headers.get("Authorization")
+        is_withheld = authorization == NO_LOGIN or is_ticket(authorization)
         if endpoint == self._itself(registry):
             if why := self.condition.cut_off.get(registry):
                 raise CutOffError(f"{registry} does not answer the agent: {why}")
-            if self._mirrors.is_mirrors_token(registry, headers.get("Authorization")):
-                headers = {name: value for name, value in headers.items() if name != "Authorization"}
+            is_withheld |= self._mirrors.is_mirrors_token(registry, authorization)
+        if is_withheld:
+            headers = {name: value for name, value in headers.items() if name != "Authorization"}
         return await self._request(method, registry, endpoint, path, headers, is_real=path != "/v2/", login=login)
 
     async def _request(
@@ -651,6 +726,10 @@ class Upstream:
 def _path(endpoint: Endpoint, repository: Repository, kind: Kind, reference: Reference, *, is_mirror: bool) -> str:
     query = f"?{urlencode({'ns': repository.registry})}" if endpoint.is_proxy or is_mirror else ""
     return f"/v2/{repository.name}/{kind.value}/{reference}{query}"
+
+
+def _is_hub(endpoint: Endpoint) -> bool:
+    return f".{read_host(endpoint.url)}".endswith(f".{DOCKER_HUB}")
 
 
 def _is_server_error(response: Response) -> bool:
@@ -722,6 +801,15 @@ async def _read(response: Response, bytes_max: int, server: str, *, decodes: boo
         raise UnavailableError(f"reading from {server} failed: {reason(error)}") from error
     finally:
         response.close()
+
+
+async def _read_token(registry: str, response: Response) -> tuple[str, bytes]:
+    """The token in a successful response, and the whole body. Raises `UnavailableError`."""
+    server = f"the token server of {registry}"
+    body = await _read(response, TOKEN_BYTES_MAX, server)
+    if (token := read_token(body)) is None:
+        raise UnavailableError(f"{server} sent no token")
+    return token, body
 
 
 def _client_headers(request: Request | ListingRequest) -> dict[str, str]:

@@ -10,6 +10,7 @@ One invalid value stops the agent from starting. The error says which setting is
 from __future__ import annotations
 
 import re
+import shlex
 import socket
 from dataclasses import Field, dataclass, fields
 from ipaddress import ip_address
@@ -43,6 +44,7 @@ from mirror.core.options import (
     option,
     quoted,
     read_address,
+    read_command,
     read_copies,
     read_count,
     read_days,
@@ -419,6 +421,20 @@ class Settings:
         "other logins than those in registry_auth_file. Every pod on the node can use a prefetched image.",
         default=None,
     )
+    prefetch_provider: str = option(
+        read_command,
+        "The path of the kubelet's credential provider, followed by its arguments. Set it if nodes pull with their "
+        "cloud identity. Its login is used for prefetch_images, for `skvaller prefetch` and to restore discarded "
+        "layers, and is never added to a client's request.",
+        default="",
+    )
+    prefetch_provider_images: tuple[str, ...] = option(
+        words,
+        "The images for which prefetch_provider is run, written like matchImages in the kubelet's configuration. Set "
+        "it if the provider fails for other registries, or returns a login for any host. By default, "
+        "ecr-credential-provider is run for ECR's hosts, and any other provider for all images.",
+        default=(),
+    )
 
     prefetch_rollouts: tuple[str, ...] = option(
         read_repositories,
@@ -705,7 +721,8 @@ def _read_file(file: Path, content: str | None) -> tuple[Mapping[str, Mapping[st
                 raise SettingsError(f"{_location(file, text, (name, *error.keys))} takes {error}") from error
             tables = value
         elif isinstance(value, list):
-            texts[name] = ",".join(str(part) for part in value), where
+            join = shlex.join if name == "prefetch_provider" else ",".join
+            texts[name] = join(str(part) for part in value), where
         else:
             texts[name] = str(value), where
     return tables, texts

@@ -13,7 +13,8 @@ in these cases:
 
 By default, any status below 500 shows that the token server works, because many servers refuse or limit anonymous
 clients. With the registry's rule `refused = "keep"` (`kept` in the code), a refusal by the registry or its token server
-counts as an outage too.
+counts as an outage too, but only after the client has tried its own login. `mirror.pull.token_relay` makes sure that it
+comes back if that fails.
 
 Nothing here applies to a protected registry.
 """
@@ -21,7 +22,6 @@ Nothing here applies to a protected registry.
 from __future__ import annotations
 
 import asyncio
-import logging
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import inf
@@ -35,7 +35,7 @@ from mirror.pull.outages.waiting import SharedRequests, loop_time
 from mirror.pull.policy import TAG_MOMENT_S, Refused
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import LoginMissingError, is_caused_by
-from mirror.upstream.health import LATELY_S, REGISTRIES_MAX, Server
+from mirror.upstream.health import REGISTRIES_MAX, Server
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,15 +46,8 @@ if TYPE_CHECKING:
     from mirror.pull.policy import Policy
     from mirror.upstream.source import Upstream
 
-log = logging.getLogger("mirror.outages")
-
 FRESH_S: Final = 60.0
 """A tag counts as fresh if the registry has resolved it for some node within this time."""
-RETRY_S_MAX: Final = 360.0
-"""The longest time after a challenge within which another pull counts as a retry of the challenged one.
-
-It is a little more than the kubelet's longest backoff.
-"""
 TEST_INTERVAL_S: Final = 15.0
 """The average interval between tests of a token server that is not suspect."""
 TESTS_BURST: Final = 4
@@ -72,7 +65,6 @@ class _Logins:
     - `worked_at`: the latest successful test, or request with credentials.
     - `failed_at`: the start of the latest failed test.
     - `test_at`: when the next routine test is due. Up to `TESTS_BURST` tests may run ahead of it.
-    - `advised_at`: when the log last suggested `refused = "keep"`.
 
     `challenged_at` decides whether the token server is suspect:
 
@@ -86,27 +78,10 @@ class _Logins:
     worked_at: float = -inf
     failed_at: float = inf
     test_at: float = -inf
-    advised_at: float = -inf
 
     @property
     def is_suspect(self) -> bool:
         return loop_time() - self.challenged_at > TAG_MOMENT_S
-
-    def withholds_basic(self, *, is_fresh: bool) -> bool:
-        """Whether to treat a Basic challenge as a refusal, instead of relaying it to the client.
-
-        A Basic challenge asks for a password, so there is no token server to test. It is normally relayed, because the
-        client may have a password. It is withheld in two cases, in which the client probably has none:
-
-        - An earlier pull was challenged and brought no password, so this pull is probably its retry. This case applies
-          once for each challenge, because this call clears the suspicion.
-        - The tag is fresh (`FRESH_S`), and this node has never seen credentials for the registry. That avoids failing a
-          pull only to learn that the client has no password.
-        """
-        is_retry = self.is_suspect and loop_time() - self.challenged_at < RETRY_S_MAX
-        if self.is_suspect:
-            self.challenged_at = inf
-        return is_retry or (is_fresh and self.worked_at == -inf)
 
     def worked(self) -> None:
         self.challenged_at, self.worked_at = inf, loop_time()
@@ -132,7 +107,7 @@ class TokenServers:
         self._logins_of(registry).worked()
 
     async def examine(
-        self, request: Request, refusal: RefusedError, *, is_known: bool, is_fresh: bool, is_anonymous: bool
+        self, request: Request, refusal: RefusedError, *, is_known: bool, is_fresh: bool = False, is_anonymous: bool
     ) -> UnansweredError | None:
         """Look for an outage behind a registry's refusal.
 
@@ -140,19 +115,20 @@ class TokenServers:
         evidence, from which `mirror.pull.outages.verdict` decides whether there is one.
 
         - `is_known` means that the agent could answer in an outage. Only such a pull waits for a test.
-        - `is_fresh` means that the registry resolved the tag for some node within `FRESH_S`.
         - `is_anonymous` means that the refused request had no credentials.
         """
         repository, registry = request.repository, request.repository.registry
         if refusal.status not in {401, 403} or self._policy().is_protected(registry):
             return None
         logins, kept = self._logins_of(registry), self._keeps(registry, refusal)
+        can_log_in = is_anonymous and refusal.has_challenge
+        # podman answers only a challenge for `/v2/`, so its anonymous request is its last one.
+        kept = kept and (request.all_or_nothing or not can_log_in)
         unanswered = None
-        if not is_anonymous or not refusal.has_challenge:  # a login cannot help, so there is nothing to test
+        if not can_log_in:  # a login cannot help, so there is nothing to test
             unanswered = as_unanswered(str(refusal), kept=kept)
         elif (challenge := Challenge.find(refusal.headers)) is None:  # a Basic challenge
-            if kept and is_known and logins.withholds_basic(is_fresh=is_fresh):
-                return self._apply_rule(request, as_unanswered(str(refusal), kept=kept))
+            unanswered = as_unanswered(str(refusal), kept=kept) if kept else None
         elif (is_known or logins.is_suspect) and self._is_due(registry, challenge, kept=kept):
             # Wait for the test if its result could help this pull. But if the agent's last test failed, wait only for a
             # suspect server.
@@ -177,16 +153,16 @@ class TokenServers:
         try:
             await self._registries.greet(registry, authorization)
         except RefusedError as refusal:
-            challenge, kept = Challenge.find(refusal.headers), self._keeps(registry, refusal)
+            challenge = Challenge.find(refusal.headers)
             if challenge is None or authorization is not None or self._policy().is_protected(registry):
                 raise
             logins = self._logins_of(registry)
-            if self._is_due(registry, challenge, kept=kept):
-                test = self._send(registry, challenge, kept=kept)
+            if self._is_due(registry, challenge, kept=False):
+                test = self._send(registry, challenge, kept=False)
                 wait_s = self._outages.condition.wait_s(registry, Server.TOKENS)
                 await asyncio.wait([test], timeout=min(CHECK_S, wait_s))
                 error = test.exception() if test.done() else TimeoutError()
-                if error and (kept or not is_caused_by(error, RefusedError)):
+                if error and not is_caused_by(error, RefusedError):
                     logins.challenged_at = -inf
                     return
             logins.challenged_at = min(logins.challenged_at, loop_time())
@@ -252,18 +228,13 @@ class TokenServers:
     def _apply_rule(self, request: Request, refusal: UnansweredError) -> UnansweredError:
         """Return the error for a refused tag that the agent could serve.
 
-        With `refused = "keep"`, the registry is also reported as down. Otherwise the log suggests that rule now and
-        then.
+        With `refused = "keep"`, the registry is also reported as down.
         """
         registry = request.repository.registry
         if refusal.evidence.kept:
             reason = f"{refusal}, which counts as an outage because of {rule_text(registry)}"
             self._outages.condition.report(registry, State.DOWN, reason)
             return UnansweredError(UnavailableError(reason), refusal.evidence)
-        if loop_time() - self._logins_of(registry).advised_at > LATELY_S:  # refusals are routine for private images
-            self._logins_of(registry).advised_at = loop_time()
-            advice = "%s:%s: %s. If the registry refuses everyone by mistake, set %s to serve the last known images"
-            log.info(advice, request.repository, request.reference, refusal, rule_text(registry))
         return refusal
 
 

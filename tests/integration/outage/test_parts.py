@@ -128,7 +128,7 @@ async def test_only_what_fails_the_runtime_is_an_outage_and_a_refusal_needs_a_ru
         async with registry.backend.failing(401):
             with pytest.raises(PullError):
                 await scenes.pull()
-            assert 'set refused = "keep"' in agent.process.log()
+            assert 'refused = "keep"' not in agent.process.log()
             assert 'set refused = "keep"' in await agent.command("explain", scenes.image.name)
             with (agent.node.directory / "skvaller.toml").open("a") as rules:
                 rules.write('\n[registries."registry.test"]\nrefused = "keep"\n')

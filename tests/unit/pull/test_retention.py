@@ -41,6 +41,9 @@ class Scene:
             raise RefusedError(401, headers=(("WWW-Authenticate", 'Bearer realm="https://registry.test/token"'),))
         return SimpleNamespace(body=MemoryBody(b""))
 
+    def has_only_hub(self, _request):
+        return True
+
     async def token_for_anybody(self, *_):
         self.requests.append("token")
         return "anonymous"

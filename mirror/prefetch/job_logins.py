@@ -1,0 +1,136 @@
+"""Gives each prefetch job the logins of its auth file and of the credential provider.
+
+A puller gets a ticket (`mirror.upstream.prefetch_logins`). A runtime gets a real password only together with the one
+host that it is for, because it would otherwise send it to every mirror that asks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import UnavailableError
+from mirror.core.threads import in_thread_or_here
+from mirror.prefetch.credential_provider import ProviderError
+from mirror.prefetch.credentials import WITH_FILE, WITHOUT_LOGIN, Login, best_login, find_basic_header
+from mirror.prefetch.pullers import PullFailedError
+from mirror.upstream.bypasses import Cause
+from mirror.upstream.endpoints import usual_endpoint
+from mirror.upstream.login_hosts import Keyring, choose_login
+from mirror.upstream.prefetch_logins import USERNAME
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+    from pathlib import Path
+
+    from mirror.core.oci import Repository
+    from mirror.prefetch.credential_provider import CredentialProvider
+    from mirror.upstream.endpoints import Endpoint, Registries
+    from mirror.upstream.prefetch_logins import Ticket
+    from mirror.upstream.source import Upstream
+
+CHECK_S: Final = 60.0
+"""How often the agent checks that the provider's program exists."""
+
+_PROVIDER: Final = "prefetch_provider"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobLogin(Login):
+    """A job's ticket as a login at the agent. `endpoints` are those of the image's registry."""
+
+    ticket: Ticket
+    endpoints: tuple[Endpoint, ...]
+    upstream: Upstream = field(repr=False)
+
+    async def at(self, endpoint: Endpoint) -> Login | None:
+        """Return the real login that a runtime may send to an endpoint and to its token server, if there is one."""
+        password = partial(self.upstream.prefetch_logins.password, self.ticket, endpoint)
+        if not await password(None):
+            return None
+        header = await password(await self.upstream.challenge_of(self.ticket.repository.registry, endpoint))
+        return Login.parse(header) if header else None
+
+
+class JobLogins:
+    """Opens the logins of jobs, and reports the failures of `provider` to the log and to `skvaller doctor`."""
+
+    def __init__(self, upstream: Upstream, registries: Registries, provider: CredentialProvider | None) -> None:
+        self._upstream = upstream
+        self._registries = registries
+        self._provider = provider
+
+    @asynccontextmanager
+    async def open(self, repository: Repository, file: Path | None, setting: str) -> AsyncGenerator[Login | None]:
+        """Yield the login for the pull in this block. If the pull fails, its error also says why a login was missing.
+
+        `file` is the value of `setting`. The provider runs only if that file has no login for the registry.
+        """
+        found: dict[Repository, str | None] = {}
+
+        async def find(wanted: Repository) -> str | None:
+            if wanted not in found:  # each lookup logs what is wrong with the file
+                found[wanted] = await find_basic_header(file, setting, wanted)
+            return found[wanted]
+
+        keyrings, advice = [Keyring(setting, find, is_pull_secret=setting == "prefetch_auth_file")], []
+        if self._provider and not await find(repository):
+            try:
+                keyrings.append(await self._ask(self._provider, repository))
+            except ProviderError as error:
+                advice.append(f"The credential provider {self._provider.path} {error}")
+        endpoints, described = self._registries.endpoints(repository.registry), WITHOUT_LOGIN
+        for endpoint in (*endpoints, usual_endpoint(repository.registry)):
+            if choice := await choose_login(self._registries, keyrings, repository, endpoint, None):
+                described = "with the credential provider's login" if choice.setting == _PROVIDER else WITH_FILE
+        with self._upstream.prefetch_logins.issue(repository, keyrings) as ticket:
+            login = JobLogin(
+                USERNAME, ticket.password, described, ticket=ticket, endpoints=endpoints, upstream=self._upstream
+            )
+            try:
+                # Behind a mirror, even an anonymous job needs a ticket, because each host wants a token of its own.
+                yield login if described != WITHOUT_LOGIN or len(endpoints) > 1 else None
+            except (PullFailedError, UnavailableError) as error:
+                if not (advice := [*advice, *ticket.advice.values()]):
+                    raise
+                kind = PullFailedError if isinstance(error, PullFailedError) else UnavailableError
+                raise kind(". ".join([str(error), *advice])) from error
+
+    async def watch_provider(self) -> None:
+        """Report a missing provider before a job needs it."""
+        assert self._provider is not None
+        problem = ""
+        while True:
+            before, problem = problem, await in_thread_or_here(self._provider.check)
+            if problem or before:
+                self._report(self._provider, problem)
+            await asyncio.sleep(CHECK_S)
+
+    async def _ask(self, provider: CredentialProvider, repository: Repository) -> Keyring:
+        """Run the provider. Raises `ProviderError` unless it has a login for the repository."""
+        if not provider.is_for(repository):
+            raise ProviderError(f"was not run, because {repository.registry} is not in prefetch_provider_images")
+        try:
+            entries = await provider.ask(repository)
+        except ProviderError as error:
+            self._report(provider, f"{error} when it was run for {repository}")
+            raise
+        self._report(provider, "")
+
+        async def find(wanted: Repository) -> str | None:
+            # A pattern such as `*.azurecr.io` also matches a mirror that belongs to somebody else.
+            login = best_login(entries, wanted) if wanted == repository else None
+            return login.header if login else None
+
+        if not await find(repository):
+            raise ProviderError(f"has no login for {repository.registry}")
+        return Keyring(_PROVIDER, find, is_pull_secret=True)
+
+    def _report(self, provider: CredentialProvider, problem: str) -> None:
+        if problem:
+            self._upstream.bypasses.report(Cause.PROVIDER, str(provider.path), problem)
+        else:
+            self._upstream.bypasses.clear(Cause.PROVIDER, str(provider.path))

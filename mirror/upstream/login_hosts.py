@@ -1,0 +1,80 @@
+"""Decides which host gets which of the agent's logins, for every auth file and for the credential provider.
+
+A password goes to the host that its entry names, and never to a registry's other mirrors. That host's token server gets
+it too if it is on the same host, if it is Docker Hub's, or if it has an entry with the same login. A cache may relay
+the challenge of a public registry, so naming a token server is not enough. If the host has TLS, so must its token
+server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import urlsplit
+
+from mirror.core.oci import DOCKER_HUB, Repository
+from mirror.upstream.endpoints import read_host
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from mirror.upstream.challenge import Challenge
+    from mirror.upstream.endpoints import Endpoint, Registries
+
+FindLogin = Callable[[Repository], Awaitable[str | None]]
+"""Returns the Basic header for a repository on a host, if there is an entry for it."""
+
+_HUB_TOKEN_SERVER: Final = "auth.docker.io"  # noqa: S105 (a host name)
+
+
+class Keyring(NamedTuple):
+    """The logins of one setting.
+
+    With `is_pull_secret`, the entries are written for a kubelet, which needs only the registry in an image's name. Such
+    an entry also covers that registry's configured address, and the token server that the registry itself names.
+    """
+
+    setting: str
+    find: FindLogin
+    is_pull_secret: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """An endpoint's login, as a Basic header. If there is an `objection`, the login must not be sent."""
+
+    setting: str
+    password: str = field(repr=False)
+    objection: str = ""
+
+
+async def choose_login(
+    registries: Registries,
+    keyrings: Iterable[Keyring],
+    repository: Repository,
+    endpoint: Endpoint,
+    challenge: Challenge | None,
+) -> Choice | None:
+    """Return the login for an endpoint from the first keyring that has one. `challenge` is None for Basic."""
+    registry = repository.registry
+    # The repository's name may have a prefix at a cache.
+    path = urlsplit(endpoint.address(f"/v2/{repository.name}/manifests/")).path
+    name = path.removeprefix("/v2/").removesuffix("/manifests/").strip("/")
+    host = read_host(endpoint.url) if registries.is_cache(registry, endpoint) else registry
+    for setting, find, is_pull_secret in keyrings:
+        by_image = await find(repository) if is_pull_secret and registries.is_address_of(registry, endpoint) else None
+        if not (password := by_image or await find(Repository(host, name))):
+            continue
+        if challenge is None:
+            return Choice(setting, password)
+        if endpoint.url.startswith("https:") and not challenge.realm.startswith("https:"):
+            return Choice(setting, password, "its token server has no TLS")
+        server = read_host(challenge.realm)
+        is_own = server == read_host(endpoint.url) or (host, server) == (DOCKER_HUB, _HUB_TOKEN_SERVER)
+        if by_image or is_own or await find(Repository(server, name)) == password:
+            return Choice(setting, password)
+        return Choice(
+            setting, password, f'its token server is {server}, so add the same login for "{server}" to {setting}'
+        )
+    return None

@@ -1,0 +1,214 @@
+"""Which host gets the logins of the agent's own requests, when a registry has another mirror."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from mirror.ci.tokens import AuthenticatedRegistries
+from mirror.config.runtimes.docker_engine import Docker, Engine
+from mirror.core.content.source import Request
+from mirror.core.errors import SourceError
+from mirror.core.oci import Digest, Kind, Repository
+from mirror.prefetch.credential_provider import CredentialProvider
+from mirror.prefetch.credentials import find_basic_header
+from mirror.prefetch.docker_puller import DockerPuller
+from mirror.prefetch.job_logins import JobLogins
+from mirror.prefetch.pullers import PullFailedError
+from mirror.pull import retention
+from mirror.pull.policy import Policy
+from mirror.upstream import source
+from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
+from tests.lab.credential_provider import CredentialProvider as StandIn
+from tests.support.accounts import accounts
+from tests.unit.prefetch.shared_cluster import SharedCluster
+from tests.unit.push.agents import manifest
+from tests.unit.upstream.test_registry_answers import read
+from tests.waiting import until
+
+CONTENT = manifest()
+FILES = ["registry_auth_file", "prefetch_auth_file"]
+
+
+class Scene(SimpleNamespace):
+    def write(self, passwords: dict[str, str]) -> None:
+        auths = {host: {"username": "robot", "password": password} for host, password in passwords.items()}
+        self.file.write_text(json.dumps({"auths": auths}))
+
+    def open(self, setting: str = "prefetch_auth_file"):
+        provider = CredentialProvider(str(self.provider.path)) if setting == "prefetch_provider" else None
+        logins = JobLogins(self.upstream, self.registries, provider)
+        return logins.open(self.request.repository, None if provider else self.file, setting)
+
+    async def read(self, login, **changes) -> bytes:
+        try:
+            return await read(self.upstream, replace(self.request, authorization=login and login.header, **changes))
+        except SourceError as error:
+            raise PullFailedError(str(error)) from error
+
+    async def prefetch(self, setting: str = "prefetch_auth_file") -> bytes:
+        async with self.open(setting) as login:
+            return await self.read(login)
+
+
+@asynccontextmanager
+async def behind_a_mirror(directory, scheme="Bearer", name=""):
+    """A private registry, an empty mirror before it that hands out anonymous tokens, and an `other` server."""
+    async with accounts(scheme, "right", CONTENT) as registry, accounts() as mirror, accounts() as other:
+        name = name or registry.host
+        hosts = ExistingHosts((Endpoint(mirror.url, lets_log_in=True),), Endpoint(registry.url))
+        registries = Registries({"other.test": (Endpoint(other.url),)}, {name: hosts})
+        scene = Scene(registry=registry, mirror=mirror, other=other, registries=registries, file=directory / "auth")
+        scene.request = Request(Repository(name, "app"), Kind.MANIFEST, Digest.of(CONTENT))
+        scene.provider = StandIn(directory, {name: ("node", "right")})
+        scene.write({name: "right"})
+        async with source.Upstream(registries) as scene.upstream:
+            yield scene
+
+
+@pytest.mark.parametrize("setting", [*FILES, "prefetch_provider"])
+@pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
+@pytest.mark.parametrize("mirror", [("Bearer", ""), ("Bearer", "its own"), ("Basic", "its own")])
+async def test_a_registrys_password_and_token_reach_no_other_mirror(tmp_path, setting, scheme, mirror):
+    async with behind_a_mirror(tmp_path, scheme) as scene:
+        scene.mirror.scheme, scene.mirror.password = mirror
+        assert await scene.prefetch(setting) == CONTENT
+    assert (scene.registry.passwords, scene.mirror.passwords) == (["right"], [])
+    assert all(each.tokens <= {each.url} for each in (scene.registry, scene.mirror))
+
+
+@pytest.mark.parametrize("setting", FILES)
+async def test_the_error_names_the_entry_that_a_cache_needs(tmp_path, setting):
+    async with behind_a_mirror(tmp_path) as scene:
+        scene.mirror.password, scene.mirror.content, scene.registry.content = "right", CONTENT, None
+        with pytest.raises(PullFailedError, match=f'add an entry for "{scene.mirror.host}"'):
+            await scene.prefetch(setting)
+        scene.write({scene.mirror.host: "right"})
+        assert await scene.prefetch(setting) == CONTENT
+
+
+async def test_a_token_server_elsewhere_needs_an_entry_except_in_a_pull_secret(tmp_path):
+    async with behind_a_mirror(tmp_path) as scene:
+        scene.registry.realm, scene.other.password = scene.other.url, "right"
+        async with scene.open("registry_auth_file") as login:
+            assert [await login.at(each) for each in login.endpoints] == [None, None], "a runtime would send it there"
+        with pytest.raises(PullFailedError, match=f'add the same login for "{scene.other.host}" to registry_auth_file'):
+            await scene.prefetch("registry_auth_file")
+        assert scene.other.passwords == []
+        assert await scene.prefetch("prefetch_auth_file") == CONTENT
+        scene.write({scene.registry.host: "right", scene.other.host: "right"})
+        assert await scene.prefetch("registry_auth_file") == CONTENT
+
+
+async def test_a_host_that_the_registry_redirects_to_gets_only_an_anonymous_token(tmp_path):
+    async with behind_a_mirror(tmp_path) as scene:
+        scene.registry.redirect, scene.other.content = scene.other.url, CONTENT
+        assert await scene.prefetch() == CONTENT
+    assert scene.other.passwords == []
+
+
+@pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
+async def test_a_job_sends_a_wrong_password_once_and_does_not_hand_it_to_the_runtime(tmp_path, scheme):
+    async with behind_a_mirror(tmp_path, scheme) as scene:
+        scene.write({scene.registry.host: "wrong"})
+        async with scene.open() as login:
+            for _ in range(3):
+                with pytest.raises(PullFailedError):
+                    await scene.read(login)
+            assert await login.at(login.endpoints[-1]) is None
+    assert scene.registry.passwords == ["wrong"]
+
+
+async def test_the_providers_login_serves_only_the_job_and_only_its_repository(tmp_path):
+    async with behind_a_mirror(tmp_path, "Basic") as scene, scene.open("prefetch_provider") as login:
+        assert await scene.read(login) == CONTENT
+        scene.registries.replace({scene.registry.host: (Endpoint(scene.registry.url),)}, {})
+        for given, name in ((None, "app"), (replace(login, password="0"), "app"), (login, "other")):
+            with pytest.raises(PullFailedError, match="401"):
+                await scene.read(given, repository=Repository(scene.registry.host, name))
+    assert scene.registry.passwords == ["right"]
+
+
+async def test_a_providers_failure_is_reported_until_it_works_again(tmp_path):
+    async with behind_a_mirror(tmp_path) as scene:
+        scene.provider.fail()
+        with pytest.raises(PullFailedError, match="exited with status 1"):
+            await scene.prefetch("prefetch_provider")
+        scene.mirror.content = CONTENT
+        assert await scene.prefetch("prefetch_provider") == CONTENT, "a public image needs no provider"
+        assert "exited with status 1" in str(scene.upstream.bypasses.describe())
+        scene.provider.work()
+        await scene.prefetch("prefetch_provider")
+        assert scene.upstream.bypasses.describe() == []
+
+
+async def test_a_missing_provider_is_reported_without_any_job(tmp_path):
+    async with behind_a_mirror(tmp_path) as scene, asyncio.TaskGroup() as tasks:
+        logins = JobLogins(scene.upstream, scene.registries, CredentialProvider(f"{tmp_path}/none"))
+        watching = tasks.create_task(logins.watch_provider())
+        await until(lambda: "none does not exist" in str(scene.upstream.bypasses.describe()))
+        watching.cancel()
+
+
+@pytest.mark.parametrize(
+    ("is_classic", "has_mirror", "is_listed", "is_real"),
+    [(True, True, False, False), (True, True, True, True), (True, False, False, True), (False, True, False, True)],
+)
+async def test_docker_gets_no_password_that_it_would_send_to_another_mirror(
+    tmp_path, monkeypatch, *, is_classic, has_mirror, is_listed, is_real
+):
+    given, own = [], "http://127.0.0.1:1"
+
+    async def pull(_docker, _image, login):
+        given.append(login["password"])
+
+    async def engine(_docker):
+        return Engine("29", not is_classic, (own, *[scene.mirror.url] * has_mirror))
+
+    monkeypatch.setattr(Docker, "pull", pull)
+    monkeypatch.setattr(Docker, "engine", engine)
+    async with behind_a_mirror(tmp_path, name="docker.io") as scene:
+        scene.write(dict.fromkeys(["docker.io", *[scene.mirror.host] * is_listed], "right"))
+        async with scene.open() as login:
+            await DockerPuller(tmp_path, lambda: None, [own]).pull("docker.io/team/app:v1", login)
+    assert given == ["right" if is_real else login.password]
+
+
+@pytest.mark.parametrize("has_mirror", [False, True])
+async def test_a_job_agents_password_reaches_no_other_mirror(tmp_path, has_mirror):
+    async with behind_a_mirror(tmp_path) as scene:
+        scene.mirror.content, upstream = CONTENT, scene.upstream
+        find = partial(find_basic_header, scene.file, "job_auth_file")
+        registries = AuthenticatedRegistries(upstream, upstream.token, find, partial(upstream.job_agent_login, find))
+        assert (
+            await read(registries, replace(scene.request, confirmed_public=True, past_mirrors=not has_mirror))
+            == CONTENT
+        )
+    assert (scene.mirror.passwords, scene.registry.passwords) == ([], ["right"] * (not has_mirror))
+
+
+@pytest.mark.parametrize("is_podman", [False, True])
+async def test_a_pull_from_docker_hub_is_reported_to_its_cache_and_never_to_itself(tmp_path, monkeypatch, is_podman):
+    monkeypatch.setattr(retention, "DELAY_S", (0, 0))
+    async with behind_a_mirror(tmp_path, "Basic", "docker.io") as scene:
+        monkeypatch.setattr(source, "_is_hub", lambda endpoint: endpoint.url == scene.registry.url)
+        scene.mirror.content, scene.registry.password = CONTENT, ""
+        if is_podman:
+            cache, hub = scene.registries.endpoints("docker.io")
+            scene.registries.replace({"docker.io": (hub,)}, {}, podman={"docker.io": (cache,)})
+        request = replace(scene.request, all_or_nothing=is_podman)
+        reports = retention.PullReports(SharedCluster().add("a"), scene.upstream, Policy, random.Random(1))
+        reports.served(request)
+        await until(lambda: scene.mirror.downloads)
+        await reports.aclose()
+        scene.mirror.scheme, scene.mirror.content = "Basic", None
+        with pytest.raises(SourceError):
+            await scene.upstream.open_without_hub(request)
+    assert scene.registry.downloads == 0

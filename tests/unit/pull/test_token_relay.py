@@ -1,0 +1,59 @@
+"""What a client gets when it asks the agent for a token."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from mirror.upstream.challenge import Challenge, basic_header
+from tests.support.accounts import accounts
+from tests.unit.push.agents import agents, manifest
+
+TAG = "/v2/app/manifests/v1?ns=real.test"
+
+
+@asynccontextmanager
+async def relaying(directory, scheme="Bearer", rule="", *, push=True):
+    """Yield an agent, its registry, and the challenge that a client gets."""
+    async with accounts(scheme, "right", manifest()) as registry:
+        (file := directory / "rules.toml").write_text(f'[registries."real.test"]\nurl = "{registry.url}"\n{rule}')
+        async with agents(directory, file=file, push=push) as (agent,):
+            yield agent, registry, Challenge.find((await agent.send("HEAD", TAG, token="")).headers.items())
+
+
+async def ask(agent, challenge, method, password):
+    form = {"grant_type": "password", "scope": challenge.scope, "username": "ann", "password": password}
+    if method == "POST":
+        request = agent.session.post(challenge.realm, data=form)
+    else:
+        request = agent.session.get(challenge.url, headers={"Authorization": basic_header("ann", password)})
+    async with request as response:
+        return response.status, await response.json()
+
+
+async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong_password_is_sent_once(tmp_path):
+    async with relaying(tmp_path) as (agent, registry, challenge):
+        assert [(await ask(agent, challenge, method, "wrong"))[0] for method in ("POST", "GET", "GET")] == [401] * 3
+        assert registry.passwords == ["wrong"]
+        for method in ("POST", "GET"):
+            for registry.token_status in (500, 503, 429, 200):
+                status, answer = await ask(agent, challenge, method, "right")
+                assert status == registry.token_status
+            assert answer == {"token": registry.url, "access_token": registry.url, "expires_in": 77}
+
+
+@pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
+@pytest.mark.parametrize("rule", ["", 'refused = "keep"\nauthorize = "upstream"'])
+async def test_the_challenge_is_unchanged_without_the_rule_and_for_a_protected_registry(tmp_path, scheme, rule):
+    async with relaying(tmp_path, scheme, rule, push=False) as (_, registry, challenge):
+        assert (challenge and challenge.realm) == (None if scheme == "Basic" else f"{registry.url}/token")
+
+
+@pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
+async def test_the_agents_own_token_grants_nothing_and_carries_no_push_token(tmp_path, scheme):
+    async with relaying(tmp_path, scheme, 'refused = "keep"') as (agent, registry, challenge):
+        for password, expected in ((agent.token, 401), ("wrong", 401), ("right", 200)):
+            token = (await ask(agent, challenge, "POST", password))[1]["access_token"]
+            answer = await agent.send("HEAD", TAG, token=token)
+            assert (answer.status, answer.headers.get("WWW-Authenticate")) == (expected, None)
+    assert registry.passwords[:2] == ["wrong", "right"]
+    assert registry.tokens <= {registry.url}
