@@ -75,7 +75,7 @@ def create_client_listeners(
     ]
     served = Lookups(WithinLimits(source, agent.descriptors), sources.pods)
     create = partial(create_registry, served, observer, lists=lists, lag_s=sources.pace.lag_s)
-    relay_tokens = push.token_relay()(agent.secret, sources.upstream).in_front_of
+    relay_tokens = push.token_relay()(agent.secret, sources.upstream, agent.policy).in_front_of
     main_app = create([*loopback, *push.middleware, Middleware(relay_tokens)])
     command_routes = control_routes(
         agent.live,
