@@ -1,4 +1,4 @@
-"""`skvaller invalidate` makes all nodes resolve a tag again. `skvaller mirroring` operates the kill switch."""
+"""`skvaller invalidate` withdraws a tag or an image on all nodes. `skvaller mirroring` operates the kill switch."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare both commands."""
     invalidate = commands.add_parser(
         "invalidate",
-        help="make all nodes resolve a tag at the registry again",
+        help="make all nodes resolve a tag at the registry again, or recall an image",
         description="Make all nodes ask the registry at the next pull of a tag. Use it after a push if agents cache "
-        "tags, or to recall a deleted tag that a rule keeps. Exit code: 0 done, 1 failed.",
+        "tags, or to recall a deleted tag that a rule keeps. A name with a digest recalls that image: for 24 hours, "
+        "nodes serve it only if its registry still has it. Exit code: 0 done, 1 failed.",
     )
-    invalidate.add_argument("image", metavar="IMAGE", help="such as nginx:latest or quay.io/team/app:1.27")
+    invalidate.add_argument("image", metavar="IMAGE", help="such as nginx:latest or quay.io/team/app:1.27@sha256:...")
     add_secret_option(invalidate)
     add_agent_option(invalidate)
     invalidate.set_defaults(run=_invalidate)
@@ -50,7 +51,12 @@ def _invalidate(options: argparse.Namespace) -> int:
     except AgentError as error:
         complain(error)
         return 1
-    print(f"{answer['image']} will be resolved again at its next pull, on all nodes")
+    name, _, digest = answer["image"].partition("@")
+    if ":" in name.rpartition("/")[2]:
+        print(f"{name} will be resolved again at its next pull, on all nodes")
+    if digest:
+        print(f"{digest} is recalled: for 24 hours, nodes serve it only if its registry still has it")
+        print(f"Within that time, remove it from the nodes that `skvaller find {digest[:19]}` lists.")
     return 0
 
 

@@ -3,6 +3,7 @@
     POST /-/mirroring?on=false                   the kill switch of this agent; GET returns the state
     POST /-/mirroring?on=false&everywhere=true   the kill switch of all agents
     POST /-/invalidate?image=nginx:latest        make all nodes resolve this tag at the registry again
+    POST /-/invalidate?image=nginx@sha256:...    recall this image; with a tag before the digest, do both
 
 Any process on the machine can call these routes, and the calling user is logged. If `commands_need_secret` is set, the
 routes that affect all agents require proof that the caller can read the cluster secret
@@ -23,7 +24,7 @@ from starlette.routing import Route
 
 from mirror.admin.api.caller import read_caller
 from mirror.admin.api.routes import as_json
-from mirror.core.oci import InvalidReferenceError, Tag, parse_image_name
+from mirror.core.oci import Digest, Tag, parse_image_name
 from mirror.core.options import read_flag
 
 if TYPE_CHECKING:
@@ -65,6 +66,10 @@ class Agents(Protocol):
         """Make all nodes discard their cached resolution of a tag."""
         ...
 
+    def recall(self, image: Digest, now: float) -> None:
+        """Stop all nodes from serving an image without its registry."""
+        ...
+
 
 def control_routes(
     agent: Agent,
@@ -100,18 +105,31 @@ def control_routes(
         return as_json({"here": agent.mirroring, "everywhere": agents.mirroring})
 
     async def invalidation(request: Request) -> Response:
-        repository, reference = parse_image_name(request.query_params.get("image", ""))
-        if not isinstance(reference, Tag):
-            raise InvalidReferenceError("a digest cannot be invalidated: name a tag")
+        repository, tag, digest = _parse_both(request.query_params.get("image", ""))
         check(request)
-        log.info("%s invalidates %s:%s", await asyncio.to_thread(read_caller, request), repository, reference)
-        agents.invalidate(repository, reference, clock())
-        return as_json({"image": f"{repository}:{reference}"})
+        name = str(repository) + (f":{tag}" if tag else "") + (f"@{digest}" if digest else "")
+        log.info("%s invalidates %s", await asyncio.to_thread(read_caller, request), name)
+        if tag:
+            agents.invalidate(repository, tag, clock())
+        if digest:
+            agents.recall(digest, clock())
+        return as_json({"image": name})
 
     return [
         Route("/-/mirroring", command_endpoint("on", mirroring), methods=["GET", "POST"]),
         Route("/-/invalidate", command_endpoint("image", invalidation), methods=["POST"]),
     ]
+
+
+def _parse_both(text: str) -> tuple[Repository, Tag | None, Digest | None]:
+    """Parse an image's name, and keep a tag that is written before a digest. Raises `ValueError`."""
+    if text.startswith(("sha256:", "sha512:")):  # this would be a tag of docker.io/library/sha256
+        raise ValueError("put the image's name before the digest, as in quay.io/team/app@sha256:...")
+    repository, reference = parse_image_name(text)
+    if not isinstance(reference, Digest):
+        return repository, reference, None
+    tag = text.partition("@")[0].rpartition("/")[2].partition(":")[2]
+    return repository, Tag.parse(tag) if tag else None, reference
 
 
 def command_endpoint(

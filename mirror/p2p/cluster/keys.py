@@ -20,14 +20,17 @@ seconds, as 8 big-endian bytes.
 - *protection*: `P<rules>`. The owner protects these registries: see `mirror.p2p.cluster.protection`.
 - *use*: `U<algorithm><digest><registry>/<name>:<tag>`. A container of the owner uses the image. The tag is absent if
   the pod names the digest. The flags in `UseFlag` are in the same group.
+- *agent image*: `A<algorithm><digest>`. The owner's agent runs in this image: see `mirror.admin.coverage.agent_image`.
+- *recall*: `X<mark> <digest> <at>`, as text. An operator has withdrawn the image: see `mirror.p2p.cluster.recalls`.
 - *update*: begins with `R`. A rollout is under way: see `mirror.p2p.cluster.image_updates`.
 - *push*: begins with `H`, `h` or `m`. Describes images that were pushed to the cluster: see `mirror.push.catalog`.
 - *outage*: `O<state> <registry>`. The owner finds the registry down: see `mirror.p2p.cluster.outage_reports`.
 - *proof*: begins with `J`. A registry served an object anonymously: see `mirror.ci.proofs`.
 - *pull report*: begins with `G` or `g`. A registry has recently seen a pull: see `mirror.pull.retention`.
 
-Switch, switcher, protection, use, update and outage keys each form one group, and so do the push keys that begin with
-`H`. An agent ignores keys with an unknown first byte, so a new kind of key does not disturb earlier releases.
+Switch, switcher, protection, use, recall, update and outage keys each form one group, and so do the push keys that
+begin with `H`. An agent ignores keys with an unknown first byte, so a new kind of key does not disturb earlier
+releases.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ SWITCHER_GROUP: Final = b"W"
 PROTECTION_GROUP: Final = b"P"
 USE_GROUP: Final = b"U"
 OUTAGE_GROUP: Final = b"O"
+RECALL_GROUP: Final = b"X"
 UPDATE_GROUP: Final = b"R"
 PUSH_GROUP: Final = b"H"
 """The first byte and the group of the keys about pushed images (`mirror.push.catalog`)."""
@@ -90,6 +94,11 @@ def content_digest(key: bytes) -> Digest:
 def incomplete_key(image: Digest) -> bytes:
     """Return the key by which a member reports that it cannot serve all layers of an image."""
     return b"L" + content_key(image)
+
+
+def agent_image_key(image: Digest) -> bytes:
+    """Return the key by which a member reports that its agent runs in an image."""
+    return b"A" + content_key(image)
 
 
 def fact_key(group: bytes, fact: Fact) -> bytes:
@@ -339,6 +348,6 @@ def group_of(key: bytes) -> bytes | None:
         return element.group
     if parsed := parse_fact(key):
         return parsed[0]
-    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, UPDATE_GROUP, OUTAGE_GROUP, PUSH_GROUP}:
+    if key[:1] in {PROTECTION_GROUP, SWITCHER_GROUP, USE_GROUP, UPDATE_GROUP, OUTAGE_GROUP, PUSH_GROUP, RECALL_GROUP}:
         return key[:1]
     return SWITCH_GROUP if SwitchKey.parse(key) else None

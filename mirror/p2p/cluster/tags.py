@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.core.content.platforms import HERE
 from mirror.core.oci import InvalidReferenceError, Tag, parse_image_name
 from mirror.p2p.cluster.keys import SWITCH_GROUP, SwitchKey, TagFact, TagKey, TagStatus, parse_fact, tag_group
+from mirror.p2p.cluster.recalls import RECALLED, UNTAGGED, set_mark
 from mirror.p2p.cluster.tag_precedence import SKEW_S_MAX, Fact, Origin, decide, last_invalidation, pending_invalidation
 
 if TYPE_CHECKING:
@@ -139,9 +140,16 @@ class ClusterTags:
         """Invalidate all verifications of a tag so far on all nodes, including those from a clock that is ahead."""
         # Date the invalidation no earlier than the tag's newest answer, which may come from a clock that is ahead.
         # An answer that is too far ahead to be believed (`is_future`) does not move the date.
-        answer = self.known(repository, tag, now).answer
+        known = self.known(repository, tag, now)
+        answer = known.answer
         at = int(now) if answer is None or answer.is_future(int(now * 1000)) else max(int(now), _seconds(answer))
         self._publish(TagKey(TagFact.INVALIDATED, at, None, tag_group(repository, tag)))
+        if known.shown:
+            set_mark(self._node, UNTAGGED, known.shown, now)
+
+    def recall(self, image: Digest, now: float) -> None:
+        """Stop all nodes from serving an image without its registry, under any tag and by its digest."""
+        set_mark(self._node, RECALLED, image, now)
 
     @property
     def mirroring(self) -> bool:

@@ -33,6 +33,7 @@ class Cluster:
 
     mirroring: bool = True
     invalidated: list[tuple[Repository, Tag]] = field(default_factory=list)
+    recalled: list[str] = field(default_factory=list)
 
     def switch(self, *, on: bool, now: float) -> None:
         assert now == NOW
@@ -41,6 +42,10 @@ class Cluster:
     def invalidate(self, repository: Repository, tag: Tag, now: float) -> None:
         assert now == NOW
         self.invalidated.append((repository, tag))
+
+    def recall(self, image, now):
+        assert now == NOW
+        self.recalled.append(str(image))
 
 
 @dataclass
@@ -98,8 +103,17 @@ async def test_invalidate_accepts_a_short_image_name(agent: Agent, capsys: pytes
     assert "docker.io/library/nginx:1.27" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("image", ["nginx@sha256:" + "0" * 64, "UPPER/case", ""])
-async def test_invalidate_refuses_digests_and_invalid_names(
+@pytest.mark.parametrize(("name", "tags"), [("r.test:5000/app:v2", [Tag("v2")]), ("r.test:5000/app", []), ("app", [])])
+async def test_invalidate_recalls_a_digest_and_invalidates_only_a_tag_that_is_written(agent, capsys, name, tags):
+    digest = "sha256:" + "0" * 64
+    assert await command("invalidate", f"{name}@{digest}", "--agent", agent.url) == 0
+    assert ([tag for _, tag in agent.cluster.invalidated], agent.cluster.recalled) == (tags, [digest])
+    printed = capsys.readouterr().out
+    assert (f"{digest} is recalled" in printed, "resolved again" in printed) == (True, bool(tags))
+
+
+@pytest.mark.parametrize("image", ["sha256:" + "0" * 64, "UPPER/case", ""])
+async def test_invalidate_refuses_bare_digests_and_invalid_names(
     agent: Agent, image: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert await command("invalidate", image, "--agent", agent.url) == 1
