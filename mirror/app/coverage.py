@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
     from mirror.app.agent import Agent
     from mirror.app.sources import Sources
-    from mirror.p2p.cluster.keys import Use
 
 
 def create_coverage(agent: Agent, sources: Sources) -> CoverageReport:
     """Create the report that says which running images would survive an outage."""
 
-    def pushed_keys(use: Use) -> list[bytes] | None:
-        if parse_image_name(use.image)[0].registry not in sources.push.registries:
+    def pushed_keys(name: str) -> list[bytes] | None:
+        repository, reference = parse_image_name(name)
+        if repository.registry not in sources.push.registries:
             return None
         from mirror.push.catalog import object_key  # noqa: PLC0415 (an agent without push does not load it)
 
-        newest = sources.push.digest_of_tag(use.image)
-        return [] if newest == "" else [object_key(Digest.parse(newest) if newest else use.digest)]
+        digest = str(reference) if isinstance(reference, Digest) else sources.push.digest_of_tag(name)
+        return [object_key(Digest.parse(digest))] if digest else []
 
     def bypassed(registries: Collection[str]) -> set[str]:
         port, docker = agent.settings.client_port, agent.settings.docker_socket is not None

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
 from mirror.admin.api.prefetch import Prefetching
+from mirror.admin.coverage.agent_image import advertise_agent_image
 from mirror.admin.page.token import read_token
 from mirror.app.coverage import create_coverage
 from mirror.app.jobs import create_job_listeners
@@ -14,13 +16,20 @@ from mirror.app.listeners import create_client_listeners, create_page_server, cr
 from mirror.app.prefetch import create_automatic, create_prefetching
 from mirror.app.sources import Sources, create_sources
 from mirror.app.status import status_routes
+from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.outage_reports import publish_outages
+from mirror.p2p.cluster.recalls import follow_recalls
+from mirror.stores.containerd import ContainerdStore
+from mirror.stores.containerd.pins import Pins
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
     from contextlib import AsyncExitStack
 
     from mirror.app.agent import Agent, Task
     from mirror.core.http_server.listener import HttpServer
+    from mirror.core.oci import Digest
+    from mirror.stores import Store
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,4 +62,14 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
         listeners.append(create_page_server(settings, read_token(settings.page_token_file), status, agent.metrics))
     tasks = [*tasks, *push.tasks, sources.pace.cpu.run, coverage.run]
     tasks.append(partial(publish_outages, agent.node, sources.upstream.condition.states))
+    tasks.append(partial(follow_recalls, agent.node, partial(_unpin, agent.store)))
+    if isinstance(agent.store, ContainerdStore):
+        tasks.append(partial(advertise_agent_image, agent.node, settings.containerd_socket))
     return Services(sources, listeners, tasks=tasks, before_leaving=[*push.before_leaving])
+
+
+def _unpin(store: Store, images: Collection[Digest]) -> None:
+    """Release the pins of the images' manifests, so that containerd deletes those together with the images."""
+    with suppress(UnavailableError):
+        if isinstance(store, ContainerdStore) and isinstance(store.pins, Pins):
+            store.pins.recall(images)

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
+import stat
+import sys
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
+from mirror.commands import complain
 from mirror.commands.cluster_images import cluster_image_lines
+from mirror.commands.image_lists import read_names
 from mirror.commands.push_agent import declare
-from mirror.commands.running_images import ask_running, exit_code, risk_lines, running_lines
+from mirror.commands.running_images import NOT_COVERED, ask_named, ask_running, exit_code, risk_lines, running_lines
 from mirror.commands.tables import duration_text, printable, size_text, table_lines
 from mirror.core.oci import Digest, parse_image_name
 
@@ -31,18 +36,27 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     more = (
         "The first table has the images that nodes have pulled and do not run. If push is on, it has the pushed images "
         "instead, with their copies and expiry. The second has the running images, with the nodes that run them and "
-        "the nodes that can serve them. Exit code with --at-risk: 0 if all running images can be pulled without their "
+        "the nodes that can serve them. Exit code with --at-risk: 0 if all the images can be pulled without their "
         "registry, even from a single node; 1 if one cannot, or on an error; 3 if some nodes or images are unchecked."
     )
     images = declare(commands, "images", _images, "list the images in the cluster", more)
-    which = images.add_mutually_exclusive_group()
-    which.add_argument(
+    images.add_argument(
+        "images",
+        nargs="*",
+        metavar="IMAGE",
+        help="with --at-risk, check these images instead of the running ones; - reads names from standard input",
+    )
+    images.add_argument(
         "--at-risk",
         action="store_true",
-        help="list only the running images that may not survive a registry outage, with reasons and remedies",
+        help="list only the images that may not survive a registry outage, with reasons and remedies",
     )
-    which.add_argument(
-        "--all", "-a", action="store_true", help="list the images that nodes have pulled, even if push is on"
+    images.add_argument(
+        "--all",
+        "-a",
+        action="store_true",
+        help="list the images that nodes have pulled, even if push is on; with --at-risk, also list the images "
+        "without a container that no node can serve",
     )
     images.add_argument("--json", action="store_true", help="print JSON, which also names the holders of pushed images")
     add_agent_option(images)
@@ -51,6 +65,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 def _images(options: argparse.Namespace) -> int:
     if options.at_risk:
         return _at_risk(options)
+    if options.images:
+        complain("image names need --at-risk; `skvaller find IMAGE` lists the nodes that have an image")
+        return 2
     view = None if options.all else ask_agent(options.agent, "pushed")
     running: dict[str, Any] = {"images": []}
     with suppress(AgentError):  # agents of earlier releases have no such report
@@ -70,10 +87,24 @@ def _images(options: argparse.Namespace) -> int:
 
 
 def _at_risk(options: argparse.Namespace) -> int:
-    report = ask_running(options.agent)
+    names, malformed = read_names(options.images) if options.images else ([], [])
+    report = ask_named(options.agent, names) if names else ask_running(options.agent, unused="")
     report["images"] = [each for each in report["images"] if each["risk"]]
-    print(json.dumps(report, indent=2) if options.json else "\n".join(risk_lines(report)))
-    return exit_code(report)
+    print(json.dumps(report, indent=2) if options.json else "\n".join(risk_lines(report, list_unused=options.all)))
+    for message in malformed:
+        complain(printable(message))
+    if not names and not options.json and _has_input():
+        complain("standard input was not read; to check the images that it names, add the argument -")
+    return NOT_COVERED if malformed else exit_code(report)
+
+
+def _has_input() -> bool:
+    """Whether standard input is a pipe or a file. It is not read unasked, because under ssh or in CI it may not end."""
+    try:
+        mode = os.fstat(sys.stdin.fileno()).st_mode if sys.stdin else 0
+    except OSError:
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISREG(mode)
 
 
 def _add_platforms(agent: str, images: Sequence[dict[str, Any]]) -> None:

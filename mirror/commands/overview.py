@@ -20,7 +20,7 @@ GROUPS: Final = {
 EXAMPLES: Final = {
     "status": ("skvaller status", "kubectl exec -n skvaller ds/skvaller -c agent -- skvaller status"),
     "doctor": ("sudo skvaller doctor", "kubectl exec -n skvaller POD -c agent -- skvaller doctor"),
-    "images": ("skvaller images", "skvaller images --all --json"),
+    "images": ("skvaller images", "skvaller images --all --json", "skvaller images --at-risk - < images.txt"),
     "explain": ("skvaller explain nginx:1.27",),
     "prefetch": ("skvaller prefetch nginx:1.27 --wait --timeout 5m", "skvaller prefetch redis:7 --nodes zone=a"),
     "top": ("skvaller top", "kubectl exec -it -n skvaller ds/skvaller -c agent -- skvaller top"),

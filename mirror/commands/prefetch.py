@@ -10,6 +10,7 @@ import json
 import math
 import sys
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.api.client import AgentError, NoAgentError, add_agent_option, ask_agent, control_agent
@@ -17,6 +18,7 @@ from mirror.commands import Commands, complain
 from mirror.commands.flags import duration
 from mirror.commands.secret_option import add_secret_option, environment_token, make_proof
 from mirror.commands.tables import printable, size_text, table_lines
+from mirror.core.oci import InvalidReferenceError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,7 +39,8 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         description="Tell nodes to fetch and unpack images. One copy comes from the registry and the rest from other "
         "nodes. A node that has an image fetches only missing layers, and pods take precedence. Without images, show "
         "what is being fetched. "
-        "Exit code: 0 if all nodes are done (without --wait: started), 1 if a node failed or was late.",
+        "Exit code: 0 if all nodes are done (without --wait: started), 1 if a node failed or was late. With --restore: "
+        "0 if all the images can now be pulled without their registry, and 1 if not.",
     )
     prefetch.add_argument("images", nargs="*", metavar="IMAGE", help="such as nginx:1.27 or quay.io/team/app:v2")
     prefetch.add_argument(
@@ -60,6 +63,12 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         help="when a node counts as late: 90s, 15m, 2h [default: 15m]",
     )
     prefetch.add_argument("--wait", action="store_true", help="wait until every node is done, has failed or is late")
+    prefetch.add_argument(
+        "--restore",
+        action="store_true",
+        help="fetch only the images that no node can serve, each onto one node, and wait. Without images, restore "
+        "the running ones; - reads names from standard input",
+    )
     prefetch.add_argument("--json", action="store_true", help="print the result as JSON")
     add_secret_option(prefetch, "which is required; for pushed images, $SKVALLER_PUSH_TOKEN is enough")
     add_agent_option(prefetch)
@@ -74,6 +83,10 @@ def _seconds(text: str) -> int:
 
 def _run(options: argparse.Namespace) -> int:
     try:
+        if options.restore:
+            from mirror.commands.restore import restore
+
+            return restore(options, partial(_prefetch_one, options))
         if not options.images:
             view = ask_agent(options.agent, "prefetch")
             print(json.dumps(view, indent=2) if options.json else "\n".join(overview_lines(view)))
@@ -81,7 +94,7 @@ def _run(options: argparse.Namespace) -> int:
         rollout = control_agent(options.agent, "prefetch", _proof(options), **_query(options))
         if options.wait:
             rollout = _wait(options, rollout)
-    except AgentError as error:
+    except (AgentError, InvalidReferenceError) as error:
         complain(error)
         return 1
     if options.json:
@@ -89,6 +102,15 @@ def _run(options: argparse.Namespace) -> int:
     else:
         print("\n".join(result_lines(rollout)))
     return int(any(node["state"] in {"failed", "late"} for node in rollout["nodes"]))
+
+
+def _prefetch_one(options: argparse.Namespace, image: str, nodes: str, until: float) -> Iterator[dict[str, Any]]:
+    """Start a rollout of one image, and yield its current state until it has ended."""
+    timeout = max(1, math.ceil(until - time.monotonic()))
+    options = argparse.Namespace(**vars(options) | {"images": [image], "nodes": nodes, "timeout": timeout})
+    yield (rollout := control_agent(options.agent, "prefetch", _proof(options), **_query(options)))
+    while not rollout["ended"]:
+        yield (rollout := _follow(options, rollout, until))
 
 
 def _query(options: argparse.Namespace) -> dict[str, str]:
@@ -196,7 +218,10 @@ def result_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
         fetched = (
             f"; {len(pulled)} fetched it, the slowest in {slowest_s:.1f} s" if pulled else "; none had to fetch it"
         )
-        yield f"{len(done)} of {len(nodes)} nodes have it{fetched}"
+        if unable := sum(bool(node["reason"]) for node in done):
+            yield f"{len(done)} of {len(nodes)} nodes can run it, but {unable} cannot serve it to other nodes"
+        else:
+            yield f"{len(done)} of {len(nodes)} nodes have it{fetched}"
     for reason in dict.fromkeys(node["reason"] for node in done if node["reason"]):
         first, *others = (node["name"] for node in done if node["reason"] == reason)
         names = f"{first} and {len(others)} more" if others else first

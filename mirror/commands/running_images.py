@@ -3,29 +3,52 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote_plus
 
-from mirror.admin.api.client import ask_agent
-from mirror.commands.tables import printable, size_text, table_lines
+from mirror.admin.api.client import AgentError, ask_agent
+from mirror.commands.tables import count_text, printable, size_text, table_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
 NAMES_WIDTH_MAX: Final = 24
 """The width within which a table names several nodes. It always names the first."""
+QUERY_BYTES_MAX: Final = 7000
+"""The space for names in one request. The agent accepts URLs of up to 8 kB."""
 NOT_COVERED: Final = 1
 INCOMPLETE: Final = 3
 
 
-def ask_running(agent: str) -> Any:
+def ask_running(agent: str, **query: str) -> Any:
     """Request the report, and again for as long as the agent makes progress with it. Raises `AgentError`."""
     before = float("inf")
-    while 0 < (report := ask_agent(agent, "running"))["unchecked"] < before:
+    while 0 < (report := ask_agent(agent, "running", **query))["unchecked"] < before:
         before = report["unchecked"]
     return report
 
 
+def ask_named(agent: str, names: Sequence[str]) -> dict[str, Any]:
+    """Request the report on the images with these full names. Raises `AgentError`."""
+    from mirror.admin.coverage.totals import summarize
+
+    step = max(1, QUERY_BYTES_MAX // max(len(quote_plus(f"{name},")) for name in names))
+    rows, agent_images = [], []
+    for start in range(0, len(names), step):
+        part = require_current(ask_running(agent, images=",".join(names[start : start + step])))
+        rows += part["images"]
+        agent_images += part["agent_images"]
+    return summarize(rows, agent_images, named=True)
+
+
+def require_current(report: dict[str, Any]) -> dict[str, Any]:
+    """Return a report, unless it is from an agent of 0.6.0, which ignores names and proposes no nodes."""
+    if "named" not in report:
+        raise AgentError("the running agent is older than this command: restart or upgrade it")
+    return report
+
+
 def exit_code(report: Mapping[str, Any]) -> int:
-    """Return 0 only if every running image is known to be covered."""
+    """Return 0 only if every image of the report is known to be covered."""
     if report["covered"] + report["unchecked"] < report["total"]:
         return NOT_COVERED
     return INCOMPLETE if report["unchecked"] or report["unreported_nodes"]["count"] else 0
@@ -33,26 +56,42 @@ def exit_code(report: Mapping[str, Any]) -> int:
 
 def running_lines(report: Mapping[str, Any]) -> Iterator[str]:
     """Format all running images as a table, followed by the summary."""
-    yield from _table(report["images"])
+    yield from _table(report["images"], "RUNNING IMAGE")
     yield _summary(report)
     if any(row["risk"] for row in report["images"]):
         yield "`skvaller images --at-risk` shows the reasons and remedies."
 
 
-def risk_lines(report: Mapping[str, Any]) -> Iterator[str]:
+def risk_lines(report: Mapping[str, Any], *, list_unused: bool = False) -> Iterator[str]:
     """Format a report that has only images at risk. Those with the same reason and remedy share a table."""
     groups: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
     for row in report["images"]:
         groups.setdefault((row["reason"], row["remedy"]), []).append(row)
     for (reason, remedy), rows in groups.items():
         yield printable(reason)
-        yield from (f"  {line}" for line in _table(rows))
+        yield from (f"  {line}" for line in _table(rows, "IMAGE" if report.get("named") else "RUNNING IMAGE"))
         yield f"  > {printable(remedy)}"
-        yield from (f"    {printable(each)}" for each in dict.fromkeys(row["command"] for row in rows) if each)
         yield ""
+    # An agent of 0.6.0 has a command only for each image.
+    commands = [report["command"]] if "command" in report else [row["command"] for row in report["images"]]
+    if any(commands):
+        yield "To restore the images, run:"
+        yield from (f"    {printable(each)}" for each in dict.fromkeys(commands) if each)
+        yield ""
+    for name in report.get("agent_images", ()):
+        yield f"{printable(name)} is the agent's own image. The mirror cannot deliver it, so it is not counted."
     if report["unreported_nodes"]["count"]:
         yield f"These nodes do not report their containers: {_nodes_text(report['unreported_nodes'])}."
         yield "  > Run `skvaller doctor` there. An agent sees only the containers of containerd and Docker."
+        yield ""
+    if (unused := report.get("without_container")) and unused["count"]:
+        images = count_text(unused["count"], "known image")
+        yield f"No node can serve {images} without a container. A rollback or a CronJob may need such an image."
+        if list_unused:
+            yield from (f"  {printable(name)}" for name in unused["names"])
+            yield "  > Restore those that you need with `skvaller prefetch --restore IMAGE...`."
+        else:
+            yield "  > `skvaller images --at-risk --all` lists them. They do not change the exit code."
         yield ""
     yield _summary(report)
 
@@ -61,8 +100,8 @@ def _summary(report: Mapping[str, Any]) -> str:
     return f"{printable(report['summary']).capitalize()}."
 
 
-def _table(rows: list[Mapping[str, Any]]) -> Iterator[str]:
-    headings = ("RUNNING IMAGE", "DIGEST", "PLATFORM", "SIZE ", "RUNS ON", "SERVED BY", "RISK")
+def _table(rows: list[Mapping[str, Any]], title: str) -> Iterator[str]:
+    headings = (title, "DIGEST", "PLATFORM", "SIZE ", "RUNS ON", "SERVED BY", "RISK")
     return table_lines(headings, [[printable(cell) for cell in _cells(row)] for row in rows])
 
 
@@ -71,10 +110,10 @@ def _cells(row: Mapping[str, Any]) -> list[str]:
     is_replaced = row["covered"] and row["resolves_to"] != row["digest"]
     return [
         row["name"].partition("@")[0],
-        row["digest"][:19],
+        (row["digest"] or "-")[:19],
         row["platform"].removeprefix("linux/"),
         "?" if row["size"] is None else size_text(row["size"]),
-        _nodes_text(row["running_on"]),
+        _nodes_text(row["running_on"]) or "-",
         holders + " (the tag's newer image)" * is_replaced,
         (row["risk"] or "-").replace("_", " "),
     ]

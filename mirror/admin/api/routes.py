@@ -82,6 +82,8 @@ def create_local_api(answers: Mapping[str, Answer], events: EventStream | None =
                 return as_json(await answer(request.query_params))
             except ApiRequestError as error:
                 return as_json({"error": str(error)}, error.status)
+            except InvalidReferenceError as error:
+                return as_json({"error": str(error)}, 400)
 
         return Route(f"/{name}", endpoint, methods=["GET"])
 

@@ -1,7 +1,8 @@
-"""Reports which running images a node could pull while their registry is down. Such an image is *covered*.
+"""Reports which images a node could pull while their registry is down. Such an image is *covered*.
 
 Gossip already tells every node which images run where, and which nodes hold each object. Only an image's manifests say
 which objects belong to it, so they are read from this node's store or from a peer, and never from a registry.
 
-Read `assessment.py` first. `risks.py` has the reasons and remedies, and `report.py` serves the result.
+Read `assessment.py` first. `risks.py` has the reasons and remedies, and `report.py` serves the result with
+the sums of `totals.py`.
 """

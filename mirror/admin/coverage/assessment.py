@@ -1,4 +1,4 @@
-"""Decides whether a node that lacks a running image could pull it without the registry.
+"""Decides whether a node that lacks an image could pull it without the registry.
 
 The decision follows the steps of such a pull. The rules must admit it, a tag resolves to its last known image, and each
 object of that image for the node's platform needs a holder. The objects may come from different nodes, so an image can
@@ -20,7 +20,8 @@ from mirror.core.content.image_objects import read_manifest, walk_to_image
 from mirror.core.errors import NotFoundError, SourceError
 from mirror.core.oci import Digest, parse_image_name
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
-from mirror.p2p.cluster.keys import content_key
+from mirror.p2p.cluster.keys import content_key, incomplete_key
+from mirror.p2p.cluster.recalls import is_recalled
 from mirror.p2p.cluster.tags import ClusterTags
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
     from gossip import Node
     from mirror.core.content.source import Source
-    from mirror.core.oci import Reference, Repository
+    from mirror.core.oci import Repository, Tag
     from mirror.p2p.cluster.keys import Use
     from mirror.pull.policy import Policy
 
@@ -43,13 +44,15 @@ class Assessment:
     """The result for one image on one platform.
 
     `digest` is the image that a pull would get, `holders` names the nodes that have all of it, and `size` is the
-    number of bytes in its layers and configuration.
+    number of bytes in its layers and configuration. `suits_platform` is False if the image is an index without an entry
+    for the platform.
     """
 
     risk: Risk | None
     digest: Digest | None = None
     holders: frozenset[str] = frozenset()
     size: int | None = None
+    suits_platform: bool = True
 
     @property
     def covered(self) -> bool:
@@ -60,10 +63,11 @@ class Assessment:
 class _Objects(NamedTuple):
     keys: Sequence[bytes]
     size: int | None
+    suits_platform: bool = True
 
 
 class Assessor:
-    """Assesses running images from the index of `node`.
+    """Assesses images from the index of `node`.
 
     - `manifests` serves manifests from this node's store and from peers.
     - `pushed_keys` returns None unless an image is a pushed one. It then returns the keys that a holder advertises,
@@ -77,7 +81,7 @@ class Assessor:
         node: Node,
         manifests: Source,
         policy: Callable[[], Policy],
-        pushed_keys: Callable[[Use], Sequence[bytes] | None],
+        pushed_keys: Callable[[str], Sequence[bytes] | None],
     ) -> None:
         self._node = node
         self._manifests = manifests
@@ -85,20 +89,43 @@ class Assessor:
         self._pushed_keys = pushed_keys
         self._objects: FIFOCache[tuple[Repository, Digest, str], _Objects] = FIFOCache(IMAGES_MAX)
 
-    async def assess(self, use: Use, platform: str, bypassed: Container[str], deadline: float) -> Assessment:
-        """Assess a pull of an image by its name. The runtime does not ask the agent for the `bypassed` registries."""
-        if (keys := self._pushed_keys(use)) is not None:
-            return self._find_holders(use.digest, _Objects(keys, None), Risk.PUSH_LOST)
-        repository, reference = parse_image_name(use.image)
+    async def assess(
+        self, name: str, running: Digest | None, platform: str, bypassed: Container[str], deadline: float
+    ) -> Assessment:
+        """Assess a pull of an image by its full name.
+
+        `running` is the image that containers use under that name, if any. The runtime does not ask the agent for the
+        `bypassed` registries.
+        """
+        if (keys := self._pushed_keys(name)) is not None:
+            return self._find_holders(running, _Objects(keys, None), Risk.PUSH_LOST)
+        repository, reference = parse_image_name(name)
         if risk := risk_from_rules(self._policy(), repository, reference):
             return Assessment(risk)
         if repository.registry in bypassed:
             return Assessment(Risk.BYPASSED)
-        if (digest := self._resolve(repository, reference, platform)) is None:
-            return Assessment(Risk.TAG_UNKNOWN)
-        if (objects := await self._list(repository, digest, platform, deadline)) is None:
-            return Assessment(Risk.UNCHECKED, digest)
-        return self._find_holders(digest, objects, Risk.MISSING_LAYERS if digest == use.digest else Risk.TAG_MOVED)
+        if isinstance(reference, Digest):
+            digest = reference
+        else:
+            known = ClusterTags(self._node, platform).known(repository, reference, time.time())
+            if known.last is None or known.is_withheld:
+                return Assessment(Risk.TAG_UNKNOWN if running or known.is_withheld else Risk.IMAGE_UNKNOWN)
+            digest = known.last
+        missing = Risk.MISSING_LAYERS if running in {None, digest} else Risk.TAG_MOVED
+        return await self._assess_content(repository, digest, platform, missing, deadline)
+
+    def unservable_image(self, repository: Repository, tag: Tag) -> Digest | None:
+        """Return the image of a tag if no node has all of it. Pushed and invalidated tags are left out.
+
+        This reads no manifest, because nodes advertise which of their tagged images are incomplete.
+        """
+        node = self._node
+        known = ClusterTags(node).known(repository, tag, time.time())
+        if not (digest := known.shown) or known.is_withheld or self._pushed_keys(f"{repository}:{tag}") is not None:
+            return None
+        lacking = len(node.holders(incomplete_key(digest), MEMBERS_MAX)) + node.holds(incomplete_key(digest))
+        holders = len(node.holders(content_key(digest), lacking + 1)) + node.holds(content_key(digest))
+        return None if holders > lacking else digest
 
     async def is_held(self, use: Use, platform: str, deadline: float) -> bool:
         """Whether each object of the running image is known to have a holder.
@@ -119,11 +146,14 @@ class Assessor:
         for key in [key for key in self._objects if key[1] not in digests]:
             del self._objects[key]
 
-    def _resolve(self, repository: Repository, reference: Reference, platform: str) -> Digest | None:
-        if isinstance(reference, Digest):
-            return reference
-        known = ClusterTags(self._node, platform).known(repository, reference, time.time())
-        return None if known.is_withheld else known.last
+    async def _assess_content(
+        self, repository: Repository, digest: Digest, platform: str, missing: Risk, deadline: float
+    ) -> Assessment:
+        if is_recalled(self._node, digest, time.time()):
+            return Assessment(Risk.RECALLED, digest)
+        if (objects := await self._list(repository, digest, platform, deadline)) is None:
+            return Assessment(Risk.UNCHECKED, digest)
+        return self._find_holders(digest, objects, missing)
 
     async def _list(self, repository: Repository, root: Digest, platform: str, deadline: float) -> _Objects | None:
         """Return the objects that a pull requests: none if no node has the manifests, and None if that is unknown."""
@@ -146,10 +176,11 @@ class Assessor:
             if not each.descriptor.get("urls")
         }
         keys = tuple(map(content_key, (*(step.digest for step in steps), *blobs)))
-        objects = self._objects[repository, root, platform] = _Objects(keys, min(sum(blobs.values()), SIZE_BYTES_MAX))
+        size = min(sum(blobs.values()), SIZE_BYTES_MAX)
+        objects = self._objects[repository, root, platform] = _Objects(keys, size, suits_platform=bool(steps))
         return objects
 
-    def _find_holders(self, digest: Digest, objects: _Objects, missing: Risk) -> Assessment:
+    def _find_holders(self, digest: Digest | None, objects: _Objects, missing: Risk) -> Assessment:
         """Assess an image by the holders of its objects. The risk is `missing` if an object has no holder."""
         node, holders = self._node, []
         for key in objects.keys:
@@ -157,4 +188,4 @@ class Assessor:
             holders.append(names | {node.me.name} if node.holds(key) else names)
         fewest = min(holders, key=len, default=set())
         risk = {0: missing, 1: Risk.SINGLE_HOLDER}.get(len(fewest))
-        return Assessment(risk, digest, frozenset(fewest.intersection(*holders)), objects.size)
+        return Assessment(risk, digest, frozenset(fewest.intersection(*holders)), objects.size, objects.suits_platform)

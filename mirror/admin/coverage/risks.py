@@ -1,10 +1,11 @@
-"""The reasons why a running image may not survive an outage of its registry, each with its remedy."""
+"""The reasons why an image may not survive an outage of its registry, each with its remedy."""
 
 from __future__ import annotations
 
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
+from mirror.admin.coverage.chart_values import with_chart_values
 from mirror.core.oci import Tag
 from mirror.pull.policy import Tags
 
@@ -18,6 +19,8 @@ class Risk(StrEnum):
 
     MISSING_LAYERS = "missing_layers"
     TAG_MOVED = "tag_moved"
+    IMAGE_UNKNOWN = "image_unknown"
+    RECALLED = "recalled"
     TAG_UNKNOWN = "tag_unknown"
     PUSH_LOST = "push_lost"
     SWITCHED_OFF = "switched_off"
@@ -29,20 +32,34 @@ class Risk(StrEnum):
     """The only risk of an image that is covered."""
 
 
+RESTORABLE: Final = frozenset({Risk.MISSING_LAYERS, Risk.TAG_MOVED, Risk.IMAGE_UNKNOWN})
+"""The risks that a prefetch removes."""
+UNSERVABLE: Final = RESTORABLE | {Risk.RECALLED, Risk.TAG_UNKNOWN, Risk.PUSH_LOST}
+"""The risks that the operator did not choose with a setting."""
+
+_LOGIN: Final = "A private image needs a login: set prefetch_provider or prefetch_auth_file."
 _TEXTS: Final = {
     Risk.MISSING_LAYERS: (
         "No node has all layers.",
         (
-            "Prefetch the image while the registry is up. A private image needs prefetch_auth_file, and a node that "
-            "discards layers needs space for pins (containerd_pin_bytes_max)."
+            f"Restore the image while the registry is up. {_LOGIN} A node that discards layers needs space for pins "
+            "(containerd_pin_bytes_max)."
         ),
     ),
     Risk.TAG_MOVED: (
         "The tag now points to another image, of which no node has all layers.",
         (
-            "Update the pods, or name their image by its digest. Until then, prefetch the new image on a node whose "
+            "Update the pods, or name their image by its digest. Until then, restore the new image on a node whose "
             "disk is below prefetch_disk_percent_max."
         ),
+    ),
+    Risk.IMAGE_UNKNOWN: (
+        "No node is known to have the image.",
+        f"Check the name, and restore the image while the registry is up. {_LOGIN}",
+    ),
+    Risk.RECALLED: (
+        "The image was recalled with `skvaller invalidate`.",
+        "Update the workloads that use it. A recall ends after 24 hours.",
     ),
     Risk.TAG_UNKNOWN: (
         "The tag was invalidated, or no node knows which image it points to.",
@@ -52,15 +69,18 @@ _TEXTS: Final = {
     Risk.SWITCHED_OFF: ("Mirroring is switched off.", "Switch it on with `skvaller mirroring`."),
     Risk.BYPASSED: (
         "This node's runtime does not use the mirror for {registry}.",
-        "Add the registry with `skvaller configure` (in the chart: hosts.registries), and run `skvaller doctor`.",
+        "Add the registry with `skvaller configure`, and run `skvaller doctor`.",
     ),
     Risk.NOT_MIRRORED: (
         "The rules for {registry} exclude the image or its tag from mirroring.",
-        'Change mirror, include, exclude or tags in [registries."{registry}"].',
+        'Change mirror, include, exclude or tags in [registries."{registry}"] of the settings file.',
     ),
     Risk.PROTECTED: (
         "{registry} is protected, so it has to authorize each pull.",
-        'If every client may pull its images in an outage, set unreachable = "open" in [registries."{registry}"].',
+        (
+            'If every client may pull its images in an outage, set unreachable = "open" in [registries."{registry}"] '
+            "of the settings file."
+        ),
     ),
     Risk.UNCHECKED: (
         "No node has sent the image's manifest in time, so its layers were not checked.",
@@ -68,7 +88,7 @@ _TEXTS: Final = {
     ),
     Risk.SINGLE_HOLDER: (
         "The image can be pulled, but only one node has some or all of its layers.",
-        "Prefetch it on a second node, or set prefetch_copies = 2 (in the chart: prefetch.copies).",
+        "Prefetch it on a second node, or set prefetch_copies to 2, which applies to running images.",
     ),
 }
 
@@ -76,7 +96,7 @@ _TEXTS: Final = {
 def describe(risk: Risk, registry: str) -> tuple[str, str]:
     """Return the reason and the remedy for a risk of an image from `registry`."""
     reason, remedy = _TEXTS[risk]
-    return reason.format(registry=registry), remedy.format(registry=registry)
+    return reason.format(registry=registry), with_chart_values(remedy).format(registry=registry)
 
 
 def risk_from_rules(policy: Policy, repository: Repository, reference: Reference) -> Risk | None:

@@ -1,0 +1,31 @@
+"""Rewrites a remedy for an agent in a pod, whose operator sets the Helm chart's values and not the agent's settings."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+
+CHART_VALUES: Final = {
+    "containerd_pin_bytes_max": "containerd.pinBytesMax",
+    "disk_free_min": "diskFreeMin",
+    "prefetch_auth_file": "prefetch.pullSecret",
+    "prefetch_copies": "prefetch.copies",
+    "prefetch_disk_percent_max": "prefetch.diskPercentMax",
+    "prefetch_provider": "prefetch.provider",
+    "registry_auth_file": "registryPullSecret",
+}
+_PHRASES: Final = {
+    **{setting: f"the chart value {value}" for setting, value in CHART_VALUES.items()},
+    "`skvaller configure`": "the chart value hosts.registries",
+    "of the settings file": "of the chart value config",
+}
+# A text may already name the value, in parentheses after the setting.
+_PATTERN: Final = re.compile(rf"(?<![\w/])({'|'.join(_PHRASES)})(?!\w)(?: \((?:in the )?chart: [^)]*\))?")
+
+
+def with_chart_values(text: str) -> str:
+    """Replace the settings that `text` names by their chart values, if this process runs in a pod."""
+    if "KUBERNETES_SERVICE_HOST" not in os.environ:
+        return text
+    return _PATTERN.sub(lambda match: _PHRASES[match[1]], text)

@@ -1,0 +1,65 @@
+"""Sums up the rows of a report. The command line does that too, because it requests many images in several parts."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.admin.coverage.risks import UNSERVABLE, Risk
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+NAMES_MAX: Final = 20
+"""The maximum number of nodes that a list names, and of rows in a summary. The counts include all."""
+COMMAND_NAMES_MAX: Final = 3
+"""The maximum number of running images that the printed command names. Without names, it restores all of them."""
+_ORDER: Final = [*Risk, None]
+
+
+def summarize(
+    rows: Iterable[dict[str, Any]], agent_images: Iterable[str], *, named: bool, unreported: Collection[str] = ()
+) -> dict[str, Any]:
+    """Build a report from its rows. An image with several platforms counts once, with its worst row.
+
+    `agent_images` has the names that were left out because the agents run them. `named` says that the client chose the
+    images, and `unreported` has the nodes whose containers are unknown.
+    """
+    rows = sorted(rows, key=lambda row: (_ORDER.index(row["risk"]), row["name"], row["digest"] or "", row["platform"]))
+    images = {(row["name"], None if named else row["digest"]): row for row in reversed(rows)}.values()
+    risks = [row["risk"] for row in images]
+    covered, unchecked = sum(row["covered"] for row in images), risks.count(Risk.UNCHECKED)
+    summary = "no other images were named" if named else "no running images are known"
+    if images:
+        kind = "named" if named else "running"
+        summary = f"{covered:,} of {len(images):,} {kind} images can be pulled without their registry"
+    if single := risks.count(Risk.SINGLE_HOLDER):
+        summary += f", {single:,} of them from only one node"
+    if unchecked:
+        summary += f"; {unchecked:,} could not be checked yet"
+    if unreported:
+        summary += f"; the containers of {len(unreported):,} node{'s' * (len(unreported) > 1)} are unknown"
+    return {
+        "summary": summary,
+        "named": named,
+        "total": len(images),
+        "covered": covered,
+        "unservable": sum(risk in UNSERVABLE for risk in risks),
+        "unchecked": unchecked,
+        "unreported_nodes": name_list(unreported),
+        "agent_images": sorted(set(agent_images)),
+        "command": _command([row for row in rows if row["restore"]], named=named),
+        "images": rows,
+    }
+
+
+def name_list(names: Collection[str], limit: int = NAMES_MAX) -> dict[str, Any]:
+    """Return the number of names and the first of them."""
+    return {"count": len(names), "names": sorted(names)[:limit]}
+
+
+def _command(rows: list[dict[str, Any]], *, named: bool) -> str | None:
+    """Return the command that restores the images of all these rows."""
+    names = dict.fromkeys(row["name"] if named else row["restore"]["image"] for row in rows)
+    shown = names if named or len(names) <= COMMAND_NAMES_MAX else ()
+    return shlex.join(["skvaller", "prefetch", *shown, "--restore"]) if names else None

@@ -1,0 +1,133 @@
+"""`skvaller prefetch --restore`: make one node fetch each image that no node can serve, and check the result.
+
+The outage report (`mirror.admin.coverage`) chooses the images and proposes nodes. If a node fails, the next one tries.
+An image counts as restored only if a node reported no problem and a new report calls the image covered. Neither is
+enough by itself: an old agent restores nothing and reports success, and discarded layers exist for a moment.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from mirror.admin.api.client import AgentError, NoAgentError
+from mirror.admin.coverage.chart_values import with_chart_values
+from mirror.commands import complain
+from mirror.commands.image_lists import read_names
+from mirror.commands.running_images import ask_named, ask_running, require_current
+from mirror.commands.tables import count_text, printable
+
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    Prefetch = Callable[[str, str, float], Iterator[Mapping[str, Any]]]
+    """Prefetches an image on some nodes until a monotonic time, and yields the rollout's state until it has ended."""
+
+AT_ONCE: Final = 6
+"""The number of images that are restored at a time. It is below `mirror.prefetch.cluster_wide.RUNNING_MAX`."""
+INTERVAL_S: Final = 0.5
+"""The interval at which the agent is polled."""
+GOSSIP_S_MAX: Final = 10.0
+"""How long the command waits for its agent to learn of the restored layers."""
+
+
+@dataclass(slots=True)
+class _Job:
+    """The work for one row of the report. `problems` is empty at the end if a node has fetched the image."""
+
+    row: Mapping[str, Any]
+    problems: list[str] = field(default_factory=list)
+
+
+def restore(options: argparse.Namespace, prefetch: Prefetch) -> int:
+    """Restore the named images, or else the running ones. Raises `AgentError` and `InvalidReferenceError`."""
+    names, malformed = read_names(options.images) if options.images else ([], [])
+    report = ask_named(options.agent, names) if names else require_current(ask_running(options.agent))
+    jobs = [_Job(row) for row in report["images"] if not row["covered"]]
+    until = time.monotonic() + options.timeout
+    _run_in_turns([_fetch(job, options.nodes, prefetch, until) for job in jobs])
+    problems: dict[str, list[str]] = {}
+    for job in jobs:
+        known = problems.setdefault(job.row["name"], [])
+        known += [each for each in job.problems if each not in known]
+    # A failure on one platform does not matter if the image turns out not to be built for that platform.
+    fetched = sorted({job.row["name"] for job in jobs if not job.problems})
+    reasons = _remaining_risks(options.agent, fetched)
+    for name in fetched:
+        if name not in reasons:
+            problems[name] = []
+        elif not problems[name]:
+            problems[name] = [f"The image is still at risk after its prefetch. {reasons[name]}"]
+    images = [{"name": name, "restored": not found, "problems": found} for name, found in problems.items()]
+    print(json.dumps({"images": images}, indent=2) if options.json else "\n".join(_lines(images, report["summary"])))
+    for message in malformed:
+        complain(printable(message))
+    return int(bool(malformed) or any(problems.values()))
+
+
+def _run_in_turns(steps: Sequence[Iterator[object]]) -> None:
+    """Advance `AT_ONCE` iterators at a time until all have ended."""
+    waiting, running = deque(steps), list["Iterator[object]"]()
+    while True:
+        running = [each for each in running if next(each, None)]
+        while waiting and len(running) < AT_ONCE:
+            if next(each := waiting.popleft(), None):
+                running.append(each)
+        if not running:
+            return
+        time.sleep(INTERVAL_S)
+
+
+def _fetch(job: _Job, nodes: str, prefetch: Prefetch, until: float) -> Iterator[object]:
+    """Try one node after the other, or the `nodes` that the user chose. Yields while a node is working."""
+    if not (plan := job.row["restore"]):
+        job.problems.append(f"{job.row['reason']} {job.row['remedy']}")
+        return
+    for candidate in plan["nodes"] if nodes == "all" else [nodes]:
+        if time.monotonic() >= until:
+            job.problems.append("The time is up. Run the command again, or raise --timeout.")
+            return
+        try:
+            for rollout in prefetch(plan["image"], candidate, until):
+                if not rollout["ended"]:
+                    yield rollout
+        except NoAgentError:
+            raise
+        except AgentError as error:  # for example, the node has left since the report
+            job.problems.append(str(error))
+            continue
+        if any(node["state"] == "done" and not node["reason"] for node in rollout["nodes"]):
+            job.problems.clear()
+            return
+        for node in rollout["nodes"]:
+            late = "not finished within --timeout: " * (node["state"] == "late")
+            job.problems.append(f"{node['name']}: {late}{with_chart_values(node['reason'])}")
+
+
+def _remaining_risks(agent: str, names: Sequence[str]) -> dict[str, str]:
+    """Wait for the images to be covered, and return the reason for each one that is not."""
+    until = time.monotonic() + GOSSIP_S_MAX
+    while names:
+        time.sleep(INTERVAL_S)
+        reasons = {row["name"]: row["reason"] for row in ask_named(agent, names)["images"] if not row["covered"]}
+        if time.monotonic() >= until:
+            return reasons
+        names = list(reasons)
+    return {}
+
+
+def _lines(images: Sequence[Mapping[str, Any]], summary: str) -> Iterator[str]:
+    if not images:
+        yield f"There is nothing to restore: {printable(summary)}."
+        return
+    failed, total = [each for each in images if not each["restored"]], count_text(len(images), "image")
+    yield f"Could not restore {len(failed):,} of {total}." if failed else f"Restored {len(images):,} of {total}."
+    for image in failed:
+        yield printable(image["name"])
+        yield from (f"  {printable(each)}" for each in image["problems"])
+    if failed:
+        yield "`skvaller images --at-risk IMAGE` shows the remedy for an image."
