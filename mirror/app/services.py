@@ -16,11 +16,10 @@ from mirror.app.listeners import create_client_listeners, create_page_server, cr
 from mirror.app.prefetch import create_automatic, create_prefetching
 from mirror.app.sources import Sources, create_sources
 from mirror.app.status import status_routes
+from mirror.config.settings.store_choice import CONTAINERD
 from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.outage_reports import publish_outages
 from mirror.p2p.cluster.recalls import follow_recalls
-from mirror.stores.containerd import ContainerdStore
-from mirror.stores.containerd.pins import Pins
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -63,13 +62,16 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
     tasks = [*tasks, *push.tasks, sources.pace.cpu.run, coverage.run]
     tasks.append(partial(publish_outages, agent.node, sources.upstream.condition.states))
     tasks.append(partial(follow_recalls, agent.node, partial(_unpin, agent.store)))
-    if isinstance(agent.store, ContainerdStore):
+    if settings.store == CONTAINERD:
         tasks.append(partial(advertise_agent_image, agent.node, settings.containerd_socket))
     return Services(sources, listeners, tasks=tasks, before_leaving=[*push.before_leaving])
 
 
 def _unpin(store: Store, images: Collection[Digest]) -> None:
     """Release the pins of the images' manifests, so that containerd deletes those together with the images."""
+    from mirror.stores.containerd import ContainerdStore  # noqa: PLC0415 (not every agent loads this store)
+    from mirror.stores.containerd.pins import Pins  # noqa: PLC0415
+
     with suppress(UnavailableError):
         if isinstance(store, ContainerdStore) and isinstance(store.pins, Pins):
             store.pins.recall(images)

@@ -14,7 +14,6 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from mirror.core.oci import Kind
 from mirror.p2p.cluster.keys import content_key
 from mirror.p2p.cluster.recalls import UNTAGGED, has_mark, is_recalled
 
@@ -43,8 +42,7 @@ class RecalledImages:
         return await self._source.open(request)
 
     async def _confirm(self, request: Request) -> None:
-        if request.kind is not Kind.MANIFEST:
-            return
+        # This applies to blobs too, because containerd requests a digest as a blob after its manifest has failed.
         node, image, now = self._node, request.digest, time.time()
         key = content_key(image)
         is_removed = has_mark(node, UNTAGGED, image, now) and not (node.holds(key) or node.holders(key, 1))

@@ -35,7 +35,8 @@ async def test_the_registry_decides_about_a_recalled_image_and_a_removed_one(wit
         AsyncMock(), AsyncMock(resolve=AsyncMock(side_effect=failure and failure("no"))), scene.node
     )
     request = Request(repository, Kind.MANIFEST, image.use.digest)
-    results = await asyncio.gather(source.resolve(request), source.open(request), return_exceptions=True)
+    as_blob = Request(repository, Kind.BLOB, image.use.digest)
+    results = await asyncio.gather(source.resolve(request), source.open(as_blob), return_exceptions=True)
     fails = bool(failure) and (withdrawn == "digest" or (withdrawn == "tag" and not is_held))
     assert [isinstance(each, failure or Exception) for each in results] == [fails, fails]
 

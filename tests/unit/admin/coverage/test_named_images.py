@@ -9,14 +9,13 @@ import time
 from functools import reduce
 
 import pytest
-import yaml
 from starlette.applications import Starlette
 from starlette.routing import Mount, Route
 
 from mirror.admin.api.client import AgentError, ask_agent
 from mirror.admin.api.routes import PREFIX, as_json, create_local_api
 from mirror.admin.coverage.chart_values import CHART_VALUES, with_chart_values
-from mirror.cli import main
+from mirror.cli import make_parser
 from mirror.commands.restore import AT_ONCE
 from mirror.p2p.cluster.keys import agent_image_key, incomplete_key
 from mirror.p2p.cluster.tags import ClusterTags
@@ -54,7 +53,8 @@ async def scene(capsys, monkeypatch):
     async def run(*arguments, stdin=None):
         if stdin is not None:
             monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin)))
-        return await asyncio.to_thread(main, [*arguments, "--agent", scene.url]), *capsys.readouterr()
+        options = make_parser().parse_args([*arguments, "--agent", scene.url])
+        return await asyncio.to_thread(options.run, options), *capsys.readouterr()
 
     scene.run = run
     api = create_local_api({"running": running, "prefetch": progress})
@@ -184,10 +184,9 @@ async def test_a_recalled_image_is_at_risk_and_is_not_restored(scene):
 
 
 def test_only_a_pod_names_chart_values_and_the_chart_has_them(monkeypatch):
-    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    schema = json.loads((CHART / "values.schema.json").read_text())
     for path in CHART_VALUES.values():
-        *tables, key = path.split(".")
-        assert key in reduce(dict.get, tables, values)
+        assert reduce(lambda table, key: table["properties"][key], path.split("."), schema)
     text = "set prefetch_copies (in the chart: prefetch.copies), not prefetch_copies_nodes"
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     assert with_chart_values(text) == text
