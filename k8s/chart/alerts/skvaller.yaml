@@ -250,7 +250,7 @@ groups:
           summary: "{{ $value }} nodes run images that no node can serve."
           description: >-
             During a registry outage, pods with these images cannot start on another node. `skvaller images --at-risk`
-            lists the images, with the commands that restore their layers. See docs/guides/outages.md.
+            lists the images, with the command that restores their layers. See docs/guides/outages.md.
 
       - alert: SkvallerPushedImagesAtRisk
         expr: max(skvaller_pushed_images_under_replicated) > 0
