@@ -41,7 +41,7 @@ from mirror.core.oci import Descriptor, Digest, Tag
 from mirror.core.registry_state import State
 from mirror.p2p.coordination.tag_lookups import ResolvedTag
 from mirror.pull.outages.detection import Outages, Pull, UnansweredError, as_unanswered
-from mirror.pull.outages.token_servers import FRESH_S, TokenServers
+from mirror.pull.outages.token_servers import TokenServers
 from mirror.pull.outages.verdict import Verdict, decide
 from mirror.pull.outages.waiting import SharedRequests
 from mirror.pull.policy import Deleted, Refused, is_loopback
@@ -279,13 +279,10 @@ class Tags:
             raise refusal
         # A signature lookup asks for the tag under which an image's signatures are stored. In an outage it can be
         # answered with "no signatures", so it counts as known even without a last known image.
-        known, is_lookup = self._known(request), is_signature_lookup(request)
+        is_lookup = is_signature_lookup(request)
         is_known = is_lookup or self._last(request) is not None
-        is_fresh = known.fresh(self._clock(), FRESH_S) is not None
         # `found` has the evidence for an outage behind the refusal, or is None.
-        found = await self._token_servers.examine(
-            request, refusal, is_known=is_known, is_fresh=is_fresh, is_anonymous=not authenticated
-        )
+        found = await self._token_servers.examine(request, refusal, is_known=is_known, is_anonymous=not authenticated)
         if found is None:
             raise refusal
         if is_lookup and decide(found.evidence) is Verdict.OUTAGE and self._last(request) is None:

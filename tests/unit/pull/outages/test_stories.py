@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from mirror.ci.tokens import Tokens
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import TagStatus
-from mirror.pull.outages.token_servers import FRESH_S, TEST_INTERVAL_S, TESTS_BURST
+from mirror.pull.outages.token_servers import TEST_INTERVAL_S, TESTS_BURST
 from mirror.pull.policy import Authorize, Refused
+from mirror.upstream.challenge import NO_LOGIN
 from mirror.upstream.health import LATELY_S, SHORT_WAIT_S, WAIT_S
 from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, REGISTRY, World, play
 from tests.unit.pull.test_tag_resolution import NEW, OLD, V1
@@ -256,7 +258,9 @@ def test_the_pull_after_a_challenge_that_no_token_followed_tests_the_token_serve
 def test_a_refusal_is_an_outage_only_with_the_rule_and_never_for_a_protected_registry(status, kind, challenge, caplog):
     async def scene(world: World):
         world.fails(status, kind)
-        return await world.pull(gets_token=kind == "tag")
+        answer = await world.pull(gets_token=kind == "tag")
+        # The token relay makes a runtime come back even if it could not log in.
+        return await world._resolve(replace(V1, authorization=NO_LOGIN)) if answer == 401 else answer
 
     assert play(scene, challenge=challenge) in {401, 403}
     assert play(scene, challenge=challenge, refused=Refused.KEEP) == OLD
@@ -265,15 +269,20 @@ def test_a_refusal_is_an_outage_only_with_the_rule_and_never_for_a_protected_reg
         assert play(scene, refused=Refused.KEEP, authorize=Authorize.UPSTREAM) in {401, 403}
 
 
-def test_with_the_rule_only_the_retry_after_an_unanswered_basic_challenge_gets_the_last_known_image() -> None:
+@pytest.mark.parametrize("challenge", ["Basic", BEARER])
+def test_with_the_rule_a_client_tries_its_login_before_it_gets_the_last_known_image(challenge) -> None:
     async def scene(world: World) -> None:
-        world.now = 2 * FRESH_S
-        pulls = ((2, True, NEW), (2, False, 401), (2, False, OLD), (2, True, NEW), (2, False, 401), (600, True, NEW))
-        for pause_s, has_password, answer in pulls:
+        world.fails(401, "token")  # only the agent's anonymous tests meet this
+        for pause_s in (0, 2, 600):
+            assert await world.pull(gets_token=False) == 401
+            assert await world._resolve(replace(V1, authorization=NO_LOGIN)) == OLD
+            assert await world.pull(gets_token=False) == 401
+            await asyncio.sleep(2)
+            assert await world._resolve(replace(V1, all_or_nothing=True)) == OLD, "podman does not come back"
             await asyncio.sleep(pause_s)
-            assert await world.pull(gets_token=has_password) == answer
+            assert await world.pull() == NEW
 
-    play(scene, challenge="Basic", refused=Refused.KEEP)
+    play(scene, challenge=challenge, refused=Refused.KEEP)
 
 
 def test_one_lost_request_does_not_make_a_later_delay_an_outage() -> None:
