@@ -109,8 +109,9 @@ class Mirrors:
         try:
             return await self._ask_itself(itself, replace(request, authorization=None), ask)
         except RefusedError as refusal:
-            # The runtime has already answered a cache's challenge, and would ignore a second one.
-            raise refusal.without_challenge() from refusal
+            # The runtime has already answered a cache's challenge, and would ignore a second one. It has not tried its
+            # login at the registry, so the rule `refused = "keep"` must not apply.
+            raise LoginMissingError(refusal.status, refusal.headers, refusal.body).without_challenge() from refusal
 
     def is_mirrors_token(self, registry: str, authorization: str | None) -> bool:
         """Whether this Authorization header is a token that is assigned to one of the registry's mirrors."""
