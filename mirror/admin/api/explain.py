@@ -187,6 +187,8 @@ class Explainer:
     """Gets an anonymous token from the server that a registry's challenge names."""
     registries: Upstream | None = None
     """Provides each registry's state, and makes the further requests with which a pull examines a 404."""
+    is_recalled: Callable[[Digest], bool] = field(default=lambda _: False)
+    """Whether an operator has recalled an image by its digest."""
 
     async def explain(self, repository: Repository, reference: Reference, kind: Kind = Kind.MANIFEST) -> Explanation:
         """Explain an image, or a blob by its digest. Raises `SourceError` if the tag cannot be resolved."""
@@ -194,6 +196,8 @@ class Explainer:
             anonymous = replace(self, upstream=_Anonymous(self.upstream, self.get_token), get_token=None)
             return await anonymous.explain(repository, reference, kind)
         digest, meaning = await self._resolve(repository, reference)
+        if self.is_recalled(digest):
+            meaning += ". But this image was recalled, so a pull fails unless the registry still serves it"
         name = f"{repository}@{reference}" if isinstance(reference, Digest) else f"{repository}:{reference}"
         last = self._last(repository, kind, reference)
         policy = self.policy()

@@ -301,6 +301,8 @@ class PullTracker:
     def _count(self, pull: Pull) -> None:
         """Bring the counters and the list up to date after a pull has changed."""
         has_failed = pull.failure is not None
+        if pull.is_listed and not (has_failed or pull.is_last_known or any(pull.counted)):
+            return  # an ordinary pull changes no counter
         is_unsaved = has_failed or (pull.is_last_known and not self._is_over(pull))
         counts = (
             int(pull.is_last_known and not is_unsaved),

@@ -1,4 +1,7 @@
-"""`skvaller images --at-risk` is true: in an outage, a fresh node gets exactly the images that it calls covered."""
+"""`skvaller images --at-risk` is true: in an outage, a fresh node gets exactly the images that it calls covered.
+
+That node's page, counters and `explain` then agree with the pulls that really worked.
+"""
 
 import asyncio
 import base64
@@ -6,10 +9,12 @@ import json
 import random
 import shlex
 import subprocess
-from contextlib import AsyncExitStack
+import time
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
+from mirror.commands.explain import explanation_lines
 from mirror.core.content.platforms import HERE as PLATFORM
 from mirror.core.content.platforms import of_machine
 from tests.integration.agents import all_agree, all_joined, all_see
@@ -25,6 +30,8 @@ from tests.waiting import until
 LAYER_BYTES = 100_000
 PIN_BYTES = 30 * LAYER_BYTES
 """Enough for the running images of a node, but not for its jobs as well."""
+ROLLBACK, CRON_JOB, NEVER_PULLED = "team/new:0", "team/old:2", "team/new:2"
+WITHOUT_CONTAINER = [f"registry.test/{each}" for each in (ROLLBACK, CRON_JOB, NEVER_PULLED)]
 
 
 @pytest.mark.timeout(600)
@@ -44,20 +51,55 @@ async def test_exactly_the_covered_images_arrive_in_an_outage_and_all_do_after_t
         covered = {(row["name"], row["platform"]) for row in before if row["covered"]}
         assert 0 < len(covered) < len(before)
         assert " of 7 running images can be pulled" in await reporter.command("status")
-        assert await story.pull_in_an_outage(before) == covered
+        assert [(name, PLATFORM) in covered for name in WITHOUT_CONTAINER] == [False, True, False]
+        assert await story.pull_in_an_outage(before, check_screens=True) == covered
 
-        with pytest.raises(CommandError) as at_risk:
-            await reporter.command("images", "--at-risk")
-        for line in str(at_risk.value).splitlines():
-            if line.strip().startswith("skvaller prefetch"):
-                if "/moved@" in line:  # only this remedy asks for a disk below prefetch_disk_percent_max
-                    for agent in story.agents:
-                        fill_disk(agent.node.root, 70)
-                assert "cannot" not in await reporter.command(*shlex.split(line)[1:])
+        with suppress(CommandError):  # only the moved tag needs a disk below prefetch_disk_percent_max
+            await run_printed_remedy(reporter)
+        left = {row["name"] for row in await story.report(reporter) if not row["covered"]}
+        assert left <= {"registry.test/team/moved:1", *WITHOUT_CONTAINER}
+        for agent in story.agents:
+            fill_disk(agent.node.root, 70)
+        await run_printed_remedy(reporter, *sorted({row["name"] for row in before}))
         after = await story.report(reporter)
         assert [row for row in after if not row["covered"]] == []
         assert "can be pulled without their registry" in await reporter.command("images", "--at-risk")
         assert await story.pull_in_an_outage(after) == {(row["name"], row["platform"]) for row in before}
+
+
+async def run_printed_remedy(agent, *names):
+    with pytest.raises(CommandError) as at_risk:
+        await agent.command("images", "--at-risk", *names)
+    [line] = [each for each in str(at_risk.value).splitlines() if each.strip().startswith("skvaller prefetch")]
+    await agent.command(*shlex.split(line)[1:])
+
+
+async def compare_screens(agent, pulls):
+    """`pulls` has each pull's name, whether it worked and its seconds. Those of one name are in their real order."""
+    worked = [name for name, has_worked, _ in pulls if has_worked]
+    for name, (has_worked, seconds) in {name: rest for name, *rest in pulls}.items():
+        if name.endswith(NEVER_PULLED):
+            with pytest.raises(CommandError, match="cannot be explained"):
+                await agent.command("explain", name)
+            continue
+        answer = await agent.ask(f"explain?image={name}")
+        text = "\n".join(explanation_lines(answer))
+        assert ("The latest pull took" if has_worked else "The latest pull FAILED") in text
+        assert not has_worked or answer["pull"]["duration_s"] <= seconds + 1, "the agent may note the end late"
+
+    async def has_counted():  # a pull that skipped a shared layer counts only after a quiet time
+        await asyncio.sleep(1)
+        return (await agent.ask("savings"))["here"]["saved_pulls"] >= len(worked)
+
+    await until(has_counted)
+    listed = await agent.ask("image-pulls")
+    expected = [(name, "served" if has_worked else "failed") for name, has_worked, _ in pulls]
+    assert sorted((each["image"], each["outcome"]) for each in listed) == sorted(expected)
+    assert await agent.metric("skvaller_run_outage_pulls_total") == sum("@" not in name for name in worked)
+    assert await agent.metric("skvaller_run_failed_pulls_total") == len(pulls) - len(worked)
+    saved = (await agent.ask("savings"))["here"]
+    assert saved["saved_pulls"] == len(worked)
+    assert saved["saved_bytes"] == sum(sum(each["bytes"].values()) for each in listed if each["outcome"] == "served")
 
 
 class Story:
@@ -78,6 +120,7 @@ class Story:
             self._pods[agent] = await stack.enter_async_context(pod(agent.node, "workload"))
         for name in ("team/old:1", "private/old:1"):
             await self._run(await self._publish(name), rng.sample(usual, rng.randint(1, 2)))
+        await rng.choice(usual).node.pull((await self._publish(ROLLBACK)).name)
         for agent in usual:
             await agent.node.collect_garbage()
         other._serve = ("linux32", *other._serve)
@@ -100,10 +143,12 @@ class Story:
         for number in range(3):
             job = await self.cluster.registry.publish(f"team/job:{number}", [PIN_BYTES // 3 - LAYER_BYTES // 2])
             await asyncio.gather(*(agent.node.pull(job.name) for agent in usual))
+        await rng.choice(usual).node.pull((await self._publish(CRON_JOB)).name)
+        await self._publish(NEVER_PULLED)
         await self._restart()  # this also ends the transfers, which serve a layer for a moment after its pull
 
     async def report(self, agent):
-        """Return the rows of `skvaller images`, once the agent knows of every container and of every object."""
+        """Return the rows of the running and the named images, once the agent knows every container and object."""
 
         async def lists_all():
             rows = (await agent.ask("running"))["images"]
@@ -115,24 +160,30 @@ class Story:
         for digest in {layer for image in self._images for layer in image.layers()}:
             await all_see([agent], [digest], *(each.node.name for each in self.agents if digest in each.node.content()))
         await all_agree(self.agents)
-        return json.loads(await agent.command("images", "--json"))["running"]["images"]
+        named = await agent.ask(f"running?images={','.join(WITHOUT_CONTAINER)}")
+        return json.loads(await agent.command("images", "--json"))["running"]["images"] + named["images"]
 
-    async def pull_in_an_outage(self, rows):
+    async def pull_in_an_outage(self, rows, *, check_screens=False):
         """Pull each image on a node that joins during an outage and then leaves, and return those that arrived."""
+        arrived, pulls = set(), []
 
-        async def arrives(row):
-            try:
-                await self._pull(fresh, row["name"], row["platform"])
-            except (PullError, CommandError):
-                return False
-            return True
+        async def pull(name, platform):
+            began_at = time.monotonic()
+            with suppress(PullError, CommandError):
+                await self._pull(fresh, name, platform)
+                arrived.add((name, platform))
+            pulls.append((name, (name, platform) in arrived, time.monotonic() - began_at))
 
         async with self.cluster.registry.front.failing("refused"):
             [fresh] = await self.cluster.add_nodes(values="", extra=())
-            arrived = await asyncio.gather(*map(arrives, rows))
+            for platform in (PLATFORM, self.second_platform):  # in turns, so that each name has a latest pull
+                await asyncio.gather(*(pull(row["name"], platform) for row in rows if row["platform"] == platform))
+            if check_screens:
+                await pull(f"registry.test/{ROLLBACK}", PLATFORM)  # a kubelet retries
+                await compare_screens(self.cluster.agents[-1], pulls)
         await self.cluster.agents[-1].process.stop()
         await all_joined(self.agents)
-        return {(row["name"], row["platform"]) for row, has_arrived in zip(rows, arrived, strict=True) if has_arrived}
+        return arrived
 
     async def _publish(self, name):
         """Publish a new image. Some images share their first layer, which a node then downloads only once."""

@@ -17,7 +17,7 @@ from tests.support.pull_history import REPOSITORY, History
 from tests.unit.admin.api.test_explain import CONFIG, LAYER, MANIFEST, ROOT, World
 
 
-async def explain(history, failure, *, shows=True, gone=False, **rules):
+async def explain(history, failure, *, shows=True, gone=False, recalled=False, **rules):
     async def shows_repository(*_):
         return shows
 
@@ -35,6 +35,7 @@ async def explain(history, failure, *, shows=True, gone=False, **rules):
         world.explainer,
         journal=history.journal,
         knowledge=SimpleNamespace(known=lambda *_: known),
+        is_recalled=lambda _: recalled,
         copies=lambda _: 1,
         registries=SimpleNamespace(condition=history.health, shows_repository=shows_repository, is_gone=is_gone),
     )
@@ -52,6 +53,7 @@ async def explain(history, failure, *, shows=True, gone=False, **rules):
         (State.DOWN, OutageError("down"), {}, "a pull that needs this object fails"),
         (State.DOWN, OutageError("down"), {"tags": Tags.NEVER}, "does not get this digest"),
         (State.DOWN, OutageError("down"), {"authorize": Authorize.UPSTREAM}, "is protected, so a pull fails"),
+        (State.DOWN, OutageError("down"), {"recalled": True}, "this image was recalled"),
         (State.CUT_OFF, OutageError("down"), {}, "asks it directly"),
     ],
 )
