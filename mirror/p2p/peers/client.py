@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 from mirror.compat import released
@@ -18,7 +19,7 @@ from mirror.core.http_client.connection import READ_BYTES, Connection
 from mirror.core.http_client.messages import InvalidResponseError, write_request
 from mirror.core.http_client.pool import Pool
 from mirror.core.http_client.response import Response, exchange
-from mirror.p2p.peers.connection import UnreachableError, open_socket, parse_endpoint
+from mirror.p2p.peers.connection import LateError, UnreachableError, open_socket, parse_endpoint
 from mirror.p2p.peers.health import TIMING, Timing
 
 if TYPE_CHECKING:
@@ -67,15 +68,19 @@ class PeerClient:
         connect_s: float | None = None,
         *,
         connected: Callable[[float], None] = lambda _seconds: None,
+        accepted: Callable[[], None] = lambda: None,
+        is_patient: bool = False,
     ) -> PeerResponse:
         """Send a request to the peer at `url` (`http[s]://<address>:<port>`), and wait for the first bytes of the body.
 
         If `connect_s` is set, the request uses a new connection, and `connect_s` is the timeout for connecting.
-        `connected` is called with the seconds that a new connection took.
+        `connected` is called with the seconds that a new connection took. `accepted` is called before its TLS
+        handshake. With `is_patient`, the handshake and the response have no timeout.
 
         Raises `UnavailableError`, or `OSError` if this node has run out of file descriptors.
         """
         endpoint = parse_endpoint(url)
+        timeout: Timeout = nullcontext if is_patient else self._timeout
         try:
             request = write_request(method, path, [("Host", url.partition("//")[2]), *headers.items()])
         except ValueError as error:
@@ -83,12 +88,14 @@ class PeerClient:
         try:
             return await self._pool.request(
                 endpoint,
-                lambda: self._connect(endpoint, connect_s or self._timing.connect_s, connected),
-                lambda connection: self._exchange(connection, request),
+                lambda: self._connect(endpoint, connect_s or self._timing.connect_s, timeout, accepted, connected),
+                lambda connection: self._exchange(connection, request, timeout),
                 reuse=connect_s is None,
             )
         except InvalidResponseError as error:
             raise UnavailableError(str(error)) from error
+        except TimeoutError as error:  # in the TLS handshake
+            raise LateError(reason(error)) from error
         except OSError as error:
             if error.errno in {errno.EMFILE, errno.ENFILE}:  # neither the peer nor the network is at fault
                 raise
@@ -100,7 +107,14 @@ class PeerClient:
 
     keep = released.Method("peer_connection.keep")
 
-    async def _connect(self, endpoint: Place, within_s: float, connected: Callable[[float], None]) -> Connection:
+    async def _connect(
+        self,
+        endpoint: Place,
+        within_s: float,
+        timeout: Timeout,
+        accepted: Callable[[], None],
+        connected: Callable[[float], None],
+    ) -> Connection:
         context = None
         if endpoint[0] == "https":
             if self._tls is None:
@@ -109,24 +123,27 @@ class PeerClient:
         clock = asyncio.get_running_loop().time
         began = clock()
         connection = Connection(await open_socket(endpoint, within_s))
+        accepted()
         if context is not None:
-            async with self._timeout(self._timing.handshake_s):
+            async with timeout(self._timing.handshake_s):
                 # The name is not checked: any certificate of the cluster's CA is a member's.
                 await connection.start_tls(context, "peer")
         connected(clock() - began)
         return connection
 
-    async def _exchange(self, connection: Connection, request: bytes) -> Response:
+    async def _exchange(self, connection: Connection, request: bytes, timeout: Timeout) -> Response:
         timeout_message = "it did not answer"
+        timeout_error: type[UnreachableError] = LateError
         try:
-            async with self._timeout(self._timing.first_bytes_s):
+            async with timeout(self._timing.first_bytes_s):
                 response = await exchange(self._pool, connection, request, HEAD_BYTES_MAX)
                 if response.length is None:
                     raise UnavailableError("it answered without a Content-Length")
                 timeout_message = "its answer began, and the body did not come (large packets may be lost on the way)"
+                timeout_error = UnreachableError
                 await response.wait_for_body(READ_BYTES)
         except TimeoutError as error:
-            raise UnreachableError(f"{timeout_message} within {self._timing.first_bytes_s:g} s") from error
+            raise timeout_error(f"{timeout_message} within {self._timing.first_bytes_s:g} s") from error
         response.parser.check()
         response.splices, response.silence_s = True, self._timing.body_silence_s
         return response

@@ -33,6 +33,10 @@ class UnreachableError(UnavailableError):
     """The peer cannot be connected to or does not answer. The network may be at fault."""
 
 
+class LateError(UnreachableError):
+    """The peer's machine accepted the connection, but no response began in time. The peer may only be busy."""
+
+
 Place = tuple[str, str, int]
 """An endpoint: the scheme (`http` or `https`), the address and the port."""
 

@@ -12,6 +12,7 @@ In requests:
 - `Skvaller-Protection: registry.corp,*.corp`: the registries whose images the downloader serves only to authorized
   clients (`mirror.p2p.cluster.protection`).
 - `Skvaller-Takes-Pieces: 1`: the downloader can download this blob in pieces (`mirror.p2p.pieces`).
+- `Skvaller-Only-Reader: 1`: the downloader has little CPU, and asks that no other node is sent to follow it.
 
 In responses:
 
@@ -24,8 +25,8 @@ In responses:
   registry. If the bytes turn out to be wrong, the downloader asks for this list again, because it may have grown
   (`mirror.p2p.peers.quarantine`).
 - `Skvaller-Takes-Pieces: 1`, with a 503: the downloader has to use pieces, because many nodes want the blob.
-- `Skvaller-Only-Reader: 1`: no other node is downloading this stored blob from the uploader, so the downloader does not
-  need to keep a copy for others.
+- `Skvaller-Only-Reader: 1`: the downloader does not need to keep a copy for others. Either it has asked for that, or no
+  other node is downloading this stored blob from the uploader.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@
 A peer *trickles* if it responds but sends very few bytes. A request that has no other source probes a down peer again
 early, and accepts one that is down only for trickling.
 
+A peer is *busy* if its machine recently accepted a probe's connection, but its agent did not answer in time. Like any
+failed probe, that makes the peer down at first. Once it passes a probe, it is slow. A request that has no other source
+waits for a busy peer (`mirror.p2p.peers.busy_holders`).
+
 `mirror.p2p.peers.probes` reports the probes, `mirror.p2p.peers.download` reports on downloads, and
 `mirror.p2p.coordination.claims` reports on coordinators.
 
@@ -108,6 +112,8 @@ class Timing:
     """
     reprobe_s_max: float = 30.0
     """The longest pause between probes of a peer that is down."""
+    busy_s: float = 45.0
+    """How long a peer counts as busy after a probe timed out. A peer that is down for longer has a worse fault."""
 
     trickle_s: float = 0.25
     """The time from the start of a download to its first check, which detects a trickle."""
@@ -230,6 +236,7 @@ class Health:
         self._silent_since: dict[str, float] = {}
         self._avoided: dict[str, tuple[float, str]] = {}  # until when, and why
         self._needed_until: dict[str, float] = {}
+        self._busy_until: dict[str, float] = {}
         self._probed_at: dict[tuple[str, int], float] = {}  # by name and size
         self._down_in_a_row = 0
         self._swept_at = NEVER  # when evidence was last dropped
@@ -239,7 +246,7 @@ class Health:
         if name in self._down:
             return Verdict.DOWN
         is_slow = name in self._silent_since or self.avoided(name, now)[0] or self.rates.is_slow(name, now)
-        return Verdict.SLOW if is_slow else Verdict.UP
+        return Verdict.SLOW if is_slow or self.is_busy(name, now) else Verdict.UP
 
     # This agent's own lag.
 
@@ -282,11 +289,15 @@ class Health:
         self._down.pop(name, None)
         self.responded()
 
-    def probe_failed(self, name: str, reason: str, began_at: float, *, counts: bool = True) -> None:
+    def probe_failed(
+        self, name: str, reason: str, began_at: float, *, counts: bool = True, is_busy: bool = False
+    ) -> None:
         """Record a failed probe, which marks the peer as down.
 
         `counts` is False for a probe that immediately repeats another. Its failure does not count towards `stays_down`.
+        `is_busy` says that the probe got a connection, and then timed out.
         """
+        self._busy_until[name] = began_at + self.timing.busy_s if is_busy else NEVER
         before = self._down.get(name)
         self._down_in_a_row += before is None  # a peer that is already down is not counted again
         self._go_down(name, reason, began_at, trickles=False, failures=int(counts or before is None))
@@ -327,6 +338,10 @@ class Health:
     def down_s(self, name: str, now: float) -> float:
         """How long a peer has been down; 0 if it is not."""
         return now - self._down[name].since if name in self._down else 0.0
+
+    def is_busy(self, name: str, now: float) -> bool:
+        """Whether a peer is busy. It may be down, or may have passed a probe since."""
+        return now < self._busy_until.get(name, NEVER) and self.down_s(name, now) < self.timing.busy_s
 
     def trickles(self, name: str) -> bool:
         """Whether a peer is down only because it sends next to nothing."""
@@ -431,4 +446,5 @@ class Health:
             self._swept_at = now
             self._avoided = {name: avoided for name, avoided in self._avoided.items() if avoided[0] > now}
             self._needed_until = {name: until for name, until in self._needed_until.items() if until > now}
+            self._busy_until = {name: until for name, until in self._busy_until.items() if until > now}
             self._probed_at = {key: at for key, at in self._probed_at.items() if now - at < self.timing.recompare_s}

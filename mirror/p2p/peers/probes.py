@@ -26,7 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from mirror.core.errors import UnavailableError
-from mirror.p2p.peers.connection import UnreachableError
+from mirror.p2p.peers.connection import LateError, UnreachableError
 from mirror.p2p.peers.deadlines import Deadlines, Waits
 from mirror.p2p.peers.download import DownloadWatch
 from mirror.p2p.peers.health import NEVER, Health, Probe
@@ -49,6 +49,8 @@ class _Path:
     - `size`: the kind of `Probe` to run, which is also the size of its sample. It only grows.
     - `watch`: the task that repeats the probe until the peer passes.
     - `probe`, `probed_at`, `deadline`: the running probe, its start time and its timeout.
+    - `is_accepted`: whether the peer's machine has accepted a connection since the latest probe began.
+    - `is_reported`: whether the log has a warning that the peer is down.
     - `cuts`: callbacks that abort the peer's stalled or very slow downloads. They are called if a probe fails.
     - `recovered`: wakes `watch` from its pause when the peer is up again, so that it ends. No new probe of the peer can
       start while the old `watch` exists.
@@ -60,6 +62,8 @@ class _Path:
     probe: asyncio.Task[None] | None = None
     probed_at: float = NEVER
     deadline: Deadline | None = None
+    is_accepted: bool = False
+    is_reported: bool = False
     cuts: list[Callable[[str], None]] = field(default_factory=list)
     recovered: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -123,6 +127,21 @@ class Paths:
     def is_dead(self, name: str) -> bool:
         """Whether a peer is down and has failed more than one probe."""
         return self.health.stays_down(name)
+
+    def is_busy(self, name: str) -> bool:
+        """Whether a peer accepts connections, but has recently answered too late."""
+        return self.health.is_busy(name, _now())
+
+    def answered(self, name: str) -> None:
+        """Record that a peer has answered a request although it may be down. That is as good as a passed probe."""
+        if (path := self._paths.get(name)) and self.health.reason(name):
+            self.health.probe_passed(name)
+            self._apply(path, was_down=True)
+
+    def accepted(self, name: str) -> None:
+        """Record that a peer's machine has accepted a connection, which it does however busy its agent is."""
+        if path := self._paths.get(name):
+            path.is_accepted = True
 
     def connected(self, name: str, took_s: float) -> None:
         """Record how long a new connection to a peer took. If round trips are slow, a running probe gets more time."""
@@ -256,7 +275,7 @@ class Paths:
         """
         name, health = path.name, self.health
         began = path.probed_at = _now()
-        was_down = bool(health.reason(name))
+        was_down, path.is_accepted = bool(health.reason(name)), False
         try:
             if within_s is not None:
                 async with self.deadlines.timeout(within_s) as path.deadline:
@@ -269,9 +288,10 @@ class Paths:
             if size == Probe.SAMPLE:
                 # Large packets are lost, or the peer is slow. So later probes also compare its speed.
                 path.size = Probe.COMPARE
-            health.probe_failed(name, f"it did not answer within {_now() - began:.1f} s", began, counts=counts)
+            reason = f"it did not answer within {_now() - began:.1f} s"
+            health.probe_failed(name, reason, began, counts=counts, is_busy=path.is_accepted)
         except UnavailableError as error:
-            health.probe_failed(name, str(error), began, counts=counts)
+            health.probe_failed(name, str(error), began, counts=counts, is_busy=isinstance(error, LateError))
             if isinstance(error, UnreachableError):
                 self._questions.end(name)
         except OSError as error:  # this node has no free descriptor, which says nothing about the peer
@@ -286,15 +306,21 @@ class Paths:
         """
         name = path.name
         if reason := self.health.reason(name):
-            if not was_down and self.health.trickles(name):
-                log.warning("peer %s is extremely slow, and is not asked until it recovers: %s", name, reason)
-            elif not was_down:
-                log.warning("peer %s cannot be reached, and is not asked until it can: %s", name, reason)
+            if self.is_busy(name):
+                if not was_down:
+                    log.info("peer %s is busy, so other sources are used until it recovers: %s", name, reason)
+            elif not path.is_reported:
+                path.is_reported = True
+                if self.health.trickles(name):
+                    log.warning("peer %s is extremely slow, and is not asked until it recovers: %s", name, reason)
+                else:
+                    log.warning("peer %s cannot be reached, and is not asked until it can: %s", name, reason)
             self._requests.end(name)
             while path.cuts:
                 path.cuts.pop()(reason)
         elif was_down:
-            log.info("peer %s can be reached again", name)
+            log.info("peer %s can be reached again" if path.is_reported else "peer %s answers again", name)
+            path.is_reported = False
             path.recovered.set()
 
     async def _compare(self, name: str, connect_s: float) -> str:

@@ -145,6 +145,8 @@ class Peers:
         self.paths = paths or Paths(self._fetch_sample, members, ranking.health)
         self._client = PeerClient(tls, self.paths.deadlines.timeout, self._timing)
         self.received_bytes = self._client.received_bytes
+        self.prefers_relay: Callable[[], bool] = bool
+        """Returns whether this node should ask to be a leaf (`mirror.p2p.peers.upload_slots`)."""
         self.refused = 0
         """How many requests peers refused because they do not accept this node as a member."""
         self.refused_at = 0.0
@@ -159,17 +161,16 @@ class Peers:
 
     async def resolve(self, request: Request, holders: Sequence[Holder] = ()) -> Descriptor:
         """Ask these holders in turn to describe the digest; by default those in the index."""
+        ask = partial(self.resolve_at, request=request)
+        return await self._in_turn(holders or self._holders(request), request, Search(), ask, TRIES_MAX, hedges=True)
 
-        async def describe(holder: Holder) -> Descriptor:
-            answer = await self._ask("HEAD", holder, request)
-            try:
-                return Descriptor(read_media_type(request, answer), request.digest, read_length(answer))
-            finally:
-                await answer.aclose()
-
-        return await self._in_turn(
-            holders or self._holders(request), request, Search(), describe, TRIES_MAX, hedges=True
-        )
+    async def resolve_at(self, holder: Holder, request: Request, *, is_patient: bool = False) -> Descriptor:
+        """Ask exactly this peer to describe the digest. `open_at` explains `is_patient`. Raises `SourceError`."""
+        answer = await self._ask("HEAD", holder, request, is_patient=is_patient)
+        try:
+            return Descriptor(read_media_type(request, answer), request.digest, read_length(answer))
+        finally:
+            await answer.aclose()
 
     async def open(self, request: Request, holders: Sequence[Holder] = ()) -> Content:
         """Open the digest at one of these holders, by default those in the index.
@@ -242,6 +243,15 @@ class Peers:
         ranked = self._ranking.ranked(self._index.holders(digest))
         return [holder.target.name for holder in islice(ranked, ALTERNATIVES_MAX)]
 
+    def holds(self, name: str, digest: Digest) -> bool:
+        """Whether the index lists a member as a holder of the digest."""
+        return any(each.target.name == name for each in self._index.holders(digest))
+
+    def busy_holders(self, digest: Digest) -> list[Holder]:
+        """The digest's holders that accept connections but answer late, in the order of their rank."""
+        busy = [each for each in self._index.holders(digest) if self.paths.is_busy(each.target.name)]
+        return list(self._ranking.ranked(busy))
+
     def _holders(self, request: Request) -> list[Holder]:
         holders = [each for each in self._index.holders(request.digest) if each.target.name not in request.left_out]
         if not holders:
@@ -274,7 +284,7 @@ class Peers:
         seen = {holder.target.name for holder in candidates}
         clock = asyncio.get_running_loop().time
         began = clock()
-        async with Race(ask, _discard, self._hedge_delay) as race:
+        async with Race(ask, discard, self._hedge_delay) as race:
             while True:
                 candidates = [holder for holder in candidates if self.paths.is_open(holder.target.name)]
                 limit_s = self._timing.hops_s if retryable else self._timing.hops_s_max
@@ -358,21 +368,32 @@ class Peers:
             await self._client.knock(holder.url, connect_s)
 
     async def open_at(
-        self, holder: Holder, request: Request, waited_s: float = 0.0, ask_uploader: AskUploader | None = None
+        self,
+        holder: Holder,
+        request: Request,
+        waited_s: float = 0.0,
+        ask_uploader: AskUploader | None = None,
+        *,
+        is_patient: bool = False,
     ) -> Content:
-        """Open the digest at exactly this peer. Raises `SourceError`."""
+        """Open the digest at exactly this peer. Raises `SourceError`.
+
+        With `is_patient`, the peer is asked even if it is down, and the caller has to limit the wait for its response.
+        The download is then not cut for being slow.
+        """
         watch = None
 
         async def open_part(part: Request) -> Content:
             nonlocal watch
-            answer = await self._ask("GET", holder, part, waited_s)
+            answer = await self._ask("GET", holder, part, waited_s, is_patient=is_patient)
             try:
                 content = self._content(holder, part, answer)
             except SourceError:
                 await answer.aclose()
                 raise
-            watch = self.paths.carries(holder.target.name, answer, complete=content.source == "peer")
-            watch.positions, watch.ask_uploader = content.positions or range(0), ask_uploader
+            if not is_patient:
+                watch = self.paths.carries(holder.target.name, answer, complete=content.source == "peer")
+                watch.positions, watch.ask_uploader = content.positions or range(0), ask_uploader
             return content
 
         content = await open_verified(open_part, request)
@@ -411,7 +432,7 @@ class Peers:
             source=source,
             lineage=lineage,
             relays=[name for name in lineage if name not in origins],
-            only_reader=source == "peer" and answer.headers.get(ONLY_READER_HEADER) == "1",
+            only_reader=answer.headers.get(ONLY_READER_HEADER) == "1",
         )
 
     def _headers(self, holder: Holder, repositories: Iterable[Repository]) -> dict[str, str]:
@@ -423,7 +444,9 @@ class Peers:
             headers[PROTECTION_HEADER] = str(protection)
         return headers
 
-    async def _ask(self, method: str, holder: Holder, request: Request, waited_s: float = 0.0) -> PeerResponse:
+    async def _ask(
+        self, method: str, holder: Holder, request: Request, waited_s: float = 0.0, *, is_patient: bool = False
+    ) -> PeerResponse:
         """Request an object from a peer, and return the open response. Any refusal is raised as a `SourceError`."""
         repository = request.repository
         path = f"/v2/{repository.name}/{request.kind.value}/{request.digest}?ns={repository.registry}"
@@ -434,12 +457,17 @@ class Peers:
             waited_s += EXTRA_SLOT_WAIT_S
         headers |= {WAITED_HEADER: str(int(waited_s))} if waited_s >= 1 else {}
         headers |= {TAKES_PIECES_HEADER: "1"} if request.gaps is not None else {}
+        headers |= {ONLY_READER_HEADER: "1"} if _can_relay(request) and self.prefers_relay() else {}
 
         def others() -> list[str]:
             candidates = self._candidates(self._index.holders(request.digest))
             return [each.target.name for each in candidates[:OTHERS_PROBED]]
 
-        answer = await self._send(method, holder, path, headers, others)
+        if is_patient:
+            answer = await self._ask_directly(method, holder, path, headers, is_patient=True)
+            self.paths.answered(holder.target.name)
+        else:
+            answer = await self._send(method, holder, path, headers, others)
         if load := Load.parse(answer.headers.get(LOAD_HEADER)):
             self._ranking.hear(holder, load)
         if answer.status in OPENED:
@@ -469,12 +497,22 @@ class Peers:
             return await self._ask_directly(method, holder, path, headers)
 
     async def _ask_directly(
-        self, method: str, holder: Holder, path: str, headers: dict[str, str], connect_s: float | None = None
+        self,
+        method: str,
+        holder: Holder,
+        path: str,
+        headers: dict[str, str],
+        connect_s: float | None = None,
+        *,
+        is_patient: bool = False,
     ) -> PeerResponse:
         if self._mac is not None:
             headers[MAC_HEADER] = self._mac.sign(holder.target, method, path, headers.get("Range", ""))
         connected = partial(self.paths.connected, holder.target.name)
-        return await self._client.ask(holder.url, method, path, headers, connect_s, connected=connected)
+        accepted = partial(self.paths.accepted, holder.target.name)
+        return await self._client.ask(
+            holder.url, method, path, headers, connect_s, connected=connected, accepted=accepted, is_patient=is_patient
+        )
 
     def _note(self, holder: Holder, request: Request, error: UnavailableError) -> UnavailableError:
         """Record a holder's failure, and return a new error whose message includes the holder's name."""
@@ -483,7 +521,14 @@ class Peers:
         if isinstance(error, UnreachableError):
             self.paths.look([name])
         request.trace.note(StepKind.CORRUPT if isinstance(error, CorruptError) else StepKind.UNAVAILABLE, "peer", name)
-        log.warning("peer %s cannot serve %s: %s", name, request.digest, error)
+        is_only_late = self.paths.is_busy(name) and str(error) == self.paths.health.reason(name)
+        log.log(
+            logging.INFO if is_only_late else logging.WARNING,
+            "peer %s cannot serve %s: %s",
+            name,
+            request.digest,
+            error,
+        )
         return UnavailableError(f"peer {name}: {error}")
 
 
@@ -537,7 +582,17 @@ class LastResort:
             raise error
 
 
-async def _discard(answer: Content | Descriptor) -> None:
+def _can_relay(request: Request) -> bool:
+    """Whether the response could be relayed. Pieces, parallel ranges and hashed blobs need a transfer.
+
+    `slot_at` is set when a transfer replaces a relay.
+    """
+    needs_transfer = request.gaps is not None or request.in_ranges or request.slot_at
+    return not needs_transfer and request.range is None and (request.size or 0) > VERIFY_FIRST_BYTES_MAX
+
+
+async def discard(answer: Content | Descriptor | None) -> None:
+    """Release a response that is not used."""
     if isinstance(answer, Content):
         await answer.body.aclose()
 

@@ -15,6 +15,10 @@ For the same reason, the number of readers per blob is limited, even while slots
 
 The first reader of a stored blob is told that it is the *only reader*. It then keeps no copy for others.
 
+A member with little CPU would slow down all nodes behind it, so it asks to be a *leaf*. No node is sent to follow a
+leaf, which can therefore relay the blob with a tenth of the CPU. A node accepts one leaf from its zone for each blob,
+beside the readers, if it has a free slot. A node that has little CPU itself accepts none.
+
 A node that is short of CPU refuses a request if it can name another node, unless the reader has earned an extra slot.
 
 These requests are treated differently:
@@ -118,6 +122,8 @@ class SlotDependencies:
     """Whether this node's zone is small enough to form chains (`goes_in_chains`)."""
     holds: Callable[[Digest], bool] = lambda _digest: True
     """Whether this node's store has a blob."""
+    is_limited: Callable[[], bool] = lambda: False
+    """Whether this node has little CPU, even if it is not short of it at the moment (`mirror.core.cpu`)."""
 
 
 class UploadSlots:
@@ -130,6 +136,7 @@ class UploadSlots:
         self._dependencies = surroundings
         self._rng = random.Random()  # noqa: S311 - spreads load
         self._blobs: dict[Digest, _Blob] = {}
+        self._leaves: dict[Digest, str] = {}
 
     @property
     def load(self) -> Load:
@@ -139,11 +146,12 @@ class UploadSlots:
 
     def _readers_with_slots(self) -> list[str]:
         """The reader's name for each open response that needs a slot."""
-        return [reader for blob in self._blobs.values() for reader in blob.readers[blob.is_forwarded :]]
+        readers = (reader for blob in self._blobs.values() for reader in blob.readers[blob.is_forwarded :])
+        return [*readers, *self._leaves.values()]
 
     def count_downloaders(self) -> int:
         """Return how many members are downloading blobs from this node."""
-        return len({reader for blob in self._blobs.values() for reader in blob.readers})
+        return len({reader for blob in self._blobs.values() for reader in blob.readers}.union(self._leaves.values()))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on if it needs no slot or gets one, and refuse it otherwise."""
@@ -167,11 +175,15 @@ class UploadSlots:
         blob = self._blobs.get(digest) or _Blob(is_forwarded=forwards < FORWARDS_MAX and not dependencies.holds(digest))
         others = self._others(digest, blob, reader)
         prefers_others = others and not extra and dependencies.slow()
+        needs_slot, has_slot = blob.readers or not blob.is_forwarded, self._has_slot(blob, reader, extra)
+        wants_leaf = ONLY_READER_HEADER in headers and dependencies.near(reader) and not dependencies.is_limited()
         if reader in dependencies.lineage(digest):
             await _refusal(Code.BLOB_UNKNOWN, "the blob comes from the member that asks for it")(scope, receive, send)
-        elif prefers_others or not self._has_slot(blob, reader, extra) or self._has_enough(blob, reader, extra):
+        elif wants_leaf and has_slot and digest not in self._leaves:
+            await self._serve_leaf(digest, reader, scope, receive, send)
+        elif prefers_others or (needs_slot and not has_slot) or self._has_enough(blob, reader, extra):
             self._observer.refused("slots")
-            if reader and reader not in blob.redirected:
+            if reader and reader not in blob.redirected and not wants_leaf:
                 blob.redirected.append(reader)
             names = {ALTERNATIVES_HEADER: write_names(others[:ALTERNATIVES_MAX])}
             await _refusal(Code.UNAVAILABLE, "all upload slots are taken", names)(scope, receive, send)
@@ -193,9 +205,21 @@ class UploadSlots:
                     del self._blobs[digest]
                 self._observer.uploading(self.load.uploads)
 
+    async def _serve_leaf(self, digest: Digest, leaf: str, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_marked(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message)[ONLY_READER_HEADER] = "1"
+            await send(message)
+
+        self._leaves[digest] = leaf
+        self._observer.uploading(self.load.uploads)
+        try:
+            await self._app(scope, receive, send_marked)
+        finally:
+            del self._leaves[digest]
+            self._observer.uploading(self.load.uploads)
+
     def _has_slot(self, blob: _Blob, reader: str, extra: int) -> bool:
-        if blob.is_forwarded and not blob.readers:
-            return True
         readers = self._readers_with_slots()
         if len(readers) >= max(ANSWERS_MAX, self._slots):
             return False

@@ -299,7 +299,7 @@ class Transfers:
         |---|---|
         | is one that the store keeps | the store's file |
         | is tiny and verified | memory |
-        | comes from a holder that serves it to no other node, and needs no hash | a relay |
+        | comes from a peer that sends no follower to this node, and needs no hash | a relay |
         | is large, and the runtime's file can be read | a window, usually in memory |
         | gets space in the spool | a spool file, or a window if the space is too small |
         | is small, or the runtime's file can be read | a file or a window in memory |
@@ -325,7 +325,7 @@ class Transfers:
                 gaps = opening.gaps = PieceMap(file, whole.size or 0)
                 cleanup.push_async_callback(partial(gaps.stop, for_good=True))
             content = await source.open(replace(whole, gaps=gaps))
-            # `only_reader` means that the holder serves the blob to no other node, which allows a relay. Rule that out
+            # `only_reader` means that the peer expects no node to follow this one, which allows a relay. Rule that out
             # if a relay is being replaced, or if the body is partial.
             content.only_reader &= instead_of is None and not content.partial
             needs_hash = verify or is_hashed_in_transit(whole, content.descriptor.size)

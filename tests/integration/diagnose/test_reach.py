@@ -76,8 +76,9 @@ async def test_a_later_pull_does_not_retry_a_peer_that_an_earlier_pull_found_unr
     for image in images:
         await pull(downloader, MIRROR, registry, image)
         asked.append(agents[1].process.log().count(f"peer {holder.name} cannot serve"))
-    assert f"peer {holder.name} cannot be reached" in agents[1].process.log()
     assert asked[0] == asked[1] > 0
+    # Lost packets look like a busy peer at first.
+    await until(lambda: f"peer {holder.name} cannot be reached" in agents[1].process.log())
 
 
 @pytest.mark.parametrize("port", [29991, 29992, 29993])
