@@ -130,17 +130,30 @@ class CpuWatch:
         if after.at - self._logged_at >= REPORTED_S:
             self._logged_at = after.at
             log.warning(
-                "the agent is short of CPU: it gets %.0f %% of a core, which slows down pulls; raise its CPU %s",
+                "the agent is short of CPU: it gets %.0f %% of a core, which slows down pulls; %s",
                 100 * cores,
-                "limit" if is_throttled else "request",
+                "raise its CPU limit to 500m or more"
+                if is_throttled
+                else "raise its CPU request to 500m on nodes whose pods use all CPU",
             )
 
 
-def read_usage() -> Usage:
-    """Measure this process and the calling thread. The thread's times are 0 if the kernel does not report them."""
+def was_starved(before: Usage, after: Usage, limits: Limits) -> bool:
+    """Whether the agent got little CPU between two measurements although it wanted more, for whatever reason."""
+    seconds, used_s = after.at - before.at, after.process_s - before.process_s
+    has_waited = after.waited_s - before.waited_s >= WAITING_SHARE_MIN * seconds
+    return used_s < CORES_MIN * seconds and (has_waited or used_s >= QUOTA_USED_MIN * limits.quota * seconds)
+
+
+def read_usage(thread: int | None = None) -> Usage:
+    """Measure this process and the thread with this native ID, by default the calling one.
+
+    The thread's times are 0 if the kernel does not report them.
+    """
+    directory = "/proc/thread-self" if thread is None else f"/proc/self/task/{thread}"
     ran_ns = waited_ns = 0
     with suppress(OSError, ValueError):
-        ran_ns, waited_ns, _ = map(int, _read("/proc/thread-self/schedstat").split())
+        ran_ns, waited_ns, _ = map(int, _read(f"{directory}/schedstat").split())
     return Usage(time.monotonic(), time.process_time(), ran_ns / 1e9, waited_ns / 1e9)
 
 

@@ -17,8 +17,8 @@ Two rules prevent false alarms:
 
 - One sleep of the thread adds at most twice its planned length to the measured stall. So a process that was paused as a
   whole (SIGSTOP, a suspended machine) is not considered hung.
-- With little CPU, the loop can wait for seconds behind other threads. For such an agent, the argument `patience`
-  multiplies both time limits.
+- With little CPU, one iteration of the loop can take seconds. A node can become busy at any time, so the thread
+  measures during each stall whether the agent is starved of CPU. If so, both limits grow by `STARVED_PATIENCE`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.cpu import Usage, read_limits, read_usage, was_starved
 from mirror.core.ticks import to_tick
 
 if TYPE_CHECKING:
@@ -51,6 +52,8 @@ CLOSE_AFTER_S: Final = 3.0
 """How long the loop may be stuck before the listening sockets are closed."""
 EXIT_AFTER_S: Final = 10.0
 """How long the loop may be stuck before the process exits."""
+STARVED_PATIENCE: Final = 4.0
+"""The minimum `patience` while the agent is starved of CPU. It is finite because a starved loop can hang too."""
 EXIT_CODE: Final = 70
 """The exit status after a hang: EX_SOFTWARE of sysexits.h."""
 
@@ -74,8 +77,9 @@ class Watchdog:
         self._listeners = listeners
         self._on_stall = on_stall
         self._on_beat = on_beat
-        self._close_after_s = CLOSE_AFTER_S * patience
-        self._exit_after_s = EXIT_AFTER_S * patience
+        self._patience = patience
+        self._loop_thread: int | None = None
+        self._usage_at_stall: Usage | None = None
         self._beats = 0
         self._due = 0.0
         self._next: asyncio.TimerHandle | None = None
@@ -83,7 +87,8 @@ class Watchdog:
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
 
     def start(self) -> None:
-        """Start the beats and the thread."""
+        """Start the beats and the thread. Call this on the loop."""
+        self._loop_thread = threading.get_native_id()
         self._schedule_beat()
         self._thread.start()
 
@@ -116,18 +121,30 @@ class Watchdog:
             else:
                 # There was a beat, so start counting again. The next beat may already be overdue.
                 beats_seen, silent_s = self._beats, max(0.0, min(now - self._due, sleep_s))
+                self._usage_at_stall = None
             polled_at, sleep_s = now, STALLED_POLL_S if silent_s > 2 * BEAT_S else POLL_S
-            if silent_s >= self._close_after_s and not closed:
+            patience = max(self._patience, STARVED_PATIENCE) if self._is_starved(silent_s) else self._patience
+            if self._beats != beats_seen:  # with little CPU, the measurement itself takes long
+                continue
+            if silent_s >= CLOSE_AFTER_S * patience and not closed:
                 closed = True
-                self._close()
-            if silent_s >= self._exit_after_s:
-                _write_to_stderr(f"the event loop was silent for {self._exit_after_s:.0f} s: the process ends")
+                self._close(CLOSE_AFTER_S * patience)
+            if silent_s >= EXIT_AFTER_S * patience:
+                _write_to_stderr(f"the event loop was silent for {EXIT_AFTER_S * patience:.0f} s: the process ends")
                 os._exit(EXIT_CODE)
 
-    def _close(self) -> None:
-        _write_to_stderr(
-            f"the event loop has been silent for {self._close_after_s:.0f} s: no more connections are accepted"
+    def _is_starved(self, silent_s: float) -> bool:
+        """Whether the agent has been starved of CPU since this stall was first seen."""
+        if not silent_s:
+            return False
+        if self._usage_at_stall is None:
+            self._usage_at_stall = read_usage(self._loop_thread)
+        return silent_s >= CLOSE_AFTER_S and was_starved(
+            self._usage_at_stall, read_usage(self._loop_thread), read_limits()
         )
+
+    def _close(self, silent_s: float) -> None:
+        _write_to_stderr(f"the event loop has been silent for {silent_s:.0f} s: no more connections are accepted")
         for listener in self._listeners:
             with contextlib.suppress(OSError):  # closed already
                 _close_beneath(listener)

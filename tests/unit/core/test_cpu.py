@@ -42,7 +42,7 @@ def test_one_bad_interval_is_no_shortage():
 def test_a_shortage_is_logged_once_and_reported_for_a_while(caplog):
     watch = watch_for(5, QUOTA, 0.05)
     assert [record.getMessage() for record in caplog.records] == [
-        "the agent is short of CPU: it gets 5 % of a core, which slows down pulls; raise its CPU limit"
+        "the agent is short of CPU: it gets 5 % of a core, which slows down pulls; raise its CPU limit to 500m or more"
     ]
     assert watch.last_shortage(15) == {"age_s": 10, "cores": 0.05}
     assert watch.last_shortage(5 + REPORTED_S) is None
