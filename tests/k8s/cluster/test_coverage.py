@@ -1,58 +1,128 @@
 """The chart is installed after the workload, on nodes that discard layers, and an outage follows."""
 
+import base64
 import json
-import shlex
+from functools import partial
 
 import pytest
 
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX
 from tests.k8s.cluster.nodes import SLEEP, publish_runnable
+from tests.k8s.tools import ROOT
 from tests.lab.process import CommandError
+from tests.lab.registry import Login
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
+LOGIN = ("reader", "a-password")
 
-async def test_the_outage_report_is_true_for_a_workload_that_is_older_than_the_chart(lab, start_cluster, tmp_path):
+
+async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(lab, start_cluster, tmp_path):
     cluster = await start_cluster(0, as_installed=False)
+    kubectl, registry = cluster.plane.kubectl, await lab.add_registry("private.test", Login(*LOGIN))
     first, second, fresh = [await cluster.boot_node(discards_layers=True) for _ in range(3)]
-    await cluster.join([first, second, fresh])
-    old = await publish_runnable(cluster.registry, "lib/old:1", [MEGABYTE], tmp_path / "old")
-    new = await publish_runnable(cluster.registry, "lib/new:1", [2 * MEGABYTE], tmp_path / "new")
-    pinned = f"{old.name}@{old.root.digest}"
-    assert await starts(cluster, first, "old", pinned)
+    await cluster.join([first])
+    previous, current, idle, nightly, new = [
+        await publish_runnable(registry, f"lib/{name}", [MEGABYTE], tmp_path / name.replace(":", ""))
+        for name in ("shop:1", "shop:2", "idle:1", "nightly:1", "new:1")
+    ]
+    pinned, logins = f"{current.name}@{current.root.digest}", tmp_path / "config.json"
+    logins.write_text(
+        json.dumps({"auths": {registry.name: {"auth": base64.b64encode(":".join(LOGIN).encode()).decode()}}})
+    )
+    secret = ("--type=kubernetes.io/dockerconfigjson", f"--from-file=.dockerconfigjson={logins}")
+    await kubectl("create", "secret", "generic", "login", *secret)
+    await create_workloads(cluster, previous.name, idle.name, nightly.name)
+    await runs(cluster, first, previous.name)
+    await kubectl("set", "image", "deployment/shop", f"main={pinned}")
+    await runs(cluster, first, pinned)
     await first.node.collect_garbage()
-    seed = f"{first.node.address}:29993"
-    await cluster.install(**{"seeding.service": False, "seeds[0]": seed, "containerd.pinBytesMax": "25%"})
+    await cluster.join([second])
+    values = {"seeding.service": False, "seeds[0]": f"{first.node.address}:29993", "containerd.pinBytesMax": "25%"}
+    await cluster.install(**values, **{"registries[1].name": registry.name, "registries[1].url": registry.url})
     await cluster.rolled_out()
-    assert await starts(cluster, second, "new", new.name)
 
     async def coverage():
         rows = json.loads(await cluster.command(second, "images", "--json"))["running"]["images"]
-        covered = {row["name"]: row["covered"] for row in rows}
-        return new.name in covered and (covered[old.pinned], covered[new.name])
+        return {row["name"]: row["covered"] for row in rows}
 
-    assert await until(coverage) == (False, True)
-    await cluster.registry.stop()
-    assert not await starts(cluster, fresh, "old-fails", pinned)
-    await cluster.plane.kubectl("delete", "pod", "old-fails")
-    assert await starts(cluster, fresh, "new-moved", new.name)
-    await cluster.registry.start()
+    async def is_only_the_workload_at_risk():
+        return await coverage() == {current.pinned: False}  # the agent's own image is not listed
 
-    with pytest.raises(CommandError) as at_risk:
-        await cluster.command(second, "images", "--at-risk")
-    for line in str(at_risk.value).splitlines():
-        if line.strip().startswith("skvaller prefetch"):
-            await cluster.command(second, *shlex.split(line)[1:])
-    assert "3 of 3 running images" in await cluster.command(second, "images", "--at-risk"), "with the agent's own"
-    await cluster.registry.stop()
+    await until(is_only_the_workload_at_risk, START_S_MAX)
+    with pytest.raises(CommandError, match=f"(?s)without a container.*{previous.name}"):
+        await cluster.command(second, "images", "--at-risk", "--all")
+    with pytest.raises(CommandError, match="0 of 1 running images"):
+        await cluster.command(second, "doctor")
+    with pytest.raises(CommandError, match="Could not restore 1 of 1 image"):
+        await cluster.command(second, "prefetch", "--restore")
+    await registry.stop()
+    assert not await starts(cluster, second, "fails", pinned)
+    await kubectl("delete", "pod", "fails")
+    await registry.start()
+
+    (tmp_path / "k8s").symlink_to(ROOT / "k8s")
+    log_in, keep_copies, check, restore = (
+        partial(cluster.follow, "guides/outages.md", "Prepare for an outage", tmp_path, block) for block in range(4)
+    )
+    await log_in()
+    await keep_copies()
+    await cluster.rolled_out()
+    assert await starts(cluster, second, "new", new.name)
+    with pytest.raises(CommandError, match="1 of 5 named images"):
+        await check()
+    assert "Restored 4 of 4 images" in await restore()
+    assert "5 of 5 named images" in await check()
+
+    await cluster.join([fresh])
+    await cluster.rolled_out()
+    await registry.stop()
+    await kubectl("cordon", first.name, second.name)
+    await kubectl("rollout", "undo", "deployment/shop")
+    await kubectl("scale", "deployment/idle", "--replicas=1")
+    await kubectl("create", "job", "tonight", "--from=cronjob/nightly")
+    for image in (previous, idle, nightly):
+        await runs(cluster, fresh, image.name)
     assert await starts(cluster, fresh, "old-moved", pinned)
+    assert await starts(cluster, fresh, "new-moved", new.name)
+
+
+def pod_spec(image):
+    containers = [{"name": "main", "image": image, "command": [str(SLEEP), "infinity"]}]
+    spec = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "imagePullSecrets": [{"name": "login"}]}
+    return spec | {"containers": containers}
+
+
+async def create_workloads(cluster, shop, idle, nightly):
+    """Create a Deployment with one pod, one without pods, and a CronJob without Jobs, from these images."""
+
+    async def create(version, kind, name, spec):
+        metadata = {"name": name, "namespace": "default"}
+        await cluster.plane.create({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec})
+
+    for name, image, replicas in (("shop", shop, 1), ("idle", idle, 0)):
+        template = {"metadata": {"labels": {"app": name}}, "spec": pod_spec(image)}
+        spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
+        await create("apps/v1", "Deployment", name, spec)
+    job = {"spec": {"template": {"spec": pod_spec(nightly) | {"restartPolicy": "Never"}}}}
+    await create("batch/v1", "CronJob", "nightly", {"schedule": "0 3 * * *", "suspend": True, "jobTemplate": job})
+
+
+async def runs(cluster, node, image):
+    """Wait until a pod with this image runs on a node."""
+
+    async def is_running():
+        selector = f"--field-selector=spec.nodeName={node.name},status.phase=Running"
+        images = await cluster.plane.kubectl("get", "pods", selector, "--output=jsonpath={..containers[*].image}")
+        return image in images.split()
+
+    await until(is_running, START_S_MAX)
 
 
 async def starts(cluster, node, name, image):
     """Create a pod on a node. Return True once it runs, or False once its pull has failed."""
-    containers = [{"name": "main", "image": image, "command": [str(SLEEP), "infinity"]}]
-    spec = {"nodeName": node.name, "hostNetwork": True, "terminationGracePeriodSeconds": 1, "containers": containers}
+    spec = pod_spec(image) | {"nodeName": node.name}
     metadata = {"name": name, "namespace": "default"}
     await cluster.plane.create({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
 
