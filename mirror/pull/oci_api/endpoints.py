@@ -87,8 +87,8 @@ def create_registry(
       authenticate first.
     - `admits` is ignored. Earlier releases pass it.
     - `blob_wait_s` is added to `ANSWER_S_MAX` for blobs. It is meant for clients that cannot fall back.
-    - `lag_s` returns a delay that is subtracted from the time limit, because an overloaded agent reads the request late
-      and sends its response late. The default returns 0.
+    - `lag_s` returns a delay that is subtracted from a blob's time limit, because an overloaded agent reads the request
+      late and sends its response late. The default returns 0.
     """
     registry = Registry(source, observer, itself, greet, blob_wait_s, lag_s=lag_s)
     routes = [Route("/v2/", registry.version)]
@@ -160,7 +160,8 @@ class Registry:
         """
         headers = read_headers(scope)
         answer = ResponseRecord(time.monotonic(), scope["method"], read_member(headers.get(_READER)))
-        limit_s = ANSWER_S_MAX - self._lag_s() + (self._blob_wait_s if unknown is Code.BLOB_UNKNOWN else 0.0)
+        # A tag keeps the whole time, because finding an outage takes most of it (`mirror.upstream.health.WAIT_S`).
+        limit_s = ANSWER_S_MAX + (self._blob_wait_s - self._lag_s() if unknown is Code.BLOB_UNKNOWN else 0.0)
         limit = asyncio.timeout(limit_s)
         try:
             with self._crowd.wait(self._itself or read_registry(scope), limit):

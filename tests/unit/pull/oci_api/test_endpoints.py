@@ -90,6 +90,14 @@ async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
         assert "within 0 s" in await response.text()
 
 
+async def test_lag_does_not_shorten_the_time_for_a_tag(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry_module, "ANSWER_S_MAX", 0.6)
+    app = create_registry(Source(None), Metrics().face("client"), lag_s=lambda: 0.5)
+    async with serving(app) as base, aiohttp.ClientSession() as session:
+        async with session.get(f"{base}/v2/app/manifests/v1?ns=registry.test") as response:
+            assert "within 1 s" in await response.text()
+
+
 CHALLENGES = {
     "ascii": b'Bearer realm="https://auth.test/token"',
     "utf-8 that is latin-1 too": 'Basic realm="für"'.encode(),
