@@ -24,7 +24,7 @@ from functools import partial
 from operator import call
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from mirror.core.errors import NotFoundError, SourceError, UnavailableError
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest
 from mirror.p2p.peers.hedging import HedgeDelay, Race
 from mirror.p2p.peers.source import discard
@@ -63,7 +63,7 @@ class BusyHolders:
         """Describe an object at the registry, or else at a busy holder. Raises the registry's error."""
         try:
             return await self._upstream.resolve(request)
-        except (UnavailableError, NotFoundError) as error:
+        except SourceError as error:
             ask = partial(self._peers.resolve_at, request=request, is_patient=True)
             if found := await self._wait(request, error, ask, self._upstream.resolve):
                 return found
@@ -73,7 +73,7 @@ class BusyHolders:
         """Open an object at the registry, or else at a busy holder. Raises the registry's error."""
         try:
             return await self._upstream.open(request)
-        except (UnavailableError, NotFoundError) as error:
+        except SourceError as error:
             if found := await self.open_after(request, error):
                 return found
             raise
@@ -92,6 +92,9 @@ class BusyHolders:
         ask_holder: Callable[[Holder], Awaitable[T]],
         ask_registry: Callable[[Request], Awaitable[T]],
     ) -> T | None:
+        # After any other error the runtime has a way of its own: it can log in, or ask a cache that the agent cannot.
+        if not (isinstance(error, UnavailableError) or (isinstance(error, RefusedError) and error.status == 404)):
+            return None
         if not isinstance(request.reference, Digest) or not (holders := self._peers.busy_holders(request.digest)):
             return None
         race: Race[Callable[[], Awaitable[T | None]], T | None] = Race(call, discard, HedgeDelay())

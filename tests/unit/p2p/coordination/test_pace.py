@@ -58,3 +58,14 @@ def test_recent_rates_have_most_weight() -> None:
     for _ in range(6):
         uploader.pace.note(0.0)
     assert uploader.pace.bytes_s == MEGABYTE
+
+
+def test_an_agent_with_little_cpu_prefers_to_relay_unless_its_network_is_slower() -> None:
+    pace = Pace(lambda _object, _position: 0.0, float)
+    assert not pace.prefers_relay()
+    pace.cpu.is_limited = True
+    assert pace.prefers_relay()
+    pace.note(10e6)
+    assert not pace.prefers_relay()
+    pace.note(100e6)
+    assert pace.prefers_relay()

@@ -75,7 +75,7 @@ async def start(scene, opening):
     return task
 
 
-@pytest.mark.parametrize("failure", [UnavailableError("away"), OverQuotaError("enough", 60.0), NotFoundError("none")])
+@pytest.mark.parametrize("failure", [UnavailableError("away"), OverQuotaError("enough", 60.0), RefusedError(404)])
 async def test_a_busy_holder_serves_what_the_registry_does_not(scene, failure):
     scene.registry.failure = failure
     opening = await start(scene, scene.source.open(REQUEST))
@@ -95,6 +95,13 @@ async def test_one_request_outlasts_failed_probes_and_causes_no_warning(scene, c
 async def test_a_runtime_that_reaches_the_registry_is_not_kept_waiting(scene):
     scene.runtime_reaches = True
     with pytest.raises(UnavailableError, match="away"):
+        await asyncio.wait_for(scene.source.open(REQUEST), HANG_S)
+
+
+@pytest.mark.parametrize("failure", [NotFoundError("the agent cannot use the cache"), RefusedError(401)])
+async def test_an_error_that_the_runtime_can_handle_is_passed_on_at_once(scene, failure):
+    scene.registry.failure = failure
+    with pytest.raises(type(failure)):
         await asyncio.wait_for(scene.source.open(REQUEST), HANG_S)
 
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 import random
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
 import aiohttp
@@ -75,6 +75,7 @@ async def node(
     lineage: Sequence[str] = (),
     slow: bool = False,
     chains: bool = False,
+    limited: bool = False,
 ) -> AsyncGenerator[str]:
     """The peer listener of a node with `SLOTS` upload slots."""
     slots = Middleware(
@@ -87,6 +88,7 @@ async def node(
             lambda name: not name.startswith("far"),
             lambda: slow,
             lambda: chains,
+            is_limited=lambda: limited,
         ),
     )
     async with serving(create_registry(store, metrics.face("peer"), [slots])) as url:
@@ -95,6 +97,29 @@ async def node(
 
 def blob(url: str) -> str:
     return f"{url}/v2/lib/app/blobs/{DIGEST}?ns=registry.test"
+
+
+@pytest.mark.parametrize(
+    ("limited", "arrivals"),
+    [
+        (False, {"leaf": None, "ann": None, "bob": "ann"}),
+        (False, {"ann": None, "leaf": None, "leaf2": "ann", "bob": "ann"}),
+        (False, {"ann": None, "far": None, "leaf": "far,ann"}),
+        (True, {"ann": None, "leaf": "ann", "bob": "leaf,ann"}),
+    ],
+    ids=["no node follows it", "there is only one", "it needs a slot", "a node with little CPU takes none"],
+)
+async def test_a_leaf_is_served_beside_the_chain(limited: bool, arrivals: dict[str, str | None]) -> None:
+    """`arrivals` has the nodes to which each member is sent, or None if it is served."""
+    store = Slow()
+    async with node(store, Metrics(), chains=True, limited=limited) as url, AsyncExitStack() as stack:
+        session = await stack.enter_async_context(aiohttp.ClientSession())
+        stack.callback(store.may_end.set)
+        for name, sent_to in arrivals.items():
+            headers = {READER_HEADER: name} | ({ONLY_READER_HEADER: "1"} if "leaf" in name else {})
+            answer = await stack.enter_async_context(session.get(blob(url), headers=headers))
+            assert answer.headers.get(ALTERNATIVES_HEADER) == sent_to
+            assert "leaf" not in name or (ONLY_READER_HEADER in answer.headers) == (sent_to is None)
 
 
 async def test_a_node_that_was_found_slow_sends_newcomers_to_others_if_there_are_any() -> None:
