@@ -2,6 +2,9 @@
 
 Two nodes have the chart's agent, and a third has no mirror. Each row has its own server, which issues its own tokens as
 Harbor does. The last release configures the nodes first, so the rows run on upgraded files.
+
+One agent has push on, and the other has it off. Pods pull every row's image on both nodes. Then the row's agent makes a
+request of its own: a prefetch, a restore or a report. Each login has its own password, which only one server may see.
 """
 
 from __future__ import annotations
@@ -11,33 +14,36 @@ import json
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from itertools import combinations, cycle, product
+from types import SimpleNamespace
 
 import pytest
 import trustme
 
 from mirror.admin.doctor.facts import PROBE_REGISTRY
+from mirror.prefetch.credentials import Login
 from tests.integration import ordinary
-from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, all_joined
+from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, all_joined, all_see
 from tests.integration.diagnose.doctor import doctor
 from tests.lab.failing_server import FailingServer
 from tests.lab.hosted_registry import LOGIN, HostedRegistry
 from tests.waiting import until
 
 TABLE = [
-    # server, its CA, login, and the settings that `doctor` asks for, one after the other
-    ("registry", "trust store", "none", ()),
-    ("cache", "trust store", "pull secret", ()),
-    ("registry", "trust store", "node", ("registry_auth_file",)),
-    ("cache", "beside hosts.toml", "none", ()),
-    ("registry", "beside hosts.toml", "pull secret", ()),
-    ("cache", "beside hosts.toml", "node", ("registry_auth_file",)),
-    ("cache", "skip_verify", "none", ()),
-    ("registry", "skip_verify", "pull secret", ()),
-    ("registry", "skip_verify", "node", ("registry_auth_file",)),
-    ("cache", "outside the pod", "none", ("ca_file",)),
-    ("registry", "outside the pod", "pull secret", ("ca_file",)),
-    ("cache", "outside the pod", "node", ("ca_file", "registry_auth_file")),
+    # server, its CA, login, who pulls besides pods, push, and the settings that `doctor` asks for, one after the other
+    ("registry", "trust store", "none", "restore", True, ()),
+    ("cache", "trust store", "pull secret", "prefetch", True, ()),
+    ("registry", "trust store", "node", "report", False, ("registry_auth_file",)),
+    ("cache", "beside hosts.toml", "none", "prefetch", False, ()),
+    ("registry", "beside hosts.toml", "pull secret", "restore", False, ()),
+    ("cache", "beside hosts.toml", "node", "report", True, ("registry_auth_file",)),
+    ("cache", "skip_verify", "none", "restore", False, ()),
+    ("registry", "skip_verify", "pull secret", "report", True, ()),
+    ("registry", "skip_verify", "node", "prefetch", True, ("registry_auth_file",)),
+    ("cache", "outside the pod", "none", "report", False, ("ca_file",)),
+    ("registry", "outside the pod", "pull secret", "prefetch", False, ("ca_file",)),
+    ("cache", "outside the pod", "node", "restore", True, ("ca_file", "registry_auth_file")),
 ]
+AUTH_FILES = ("registry_auth_file", "prefetch_auth_file")
 FIRST_PORT = 7000
 LAYER_BYTES = 500_000
 TRUST_STORE = "/run/skvaller/node-cas"
@@ -50,23 +56,36 @@ class Row:
     kind: str
     ca: str
     login: str
+    puller: str
+    has_push: bool
     remedies: tuple[str, ...]
 
     async def start(self, stack: AsyncExitStack, hosted: HostedRegistry, trusted: trustme.CA, port: int) -> None:
         async def serve(request, served):
-            response = await (hosted.tokens if request.path == "/token" else hosted.front).handle(request, served)
+            form, header = await request.post(), request.headers.get("Authorization", "")
+            if password := Login.parse(header).password if header.startswith("Basic ") else form.get("password"):
+                self.passwords.add(password)
+            if request.path == "/token":  # the registry behind all rows knows only one login
+                login = Login(*LOGIN) if password and password.endswith(self.host) else Login("any", "wrong")
+                headers = {"Authorization": login.header} if password else {}
+                asked = SimpleNamespace(method="GET", query=form or request.query, headers=headers)
+                return await hosted.tokens.handle(asked, served)
+            response = await hosted.front.handle(request, served)
             if response.status == 404 and self.kind == "cache":  # only the registries hide private images with a 404
                 response = hosted._challenge(request, "insufficient_scope")
             if challenge := response.headers.get("WWW-Authenticate"):
                 response.headers["WWW-Authenticate"] = challenge.replace(hosted.tokens.url, f"https://{request.host}")
             return response
 
+        self.passwords = set()
         self.authority = trusted if self.ca == "trust store" else trustme.CA()
         self.registry = self.server = FailingServer(hosted.front.host, port, self.authority, serve)
         if self.kind == "cache":
             self.registry = FailingServer(hosted.front.host, port + 1, trusted, serve)
         self.name, self.host = (each.url.removeprefix("https://") for each in (self.registry, self.server))
         self.repository = f"team/app-{port}"
+        self.secret = ("robot", f"pull secret for {self.host}") if self.login == "pull secret" else None
+        self.earlier = f"{self.name}/{self.repository}:earlier"
         if self.login != "none":
             hosted.hide(self.repository)
         for each in {self.registry, self.server}:
@@ -85,7 +104,12 @@ class Row:
         (directory / "hosts.toml").write_text(f'server = "{self.registry.url}"\n{rest}')
         if self.login == "node":
             table = f'[plugins."io.containerd.grpc.v1.cri".registry.configs."{self.host}".auth]'
-            append(node.directory / "config.toml", f'{table}\nusername = "{LOGIN[0]}"\npassword = "{LOGIN[1]}"\n')
+            append(node.directory / "config.toml", f'{table}\nusername = "robot"\npassword = "node for {self.host}"\n')
+        if self.secret:
+            add_login(node, "prefetch_auth_file", self.host)
+        # These logins are for the registry, so its cache must not see them.
+        for setting in AUTH_FILES * (self.kind == "cache"):
+            add_login(node, setting, self.name)
 
     def apply(self, remedy: str, node) -> None:
         """Change the agent's Secret or its ConfigMaps."""
@@ -93,18 +117,55 @@ class Row:
             self.authority.cert_pem.write_to_path(file := node.directory / f"{self.host}.pem")
             append(node.directory / "skvaller.toml", f'\n[registries."{self.name}"]\nca_file = "{file}"\n')
         else:
-            logins = json.loads((file := node.directory / "logins.json").read_text())
-            logins["auths"][self.host] = {"username": LOGIN[0], "password": LOGIN[1]}
-            file.write_text(json.dumps(logins))
+            add_login(node, remedy, self.host)
 
     async def roll_out(self, hosted: HostedRegistry, image, plain, nodes) -> float:
         """Pull the tag everywhere, and return the copies that the nodes with the mirror took."""
-        name, secret = f"{self.name}/{self.repository}", LOGIN if self.login == "pull secret" else None
-        await asyncio.gather(*(node.pull(f"{name}:v1", auth=secret) for node in (plain, *nodes)))
+        name = f"{self.name}/{self.repository}"
+        await asyncio.gather(*(node.pull(f"{name}:v1", auth=self.secret) for node in (plain, *nodes)))
         for node in (plain, *nodes):
             assert f"{name}@{image.root.digest}" in await node.images(), self
-        assert self.registry is self.server or not self.registry.requests, self
         return hosted.copies(image) - 1
+
+    async def prepare(self, hosted: HostedRegistry, nodes) -> None:
+        """Before the agents start, leave an image without its layer on the row's node, or whole on the other node."""
+        self.image, node = await hosted.publish(f"{self.repository}:earlier", [1000]), nodes[self.has_push]
+        if self.puller == "report":
+            await nodes[not self.has_push].pull(self.earlier, auth=self.secret)
+        elif self.puller == "restore":
+            await node.pull(self.earlier, auth=self.secret)
+            await node.ctr("content", "rm", *map(str, self.image.layers()))
+            await node.collect_garbage()
+            assert not self.image.layers().keys() & node.content()
+        self.server.requests.clear()
+
+    def has_sent(self, digest) -> bool:
+        sent = (each.path for each in self.server.requests if each.method == "GET" and each.status in {200, 307})
+        return any(path.endswith(str(digest)) for path in sent)
+
+
+async def check_own_requests(rows: list[Row], agents) -> None:
+    """Make each row's agent report, prefetch or restore the image that `Row.prepare` has published."""
+    reported = [row for row in rows if row.puller == "report"]
+    for row in reported:
+        await all_see(agents, row.image.objects(), agents[not row.has_push].node.name, only=False)
+        await agents[row.has_push].node.pull(row.earlier, auth=row.secret)
+    for has_push, agent in enumerate(agents):
+        fetched = [row for row in rows if row.has_push == has_push and row not in reported]
+        printed = await agent.command(
+            "prefetch", "--wait", "--nodes", agent.node.name, *(row.earlier for row in fetched)
+        )
+        for row in fetched:
+            assert row.image.objects() <= agent.node.content(), (row, printed)
+            assert row.earlier in await agent.node.images(), row
+    await until(lambda: all(row.has_sent(row.image.root.digest) for row in reported))
+    assert not [row for row in reported if any(map(row.has_sent, row.image.layers()))], "the other node has the layers"
+
+
+def add_login(node, setting: str, host: str) -> None:
+    file = node.directory / f"{setting}.json"
+    auths = json.loads(file.read_text())["auths"] if file.exists() else {}
+    file.write_text(json.dumps({"auths": auths | {host: {"username": "robot", "password": f"{setting} for {host}"}}}))
 
 
 def append(file, text: str) -> None:
@@ -117,12 +178,14 @@ def files_of(node) -> dict:
 
 async def start_pod(node, seed) -> ordinary.ChartAgent:
     """Start an agent that sees the node's trust store only through the chart's mount, and nothing of its `etc`."""
-    container, config = ordinary._render(ROOT, "", ("registryPullSecret=logins",))
+    container, config = ordinary._render(
+        ROOT, "", ("registryPullSecret=logins", *["push.enabled=true"] * (node is not seed))
+    )
     environment = ordinary._environment(node, f"{seed.address}:{ROUTER_PORT}", container, config)
     assert TRUST_STORE in [each["mountPath"] for each in container["volumeMounts"]]
     environment["SSL_CERT_DIR"] = environment["SSL_CERT_DIR"].replace(TRUST_STORE, node.environment["SSL_CERT_DIR"])
-    environment["SKVALLER_REGISTRY_AUTH_FILE"] = str(node.directory / "logins.json")
-    (node.directory / "logins.json").write_text('{"auths": {}}')
+    environment |= {f"SKVALLER_{each.upper()}": str(node.directory / f"{each}.json") for each in AUTH_FILES}
+    environment["SKVALLER_PREFETCH_DISK_PERCENT_MAX"] = "100"
     within = ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs none {node.directory}/etc && exec "$@"', "sh")
     agent = ordinary.ChartAgent(node, environment, (), ROOT, within)
     await agent.start()
@@ -161,7 +224,7 @@ async def follow_doctor(agents, remedies: list[tuple[Row, str]]) -> None:
 @pytest.mark.both_containerds
 @pytest.mark.timeout(480)
 async def test_each_setup_gives_the_same_image_and_one_copy_or_a_remedy_that_does(lab) -> None:
-    for first, second in combinations(list(zip(*TABLE, strict=True))[:3], 2):
+    for first, second in combinations(list(zip(*TABLE, strict=True))[:5], 2):
         assert set(zip(first, second, strict=True)) == set(product(first, second)), "the table lacks a pair"
     rows, trusted = [Row(*each) for each in TABLE], trustme.CA()
     plain, *nodes = await lab.add_machines(3)
@@ -178,6 +241,8 @@ async def test_each_setup_gives_the_same_image_and_one_copy_or_a_remedy_that_doe
             for row in rows:
                 row.configure(node)
             await node.start()
+        for row in rows:
+            await row.prepare(hosted, nodes)
         originals = files_of(nodes[0])
         agents = await asyncio.gather(*(start_pod(node, nodes[0]) for node in nodes))
         await all_joined(agents)
@@ -193,6 +258,11 @@ async def test_each_setup_gives_the_same_image_and_one_copy_or_a_remedy_that_doe
             await asyncio.gather(*(check(row, step) for row in rows if len(row.remedies) >= step))
             if remedies := [(row, row.remedies[step]) for row in rows if row.remedies[step:]]:
                 await follow_doctor(agents, remedies)
+        await check_own_requests(rows, agents)
+        for row in rows:
+            assert row.registry is row.server or not row.registry.requests, row
+            assert all(each.endswith(f" for {row.host}") for each in row.passwords), (row, row.passwords)
+            assert bool(row.passwords) == (row.login != "none"), row
         warnings = str([(await agent.ask("node"))["bypasses"] for agent in agents])
         assert not [row for row in rows if not row.remedies and row.host in warnings], warnings
         await agents[0].command("cleanup", "--only-hosts", "--certs-dir", nodes[0].certs_d)
