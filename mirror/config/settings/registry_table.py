@@ -478,7 +478,8 @@ POLICY_KEYS: Final[Mapping[str, Key]] = {
         _read_flag,
         _FLAG,
         "Whether one agent downloads a manifest about once a day if the cluster serves it, so that the registry's "
-        "retention rules see the pull. Default: true, except for docker.io, which counts it against the pull limit.",
+        "retention rules see the pull. Default: true, except at Docker Hub itself, which counts it against the pull "
+        "limit. A cache for Docker Hub does get reports.",
     ),
     "authorize": Key(
         _member_of(Authorize),
