@@ -119,9 +119,14 @@ class AuthenticatedRegistries:
         return await self.anonymous.ask(ask, request)
 
     async def _log_in(self, repository: Repository, challenge: Challenge, from_registry: bool) -> str:
-        # A host that the registry redirects to must not get the password.
         registry, login = repository.registry, await self._choose_login(repository, challenge)
-        if not from_registry or login is None or self._failed.get((registry, login)):
+        # A host that the registry redirects to must not get the password.
+        if not from_registry or self._failed.get((registry, login)):
+            raise RefusedError(401)
+        if login is None:
+            self._failed.put((registry, login), True)
+            advice = "downloads of %s with tokens from %s are anonymous. To log in, add that cache to job_auth_file"
+            log.info(advice, registry, challenge.realm)
             raise RefusedError(401)
         try:
             return await self._get_token(registry, challenge, login)

@@ -24,6 +24,7 @@ Source: distribution's "Token Authentication Specification" and "OAuth2 Token Au
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hmac
 import re
@@ -58,6 +59,8 @@ REFUSED_S: Final = 5.0
 """How long a refused password is not sent again. containerd repeats a refused POST as a GET, and servers lock an
 account after a few failed logins. It is less than the kubelet's shortest backoff.
 """
+REDIRECT_AFTER_S: Final = 2.0
+"""How long the agent waits for a token server that the client can also ask itself."""
 REDIRECTED_S: Final = 3600.0
 """How long clients are sent straight to a token server that has not answered the agent since it failed."""
 
@@ -196,13 +199,16 @@ class TokenRelay:
         key = _mac(self._keys[0], repr((realm, login, sorted(each for each in query if each[0] == "scope"))))
         if not (status := self._refused.get(key)):
             try:
-                status, token = await self._upstream.relay_token(registry, token_url(realm, query), login)
-            except SourceError as error:
+                # With `keep`, even a slow refusal must reach the agent.
+                async with asyncio.timeout(REDIRECT_AFTER_S if redirect and not self._keeps(registry) else None):
+                    status, token = await self._upstream.relay_token(registry, token_url(realm, query), login)
+            except (SourceError, TimeoutError) as error:
                 self._unusable.put(realm, value=True)
                 return redirect or _refusal(503, str(error))
             if token:
                 return JSONResponse(token)
-            if redirect and status in {400, 404, 405}:  # the server may accept only a POST
+            # The server may accept only a POST, or a firewall may forbid only the agent.
+            if redirect and (status in {400, 404, 405} or (status == 403 and not self._keeps(registry))):
                 return redirect
             if login and status in {401, 403}:
                 self._refused.put(key, status)

@@ -62,7 +62,7 @@ class TokenServerError(UnavailableError):
 
 
 class LoginMissingError(RefusedError):
-    """A refusal from a cache that has never served the agent. The cache is up, but the agent lacks a login for it."""
+    """A refusal that shows no outage, because the runtime may have a login for the server that the agent lacks."""
 
 
 class InconclusiveError(UnavailableError):

@@ -116,8 +116,8 @@ class PrefetchLogins:
             if response.status == 401 and (answer := await self._log_in(ticket, endpoint, response, send)):
                 unused.close()
                 unused.callback((response := answer).close)
-            if response.status in {401, 403} and self._registries.is_cache(request.repository.registry, endpoint):
-                await self._refused_by_cache(ticket, request, endpoint)
+            if self._registries.is_cache(request.repository.registry, endpoint):
+                await self._check_cache(ticket, request, endpoint, response.status)
             unused.pop_all()
         return response
 
@@ -143,12 +143,16 @@ class PrefetchLogins:
             ticket.refused.add(endpoint.url)
         return response
 
-    async def _refused_by_cache(self, ticket: Ticket, request: Request, cache: Endpoint) -> None:
-        """Record which entry is missing. Raises `UnavailableError` if the next host should be asked."""
+    async def _check_cache(self, ticket: Ticket, request: Request, cache: Endpoint, status: int) -> None:
+        """Record which entry a refusing cache needs. Raises `UnavailableError` if the next host should be asked."""
         host, itself = read_host(cache.url), self._registries.endpoints(request.repository.registry)[-1]
-        if await choose_login(self._registries, ticket.keyrings, ticket.repository, cache, None):
+        # Some hosts hide a private image from an anonymous token with a 404.
+        is_refused = status in {401, 403} or (
+            status == 404 and cache.url == itself.url and cache.url in ticket.accepted
+        )
+        if not is_refused or await choose_login(self._registries, ticket.keyrings, ticket.repository, cache, None):
             return
-        ticket.advice[host] = f'{host} wants a login of its own: add an entry for "{host}" to the auth file'
+        ticket.advice[host] = f'{host} got no login. If it needs one, add an entry for "{host}" to the auth file'
         # A runtime with the registry's login would go on, and no runtime takes over when layers are restored.
         if isinstance(request.reference, Digest) and await self.password(ticket, itself, None):
             raise UnavailableError(f"the job has no login for {host}")

@@ -46,8 +46,6 @@ if TYPE_CHECKING:
     from mirror.pull.policy import Policy
     from mirror.upstream.source import Upstream
 
-FRESH_S: Final = 60.0
-"""A tag counts as fresh if the registry has resolved it for some node within this time."""
 TEST_INTERVAL_S: Final = 15.0
 """The average interval between tests of a token server that is not suspect."""
 TESTS_BURST: Final = 4
@@ -107,7 +105,7 @@ class TokenServers:
         self._logins_of(registry).worked()
 
     async def examine(
-        self, request: Request, refusal: RefusedError, *, is_known: bool, is_fresh: bool = False, is_anonymous: bool
+        self, request: Request, refusal: RefusedError, *, is_known: bool, is_anonymous: bool
     ) -> UnansweredError | None:
         """Look for an outage behind a registry's refusal.
 
@@ -220,7 +218,7 @@ class TokenServers:
         return self._tests.send(_key(registry, challenge, kept=kept), request)
 
     def _keeps(self, registry: str, refusal: RefusedError) -> bool:
-        """Whether the rule `refused = "keep"` applies. It does not if the refusal only means that a cache needs a
+        """Whether the rule `refused = "keep"` applies. It does not if the refusal only means that a server needs a
         login.
         """
         return self._policy().of(registry).refused is Refused.KEEP and not isinstance(refusal, LoginMissingError)

@@ -26,6 +26,7 @@ from mirror.pull import retention
 from mirror.pull.policy import Policy
 from mirror.upstream import source
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
+from mirror.upstream.error_responses import LoginMissingError
 from tests.lab.credential_provider import CredentialProvider as StandIn
 from tests.support.accounts import accounts
 from tests.unit.prefetch.shared_cluster import SharedCluster
@@ -105,6 +106,12 @@ async def test_a_token_server_elsewhere_needs_an_entry_except_in_a_pull_secret(t
         assert await scene.prefetch("prefetch_auth_file") == CONTENT
         scene.write({scene.registry.host: "right", scene.other.host: "right"})
         assert await scene.prefetch("registry_auth_file") == CONTENT
+
+
+async def test_a_refusal_is_no_outage_if_the_client_has_logged_in_only_at_the_mirror(tmp_path):
+    async with behind_a_mirror(tmp_path) as scene:
+        with pytest.raises(LoginMissingError):
+            await scene.upstream.open(replace(scene.request, authorization=f"Bearer {scene.mirror.url}"))
 
 
 async def test_a_host_that_the_registry_redirects_to_gets_only_an_anonymous_token(tmp_path):

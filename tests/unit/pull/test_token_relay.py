@@ -1,10 +1,13 @@
 """What a client gets when it asks the agent for a token."""
 
+import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
 
+from mirror.pull import token_relay
 from mirror.upstream.challenge import Challenge, basic_header
+from mirror.upstream.source import Upstream
 from tests.support.accounts import accounts
 from tests.unit.push.agents import agents, manifest
 
@@ -30,7 +33,11 @@ async def ask(agent, challenge, method, password):
         return response.status, await response.json()
 
 
-async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong_password_is_sent_once(tmp_path):
+async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong_password_is_sent_once(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(token_relay, "REDIRECT_AFTER_S", 60)
+    monkeypatch.setattr(token_relay, "REFUSED_S", 60)
     async with relaying(tmp_path) as (agent, registry, challenge):
         assert [(await ask(agent, challenge, method, "wrong"))[0] for method in ("POST", "GET", "GET")] == [401] * 3
         assert registry.passwords == ["wrong"]
@@ -39,6 +46,18 @@ async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong
                 status, answer = await ask(agent, challenge, method, "right")
                 assert status == registry.token_status
             assert answer == {"token": registry.url, "access_token": registry.url, "expires_in": 77}
+
+
+async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agent(tmp_path, monkeypatch):
+    statuses = [403, 405]
+
+    async def relay_token(*_):
+        return (statuses.pop(), {}) if statuses else await asyncio.Event().wait()
+
+    monkeypatch.setattr(token_relay, "REDIRECT_AFTER_S", 0.01)
+    monkeypatch.setattr(Upstream, "relay_token", relay_token)
+    async with relaying(tmp_path) as (agent, _, challenge):
+        assert [(await ask(agent, challenge, "POST", "right"))[0] for _ in range(3)] == [200] * 3
 
 
 @pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
