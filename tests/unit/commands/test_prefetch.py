@@ -63,3 +63,8 @@ def test_the_timeout_accepts_units(text, seconds):
     assert make_parser().parse_args(["prefetch", "a", "--timeout", text]).timeout == seconds
     with pytest.raises(SystemExit):
         make_parser().parse_args(["prefetch", "a", "--timeout", f"{text}x"])
+
+
+def test_the_first_line_says_that_a_node_cannot_serve_the_image():
+    first, _ = result_lines({"nodes": [node("a", "done", "no login", present=True), node("b", "done")]})
+    assert first == "2 of 2 nodes can run it, but 1 cannot serve it to other nodes"
