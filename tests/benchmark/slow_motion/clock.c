@@ -1,7 +1,8 @@
 /* Slows the clocks and the timed waits of each process that preloads this library. CPU clocks stay as they are.
  *
- * $SLOW_CLOCK names a file with a `struct schedule`, which clock.py writes. A new factor is announced more than
- * WAIT_S_MAX ahead, and longer waits are split, so that no thread oversleeps when the clock speeds up.
+ * $SLOW_CLOCK names a file with a `struct schedule`, which clock.py writes. Waits are split into parts of
+ * PART_S slowed or PART_REAL_S real seconds, whichever is longer. A faster clock is announced at least that far ahead,
+ * so no thread oversleeps.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -19,7 +20,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#define WAIT_S_MAX 1.0
+#define PART_S 0.03
+#define PART_REAL_S 1.0
 #define TCP_FACTOR 100
 #define ORIGINAL(name) ({ static __typeof__(name) *found; if (!found) found = dlsym(RTLD_NEXT, #name); found; })
 
@@ -58,12 +60,17 @@ static double slowed_now(void) {
     return change.slowed + since / (since < 0 ? change.before : change.after);
 }
 
-/* Returns the real seconds of the next part of a wait that ends at the slowed time `end`. */
-static double next_wait(double end) {
+static double real_seconds_until(double end) {
     struct change change = schedule->changes[schedule->current];
     double factor = end < change.slowed ? change.before : change.after;
-    double left = change.real + (end - change.slowed) * factor - real_now();
-    return left < 0 ? 0 : left > WAIT_S_MAX ? WAIT_S_MAX : left;
+    return change.real + (end - change.slowed) * factor - real_now();
+}
+
+/* Returns the real seconds of the next part of a wait that ends at the slowed time `end`. */
+static double next_wait(double end) {
+    double left = real_seconds_until(end), part = real_seconds_until(slowed_now() + PART_S);
+    if (part < PART_REAL_S) part = PART_REAL_S;
+    return left < 0 ? 0 : left > part ? part : left;
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {

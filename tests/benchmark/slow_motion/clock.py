@@ -13,8 +13,8 @@ from pathlib import Path
 
 HEAD, CHANGE, CHANGES = struct.Struct("qd"), struct.Struct("4d"), 8
 """The layout of `struct schedule`."""
-NOTICE_S = 1.05
-"""How many real seconds ahead a change is announced. It exceeds the library's `WAIT_S_MAX`."""
+NOTICE_S, NOTICE_REAL_S = 0.031, 1.05
+"""How far ahead a change is announced. These exceed the library's `PART_S` and `PART_REAL_S`."""
 
 
 def build(work: Path) -> dict[str, str]:
@@ -39,7 +39,8 @@ class Clock:
         """Announce a new factor, and return when it takes effect. Calls must not overlap."""
         current, unix_offset = HEAD.unpack_from(self._schedule)
         real, slowed, _, before = CHANGE.unpack_from(self._schedule, HEAD.size + CHANGE.size * current)
-        at, current = self.real_now() + NOTICE_S, (current + 1) % CHANGES
+        notice_s = max(NOTICE_REAL_S, NOTICE_S * before if factor < before else 0)
+        at, current = self.real_now() + notice_s, (current + 1) % CHANGES
         slowed += (at - real) / before
         CHANGE.pack_into(self._schedule, HEAD.size + CHANGE.size * current, at, slowed, before, factor)
         self._schedule[: HEAD.size] = HEAD.pack(current, unix_offset)  # `pack_into` would first write zeros

@@ -18,7 +18,7 @@ from statistics import median
 from typing import IO
 
 from tests.benchmark.figures import figure
-from tests.benchmark.slow_motion.governor import Governor
+from tests.benchmark.slow_motion.governor import MEASURING, RESTING, STARTING, Governor
 from tests.benchmark.slow_motion.groups import Group
 from tests.benchmark.slow_motion.network import Hub
 from tests.benchmark.slow_motion.node import Node
@@ -28,9 +28,8 @@ from tests.benchmark.slow_motion.runtime import Pull
 JOIN_S_MAX = 60.0
 REST_S = 10.0
 """The pause before a scene. For this long, an agent that lagged in the previous one is more patient with its peers."""
-FACTOR_MIN = 15.0
-"""The smallest factor during a scene. With a faster clock, a burst would be over before the governor reacts."""
-IDLE_FACTOR_MIN = 3.0
+SEEDS, SEED_CORES = 3, 10
+"""All agents join through the seeds. The start is not measured, so the seeds get more CPU until it is over."""
 TINY_LAYERS_MB = 0.0003, 0.002, 0.0001
 
 
@@ -58,17 +57,19 @@ class Cluster:
         os._exit(0)
 
     def _slow_down(self, factor: float) -> None:
-        for node in self._nodes:
+        for number, node in enumerate(self._nodes):
+            cores = SEED_CORES if number < SEEDS and not self._has_agents else self._options.cores
             node.link.set_rate(self._options.gbit * 1e9, factor)
-            node.group.set_quota(self._options.cores / factor)
+            node.group.set_quota(cores / factor)
+            node.group.set_weight(round(1024 * cores / self._options.cores))
 
     async def _start_agents(self) -> None:
         (self._work / "secret").touch(0o600)
         (self._work / "secret").write_text(secrets.token_hex(32))
         servers, zones = [self._fork_server(code) for code in self._options.code], self._options.zones
-        async with self._governor.running(len(self._nodes) / 2, IDLE_FACTOR_MIN), asyncio.timeout(JOIN_S_MAX):
+        async with self._governor.running(STARTING, len(self._nodes) / 3), asyncio.timeout(JOIN_S_MAX):
             for number, node in enumerate(self._nodes):
-                node.start_agent(servers[number // zones % len(servers)], f"zone{number % zones}", self._nodes[:3])
+                node.start_agent(servers[number // zones % len(servers)], f"zone{number % zones}", self._nodes[:SEEDS])
             for nodes in (self._nodes[-1:], self._nodes):  # polling all of them from the start would cost much CPU
                 await asyncio.gather(*map(self._until_joined, nodes))
         self._has_agents = True
@@ -87,16 +88,16 @@ class Cluster:
     async def _play(self, scene: str) -> dict[str, float]:
         image = self._registry.publish(TINY_LAYERS_MB if scene == "tiny" else self._options.layers)
         if scene == "direct":
-            async with self._governor.running(len(self._nodes) / 10, FACTOR_MIN):
+            async with self._governor.running(MEASURING, len(self._nodes) / 10):
                 return await self._measure(scene, image)
         if not self._has_agents:
             await self._start_agents()
-        async with self._governor.running(len(self._nodes) / 15, IDLE_FACTOR_MIN):
+        async with self._governor.running(RESTING, len(self._nodes) / 30 / self._options.cores):
             crossed_bytes = await self._bytes_between_zones()
             await asyncio.sleep(REST_S)
         for node in self._nodes:
             node.new_warnings()
-        async with self._governor.running(len(self._nodes) * 0.6, FACTOR_MIN):
+        async with self._governor.running(MEASURING, len(self._nodes) * 0.6):
             result = await self._measure(scene, image)
             if self._options.zones > 1 and scene != "kill":
                 figure("copies between zones", (await self._bytes_between_zones() - crossed_bytes) / image.size, "")
