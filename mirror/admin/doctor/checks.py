@@ -172,7 +172,7 @@ def check_cpu(agent: Mapping[str, Any]) -> Iterator[Finding]:
             Level.WARNING,
             f"The agent was short of CPU {shortage['age_s']} s ago: it got {100 * shortage['cores']:.0f} % of a core.",
             "Pulls through it are slower.",
-            "Raise the agent's CPU request, and remove its CPU limit. In the chart these are under `resources`.",
+            "Raise the agent's CPU request to 500m, and remove its CPU limit. The chart has both under `resources`.",
         )
 
 
