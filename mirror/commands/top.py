@@ -102,14 +102,15 @@ def top_lines(view: dict[str, Any]) -> Iterator[str]:
 
 def _unserved_lines(pulls: list[dict[str, Any]]) -> Iterator[str]:
     """List the images whose latest pull failed, and then those whose latest pull fell back to the registry."""
-    latest = {pull["image"]: pull for pull in reversed(pulls)}
+    latest = {(pull["image"], pull["prefetch"]): pull for pull in reversed(pulls)}
     unserved = [pull for pull in latest.values() if pull["outcome"] != "served"]
     if not unserved:
         return
     yield "not served by the mirror:"
     for pull in sorted(unserved, key=lambda each: (each["outcome"] != "failed", -each["id"]))[:UNSERVED_SHOWN]:
         at = time.strftime("%H:%M:%S", time.localtime(pull["at"]))
-        yield printable(f"{at}  {'FAILED' if pull['outcome'] == 'failed' else 'left to the registry'}  {pull['image']}")
+        image = pull["image"] + " (prefetch)" * pull["prefetch"]
+        yield printable(f"{at}  {'FAILED' if pull['outcome'] == 'failed' else 'left to the registry'}  {image}")
         yield printable(f"  {pull['reason']}")
     if len(unserved) > UNSERVED_SHOWN:
         yield f"and {len(unserved) - UNSERVED_SHOWN} more; `skvaller top --json` lists them"

@@ -24,7 +24,9 @@ class History:
     """Each request takes 0.1 s, and each object has `SIZE` bytes and comes from a peer."""
 
     def __init__(self, state):
-        self.now = time.monotonic()
+        self.now, self.user_agent = time.monotonic(), ""
+        self.unfinished = None
+        """If this is a list, responses with content do not end. It gets the functions that end them."""
         self.metrics, self.health = Metrics(), RegistryHealth(lambda: self.now)
         self.metrics.tracker = PullTracker(lambda: self.now)
         self.metrics.watch_registries(self.health.states)
@@ -45,10 +47,10 @@ class History:
             self.metrics.served_in_outage(request)
         self._answer("HEAD", request, status, described=digest(image or name) if status == 200 else None)
 
-    def manifest(self, name, *listed, media_type=OCI_MANIFEST):
+    def manifest(self, name, *listed, media_type=OCI_MANIFEST, status=200):
         request = Request(REPOSITORY, Kind.MANIFEST, digest(name))
         request.trace.listed = [digest(each) for each in listed]
-        self._answer("GET", request, 200, media_type)
+        self._answer("GET", request, status, media_type)
 
     def blob(self, name, status=200):
         self._answer("GET", Request(REPOSITORY, Kind.BLOB, digest(name)), status)
@@ -68,6 +70,7 @@ class History:
         return families[f"skvaller_run_{total}"].samples[0].value
 
     def _answer(self, method, request, status, media_type=OCTET_STREAM, described=None):
+        request.user_agent = self.user_agent
         answer = ResponseRecord(self.now, method, request=request, status=status, described=described, duration_s=0.1)
         self.now += 0.1
         if status != 200:
@@ -77,5 +80,7 @@ class History:
             answer.content = Content(descriptor, range(SIZE), MemoryBody(b""), "peer", "node-b")
             answer.progress, answer.complete = lambda: SIZE, True
         self._observer.answered(answer)
-        if answer.content:
+        if answer.content and self.unfinished is not None:
+            self.unfinished.append(lambda: self._observer.ended(answer))
+        elif answer.content:
             self._observer.ended(answer)

@@ -48,12 +48,12 @@ export class Throughput {
 export function showLatestPulls(place, pulls) {
   const shown = [];
   for (const pull of pulls) {
-    const later = shown.findLast((each) => each.image === pull.image);
+    const later = shown.findLast((each) => each.image === pull.image && each.prefetch === pull.prefetch);
     if (later?.outcome === "failed" && pull.outcome === "failed") later.attempts += 1;
     else shown.push({ ...pull, attempts: 1 });
   }
   const rows = shown.slice(0, PULLS_SHOWN).map((pull) => [
-    [element("span", { title: pull.image }, shortName(pull.image)), remark(pull)],
+    [element("span", { title: pull.image }, shortName(pull.image)), pull.prefetch ? " (prefetch)" : null, remark(pull)],
     timeText(pull.at),
     sourcesOf(pull).flatMap((source) => [badge(source), " "]),
     pull.outcome === "failed" ? "" : sizeText(sum(Object.values(pull.bytes))),

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from cachetools import FIFOCache, LRUCache
 
 from mirror.core.observability.registry_metrics import is_test_pull
+from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.observability.text import short_reference
 from mirror.core.oci import DOCKER_LIST, OCI_INDEX, Kind
 from mirror.core.registry_state import State
@@ -75,6 +76,7 @@ class Pull:
 
     - `name` is the tag or digest with which it began, and `digest` is what that resolved to. Either may be "".
     - `is_last_known` means that the tag got its last known image because of an outage.
+    - `is_prefetch` means that the client is the agent's own. It counts neither as failed nor as served in an outage.
     - `running` is the number of responses in progress, and `received` has the objects that were sent in full.
     - `manifests` has the image manifests that were sent, and `manifests_saved` counts those from the cluster.
     - `misses` has the misses by tag or digest. `bypassed` is one for a manifest that the runtime then got itself.
@@ -91,6 +93,7 @@ class Pull:
     is_open: bool = True
     is_listed: bool = False
     is_last_known: bool = False
+    is_prefetch: bool = False
     running: int = 0
     received: set[str] = field(default_factory=set)
     manifests: set[str] = field(default_factory=set)
@@ -112,6 +115,7 @@ class Pull:
             "duration_s": self.ended_at - self.began_at,
             "bytes": dict(self.bytes),
             "last_known": self.is_last_known,
+            "prefetch": self.is_prefetch,
             "outcome": Outcome.FAILED if self.failure else Outcome.FALLBACK if miss else Outcome.SERVED,
             "reason": _reason(miss) if miss else "",
         }
@@ -139,7 +143,7 @@ class PullTracker:
         self._by_repository: dict[str, list[Pull]] = {}
         self._listed: deque[Pull] = deque(maxlen=PULLS_MAX)
         self._running: dict[ResponseRecord, Pull] = {}
-        self._missed_by: FIFOCache[tuple[str, str], Pull] = FIFOCache(PULLS_MAX)
+        self._missed_by: FIFOCache[tuple[str, str, bool], Pull] = FIFOCache(PULLS_MAX)
         self._children: LRUCache[str, frozenset[str]] = LRUCache(OBJECTS_MAX, len)
         """The objects that each manifest lists. A retry needs them, because it does not download the manifest again."""
 
@@ -197,14 +201,16 @@ class PullTracker:
             return None
         if now - self._reviewed_at > REVIEW_INTERVAL_S:
             self.review()
-        latest = reversed(self._by_repository.get(repository, [])[-CANDIDATES_MAX:])
+        is_prefetch, latest = request.user_agent == OWN_CLIENT, self._by_repository.get(repository, [])
+        latest = [each for each in reversed(latest[-CANDIDATES_MAX:]) if each.is_prefetch == is_prefetch]
         pulls = [each for each in latest if each.answered_at <= answer.began_at or not each.name]
         if is_tag or answer.method == "HEAD":
             pull = next((each for each in pulls if each.name == reference and _continues(each, answer)), None)
         elif pull := self._find(pulls, reference, is_blob=is_blob):
             _forget_overcome_misses(pull, is_blob=is_blob)
         pull = pull or self._start(repository, "" if is_blob else reference, answer.began_at)
-        pull.is_last_known |= request.trace.is_last_known
+        pull.is_prefetch = is_prefetch
+        pull.is_last_known |= request.trace.is_last_known and not is_prefetch
         if digest := answer.content.descriptor.digest if answer.content else answer.described:
             if pull.misses.pop(reference, None) and not pull.misses:
                 pull.failure = None
@@ -259,13 +265,13 @@ class PullTracker:
         pull.misses[miss.reference] = miss
         status = self._status(pull)
         if miss.status == 503 and not miss.tag and not (status and status.state is State.CUT_OFF):
-            earlier = self._missed_by.get(key := (pull.repository, miss.reference), pull)
+            earlier = self._missed_by.get(key := (pull.repository, miss.reference, pull.is_prefetch), pull)
             self._missed_by[key] = pull
             if miss.reference in earlier.misses and 0 < pull.began_at - earlier.ended_at < RETRY_S_MAX:
                 self._fail(earlier, earlier.misses[miss.reference])
                 self._fail(pull, miss)
         self._judge(pull)
-        if pull.failure and miss.method == "GET":
+        if pull.failure and miss.method == "GET" and not pull.is_prefetch:
             # containerd lets only one pull at a time download an object. Other pulls that need it wait unseen.
             for other in self._by_repository.get(pull.repository, ()):
                 is_waiting = other.is_last_known and pull.began_at - other.ended_at < TOGETHER_S
@@ -306,7 +312,7 @@ class PullTracker:
         is_unsaved = has_failed or (pull.is_last_known and not self._is_over(pull))
         counts = (
             int(pull.is_last_known and not is_unsaved),
-            int(has_failed),
+            int(has_failed and not pull.is_prefetch),
             pull.manifests_saved if is_unsaved else 0,
             pull.bytes.total() - pull.bytes["upstream"] if is_unsaved else 0,
         )

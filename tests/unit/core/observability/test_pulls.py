@@ -1,10 +1,13 @@
 """Requests are grouped into pulls, and a pull counts as served or failed only if it was."""
 
+import random
+
 import pytest
 
 from mirror.commands.top import _unserved_lines
 from mirror.core.observability.pulls import PULLS_MAX, QUIET_S
-from mirror.core.oci import OCI_INDEX
+from mirror.core.observability.repeats import OWN_CLIENT
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST
 from mirror.core.registry_state import State
 from tests.support.pull_history import History, digest
 
@@ -121,3 +124,48 @@ def test_lookups_at_a_working_registry_are_not_listed_and_the_list_is_bounded():
         node.start(f"v{number}", "layer")
         node.now -= 0.19  # so that no pull closes by itself
     assert len(node.pulls()) == len(node.journal.pulls._open) == PULLS_MAX
+
+
+def test_the_agents_own_client_counts_neither_as_served_nor_as_failed_and_fails_no_pods_pull():
+    node = History(State.DOWN)
+    node.user_agent = OWN_CLIENT
+    node.tag("checked")
+    node.tag("v1")
+    node.user_agent = ""
+    node.tag("v1")
+    node.user_agent = OWN_CLIENT
+    node.manifest("v1", "discarded layer")
+    node.blob("discarded layer", 503)
+    node.now += 2 * QUIET_S
+    assert [(each["prefetch"], each["outcome"]) for each in node.pulls()] == [(False, "served"), (True, "failed")]
+    assert node.counts() == {"outage_pulls": 1}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_any_sequence_of_requests_keeps_the_counters_and_the_memory_in_bounds(seed, monkeypatch):
+    monkeypatch.setattr("mirror.core.observability.pulls.PULLS_MAX", limit := 2 + 3 * seed)
+    rng, node = random.Random(seed), History(State.UP)
+    tracker, node.unfinished = node.journal.pulls, []
+    for _ in range(2000):
+        name, status = rng.choice("abcdef"), rng.choice([200] * 5 + [401, 403, 404, 416, 503, 503])
+        node.user_agent = rng.choice(["", "", OWN_CLIENT])
+        node.now += rng.choice([0] * 30 + [2, 10, 40])
+        match rng.randrange(6):
+            case 0:
+                node.tag(name, status, rng.choice([None, "Bearer token"]))
+            case 1:
+                listed = rng.sample("abcdef", rng.randrange(4))
+                node.manifest(name, *listed, media_type=rng.choice([OCI_INDEX, OCI_MANIFEST]), status=status)
+            case 2:
+                node.blob(name, status)
+            case 3:
+                node.report(rng.choice(list(State)))
+            case _ if node.unfinished:
+                node.unfinished.pop(rng.randrange(len(node.unfinished)))()
+        assert min(tracker.outage_pulls, tracker.failed_pulls, tracker.unsaved_pulls, tracker.unsaved_bytes) >= 0
+        assert len(tracker._open) <= limit
+    for end in node.unfinished:
+        end()
+    node.now += 2 * QUIET_S
+    assert len(node.pulls()) == limit
+    assert tracker._open == tracker._by_repository == tracker._running == {}
