@@ -21,12 +21,12 @@ from typing import NamedTuple
 import orjson
 
 from mirror.p2p.coordination.claims import YOUNG_S
-from tests.benchmark.herd import limit
 from tests.benchmark.rolling_update import PACKAGES, python_image
 from tests.integration.agents import CLIENT_PORT
 from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, NO_MIRROR, OrdinaryCluster, ordinary_cluster
 from tests.lab import Image, Lab, Node
 from tests.lab.fetch_containerd import fetch
+from tests.lab.links import limit
 
 MB = 1_000_000
 RANGES = {"concurrent_layer_fetch_buffer": 8 * 2**20, "max_concurrent_downloads": 8}

@@ -16,10 +16,10 @@ import time
 from typing import TYPE_CHECKING
 
 from mirror.core.oci import OCI_MANIFEST
-from tests.benchmark.herd import MEGABYTE, limit
 from tests.benchmark.measure import Server
 from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_met, all_see
 from tests.lab import Lab
+from tests.lab.links import limit
 from tests.lab.process import run
 from tests.lifecycle.versions import RELEASED, eager, source
 
@@ -73,7 +73,7 @@ async def main(options: argparse.Namespace) -> None:
     async with Lab.open() as lab:
         registry = await lab.add_registry("registry.test")
         nodes = await lab.add_machines(1 + options.takers)
-        image = await registry.publish("lib/app:v1", [options.megabytes * MEGABYTE])
+        image = await registry.publish("lib/app:v1", [options.megabytes * 1_000_000])
         print(f"{options.takers} nodes get {options.megabytes} MB that one node has")
         ways = {"release": source(RELEASED, lab.directory), "chain": ROOT, "pieces": eager(lab.directory / "eager")}
         for mbit in map(int, options.mbit.split(",")):

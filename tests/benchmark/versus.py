@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from tests.benchmark.herd import limit
 from tests.benchmark.mirrors import Skvaller, Spegel
 from tests.lab import Image, Lab, Node, Process, Registry
 from tests.lab.fetch_containerd import fetch
+from tests.lab.links import limit
 from tests.lab.process import run
 
 MB = 1_000_000

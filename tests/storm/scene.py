@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from tests.benchmark.herd import limit
 from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_met
 from tests.lab import Image, Lab, Node, Registry, require
+from tests.lab.links import limit
 from tests.lifecycle.versions import eager, set_constant
 from tests.support.eager_ranges import EAGER_RANGES
 
