@@ -5,9 +5,8 @@ the real `Herd` with its plans and overtaking, `Claims`, `Coordinator`, `Peers` 
 (`herd_flows`), HTTP, gossip's delays, the transfers, the runtimes and the registry are simulated. Every download is a
 transfer, so there are no relays. Runtimes request layers in order, and store them at once.
 
-Accuracy: thirty real agents, one of which had the image, took 1.6 to 2.0 F/u depending on the machine (`python -m
-tests.benchmark.herd --warm`, with eight layers, one of them half the image). This model gives 1.6 for eight equal
-layers and 2.0 for a single one. So real rollouts take up to a quarter longer.
+Accuracy: on slow links, real rollouts take up to a quarter longer than in this model. On fast links the agents' CPU
+sets the time, which `tests.benchmark.slow_motion` measures.
 """
 
 from __future__ import annotations
