@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from tests.benchmark.herd import limit
 from tests.integration.agents import ROOT, all_met, start_agents
 from tests.integration.pull.rollouts import copies, pull_everywhere
+from tests.lab.links import limit
 from tests.lifecycle import versions
 
 NODES = int(os.environ.get("LIFECYCLE_NODES", "20"))
