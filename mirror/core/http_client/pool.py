@@ -39,6 +39,10 @@ class Pool:
     def __len__(self) -> int:
         return len(self._idle)
 
+    def count_in_use(self) -> int:
+        """How many connections carry a request or a response."""
+        return sum(each.is_open and each not in self._idle for each in self._servers)
+
     def received_bytes(self) -> int:
         """The running total of the bytes that have reached this pool's sockets, whether or not they were read."""
         return self._closed_bytes + sum(received_on(each.socket) or 0 for each in self._servers if each.is_open)

@@ -115,11 +115,11 @@ class Writer:
                     continue
                 async with aclosing(read_piece(chunk)) as parts:
                     async for part in parts:
-                        while self._queued_bytes >= GATHERED_BYTES_MAX:
-                            await self._changed.wait()
                         self._queue.append(part)
                         self._queued_bytes += len(part)
                         self._changed.notify()
+                        while self._queued_bytes >= GATHERED_BYTES_MAX:
+                            await self._changed.wait()
 
     async def _write_next(self) -> None:
         chunk = self._queue[0]
