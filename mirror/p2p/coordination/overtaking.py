@@ -201,6 +201,8 @@ class Overtaking:
             return content
         self._content = replace(content)  # a copy, which keeps the `successor` that is replaced below
         self._received, self._compared_rate, self._pause_s, self._sampled_bytes = (0, -inf), inf, PAUSE_S, 0
+        if self._size >= MEASURED_BYTES_MIN:  # so that the first comparison knows whether this node's link is full
+            self._measure_node_rate(_now())
         content.successor = self._successor
         if isinstance(content.stream, PeerBody):
             content.stream.report_rates(self.compare)

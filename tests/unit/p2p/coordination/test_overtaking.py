@@ -194,6 +194,19 @@ async def test_the_registry_is_not_asked_without_a_likely_gain(reason):
 
 
 @simulated
+async def test_a_connection_that_starves_on_a_full_link_stays_at_its_first_comparison():
+    scene = Scene(FakeRegistry())
+    scene.node_rate = 10e6
+    scene.pace.health.rates.record_registry(REGISTRY, scene.node_rate, 0)
+    await asyncio.sleep(10)
+    watcher = overtaking.Overtaking(REQUEST, scene.herd._routes)
+    watcher.watch(await scene.slow.open(REQUEST))
+    await asyncio.sleep(1.25)
+    await watcher.compare(0, 0.5e6, True)
+    assert not scene.registry.opened
+
+
+@simulated
 async def test_the_registry_is_not_asked_during_its_rate_limit():
     scene = Scene(FakeRegistry())
     scene.herd._rate_limits.note(REQUEST, 100)
