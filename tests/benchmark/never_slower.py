@@ -7,7 +7,9 @@ size from the same servers, one after the other. The budget is 1.25 times the di
 registry's storage sent during the pull through the mirror.
 
 A busy node's agent is limited to `--cpu` of a core by a control group, and its containerd is not. The default is the
-chart's CPU request. Needs root, nginx and the lab's tools. Exits with 1 if a condition misses its budget.
+chart's CPU request. The registry has TLS in those conditions, because decrypting takes most of an agent's CPU.
+
+Needs root, nginx and the lab's tools. Exits with 1 if a condition misses its budget.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
+import trustme
 import yaml
 
 from mirror.p2p.coordination.claims import YOUNG_S
@@ -43,7 +46,7 @@ http {{
   access_log off; sendfile on; proxy_temp_path {home}/temporary; proxy_max_temp_file_size {buffered};
   proxy_cache_path {home}/cache keys_zone=blobs:1m use_temp_path=off;
   map $connection:$http_range $tenth_is_slow {{ "~9:bytes=[1-9]" 50k; default 15m; }}
-  server {{ listen 5000; {blobs} location / {{ proxy_pass {behind}; {rules} }} }}
+  server {{ {listen} {blobs} location / {{ proxy_pass {behind}; {rules} }} }}
 }}
 """
 
@@ -66,31 +69,42 @@ class Scene:
         self.lab, self.options = lab, options
         self.agents: list[Agent] = []
         self._numbers = count()
+        self._authority = trustme.CA()
 
-    async def start_registry(self) -> str:
+    async def start_registry(self, *, tls: bool = False) -> str:
         """Start the registry and its storage, and return the storage's URL."""
         self.registry = await self.lab.add_registry()
         host, port = self.registry.address.split(":")
-        url = await self.add_nginx(f"http://{host}:{int(port) + 1}")  # bypasses the lab's counting proxy, which is slow
+        # This port bypasses the lab's counting proxy, which is slow.
+        url = await self.add_nginx(f"http://{host}:{int(port) + 1}", tls=tls)
         self.storage = self.lab.nodes[-1]
         return url
 
-    async def add_nginx(self, behind: str, rules: str = "", *, blobs: str = "", buffered: str = "0") -> str:
+    async def add_nginx(
+        self, behind: str, rules: str = "", *, blobs: str = "", buffered: str = "0", tls: bool = False
+    ) -> str:
         [machine] = await self.lab.add_machines(1)
-        home = machine.directory
+        home, listen = machine.directory, "listen 5000;"
+        if tls:
+            self._authority.issue_cert(machine.address).private_key_and_cert_chain_pem.write_to_path(home / "tls.pem")
+            listen = f"listen 5000 ssl; ssl_certificate {home}/tls.pem; ssl_certificate_key {home}/tls.pem;"
         (home / "nginx.conf").write_text(
-            NGINX.format(home=home, behind=behind, rules=rules, blobs=blobs, buffered=buffered)
+            NGINX.format(home=home, listen=listen, behind=behind, rules=rules, blobs=blobs, buffered=buffered)
         )
         process = machine.process("nginx", ["nginx", "-e", "stderr", "-c", home / "nginx.conf"])
         await process.start()
         await process.listening(machine.address, 5000)
-        return f"http://{machine.address}:5000"
+        return f"{'https' if tls else 'http'}://{machine.address}:5000"
 
     async def start_nodes(self, url: str, agents: int, direct: int = 1, flags: tuple[str, ...] = ()) -> None:
         """Start `direct` nodes without an agent, and others with one. All pull a tiny image from `url`."""
-        self.direct, nodes = await self.lab.add_nodes(direct), await self.lab.add_nodes(agents)
+        self.direct, nodes = await self.lab.add_machines(direct), await self.lab.add_machines(agents)
         for node in (*self.direct, *nodes):
             node.add_registry(self.registry.name, url)
+            self._authority.cert_pem.write_to_path(node.directory / "trusted.pem")
+            node.environment |= {"SSL_CERT_FILE": str(node.directory / "trusted.pem")}
+            node.configure()
+        await asyncio.gather(*(node.start() for node in (*self.direct, *nodes)))
         registry = SimpleNamespace(name=self.registry.name, url=url)
         flags += ("--registries-dir", str(self.direct[0].certs_d))
         self.agents = await start_agents(nodes, registry, extra=flags, code=code_of(self.options.commit))
@@ -254,7 +268,7 @@ async def slow_and_fast_holder(scene: Scene) -> Result:
 
 async def busy_node(scene: Scene) -> Result:
     """a busy node pulls alone"""
-    await scene.start_nodes(await scene.start_registry(), 1)
+    await scene.start_nodes(await scene.start_registry(tls=True), 1)
     images = await scene.publish(250), await scene.publish(250)
     with cpu_share(scene.agents[0].process.pid, scene.options.cpu):
         return await scene.compare(*images)
@@ -262,7 +276,7 @@ async def busy_node(scene: Scene) -> Result:
 
 async def busy_leader(scene: Scene) -> Result:
     """an idle node follows a busy one (slower of both)"""
-    await scene.start_nodes(await scene.start_registry(), 2, direct=2)
+    await scene.start_nodes(await scene.start_registry(tls=True), 2, direct=2)
     image, (idle, busy) = await scene.publish(250), scene.agents
     # Two nodes share this machine's cores, so the baseline needs two as well.
     direct_s = max(await asyncio.gather(*(timed_pull(node, image) for node in scene.direct)))

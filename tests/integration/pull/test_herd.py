@@ -45,13 +45,14 @@ class Herd:
         )
         return bytes_sent / image.size()
 
-    async def slow_down(self) -> None:
+    async def slow_down(self, *, default_tcp: bool = False) -> None:
         """Limit the nodes' downlinks, so that a pull takes seconds."""
         limit = ("rate", f"{DOWNLINK_MBIT}mbit", "burst", "200kb", "latency", "50ms")
         # With BBR or with lost packets, one connection can starve. The agent then leaves it, which costs extra bytes.
         fair = ("net.ipv4.tcp_congestion_control=reno", "net.ipv4.tcp_rmem=4096 131072 131072")
         for node in self.nodes:
-            await node.run("sysctl", "-qw", *fair)
+            if not default_tcp:
+                await node.run("sysctl", "-qw", *fair)
             await run("tc", "qdisc", "add", "dev", node.link, "root", "tbf", *limit)
 
     async def leader(self, but: Sequence[Agent] = ()) -> Agent:
@@ -98,6 +99,15 @@ async def test_a_herd_with_verify_always_costs_one_copy_as_well(lab: Lab) -> Non
     image = await registry.publish("lib/app:v1", [30 * MEGABYTE, 20 * MEGABYTE, MEGABYTE])
     await herd.pull(image)
     assert herd.copies(image) <= 1.05
+
+
+@pytest.mark.parametrize("herd", [None], indirect=True, ids=["public"])
+async def test_a_herd_on_full_links_with_default_tcp_costs_at_most_two_copies(herd: Herd) -> None:
+    """A connection that starves beside others is replaced, and the registry may send the rest of its layer again."""
+    await herd.slow_down(default_tcp=True)
+    image = await herd.registry.publish("lib/app:v1", [20 * MEGABYTE, 12 * MEGABYTE, 9 * MEGABYTE])
+    await herd.pull(image)
+    assert herd.copies(image) <= 2
 
 
 async def test_a_herd_in_two_zones_sends_one_copy_between_the_zones(lab: Lab) -> None:
