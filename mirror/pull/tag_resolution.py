@@ -240,7 +240,7 @@ class Tags:
             pull = Pull(repository, authenticated=authenticated, kept=refusal_is_outage)
             if last := self._last(request):
                 by_digest = replace(request, reference=last, trace=RequestTrace())
-                pull.by_digest = partial(log_in or _as_client, self._ask_alone, by_digest)
+                pull.by_digest = partial(log_in or _as_client, self._ask_by_digest, by_digest)
             return outages.ask(pull, first, send)
 
         first = send(is_first=True)
@@ -330,6 +330,18 @@ class Tags:
             return await self._authorization.resolve(request)
         return (await self._together.meaning(request, 0.0, 0)).descriptor
 
+    async def _ask_by_digest(self, request: Request) -> Descriptor:
+        try:
+            return await self._ask_alone(request)
+        except RefusedError as refusal:
+            await self._raise_if_gone(request, refusal)
+            raise
+
+    async def _raise_if_gone(self, by_digest: Request, refusal: RefusedError) -> None:
+        """Raise `InconclusiveError` if the refusal is the 404 of a proxy whose registry has stopped."""
+        if refusal.status == 404 and await self._outages.is_gone(by_digest, refusal):
+            raise InconclusiveError(f"{by_digest.repository.registry} answers 404 even for /v2/", RETRY_S) from None
+
     async def _describe(self, request: Request, digest: Digest) -> Descriptor:
         descriptor = await self._objects.resolve(request.by_digest(digest))
         self._authorization.attested(request.repository, request.kind, digest)
@@ -354,8 +366,8 @@ class Tags:
         except RefusedError as refusal:
             # If no agent ever got an answer for the tag, the agents may be talking to the wrong server instead.
             last = self._last(request) if refusal.status == 404 and (known.answer or known.verified) else None
-            if last and await self._outages.is_gone(request.by_digest(last), refusal):
-                raise InconclusiveError(f"{repository.registry} answers 404 even for /v2/", RETRY_S) from None
+            if last:
+                await self._raise_if_gone(request.by_digest(last), refusal)
             raise
         self._outages.resolved(repository.registry)
         if not publishes:

@@ -163,6 +163,15 @@ def test_a_404_is_an_outage_only_if_everything_gets_it(kinds, answer) -> None:
     play(scene, challenge="")
 
 
+def test_a_distant_proxys_404_for_the_last_known_digest_is_no_answer_of_the_registry() -> None:
+    async def scene(world: World) -> None:
+        world.latency_s = 0.4
+        world.fails(404)
+        assert [await world.pull() for _ in range(5)] == [OLD] * 5
+
+    play(scene, challenge="")
+
+
 @pytest.mark.parametrize("kind", ["tag", "cache"])
 def test_a_cache_that_copies_for_40_seconds_after_each_push_never_causes_an_old_image(kind) -> None:
     async def scene(world: World) -> None:
