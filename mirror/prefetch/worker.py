@@ -583,6 +583,7 @@ class _TimeSlice:
         self._seconds = seconds
         self._began_at = time.monotonic()
         self._done_before: int | None = None
+        self._done = 0
 
     def is_too_slow(self, arrived: Arrived | None) -> bool:
         """Whether the time slice is over and, at its rate so far, the download needs more than `SLOW_S` to finish.
@@ -591,11 +592,13 @@ class _TimeSlice:
         """
         if arrived and self._done_before is None:
             self._done_before = arrived.done
+        # Between the end of its response and its commit, a layer is missing from `arrived.done`.
+        self._done = max(self._done, arrived.done if arrived else 0)
         seconds = time.monotonic() - self._began_at
         if seconds < self._seconds or arrived is None:
             return seconds >= self._seconds
-        rate = max(0, arrived.done - (self._done_before or 0)) / seconds
-        return arrived.total - arrived.done > rate * SLOW_S
+        rate = (self._done - (self._done_before or 0)) / seconds
+        return arrived.total - self._done > rate * SLOW_S
 
 
 def _by_digest(status: Status) -> str | None:
