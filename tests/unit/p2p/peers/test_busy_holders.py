@@ -134,7 +134,7 @@ async def test_only_the_leader_asks_a_holder_that_was_just_busy(scene, verdict, 
     scene.registry.failure = RefusedError(401)  # it must not be asked
     scene.has_time.set()
     await until(lambda: scene.peers.paths.is_open("peer"))
-    content = await herd_with(scene, verdict).open(REQUEST)
+    content = await herd_with(scene, verdict).open(replace(REQUEST, missed=set()))
     assert (await read_all(content.body, 1000), scene.requests()) == (DATA, requests)
 
 
