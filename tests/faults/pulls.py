@@ -120,6 +120,21 @@ async def through_a_window(scene: Scene, agent: Agent, path: str) -> None:
         await scene.pull(agent, path, start=1)
 
 
+async def held_and_half_ingested(scene: Scene, path: str) -> None:
+    """Put the blob into the peer's store, and its first half into a containerd ingest file."""
+    await scene.place(scene.keeper, path)
+    await half_ingested(scene, path)
+
+
+async def from_a_peer_through_a_window(scene: Scene, agent: Agent, path: str) -> None:
+    """Pull from a holder as a follower does: without a relay, and in many writes."""
+    with (
+        patch("mirror.p2p.peers.upload_slots._marking_only_reader", lambda _blob, _reader, send: send),
+        patch("mirror.p2p.transfers.writer.BATCH_BYTES", 2**18),
+    ):
+        await through_a_window(scene, agent, path)
+
+
 async def by_tag(scene: Scene, agent: Agent, path: str) -> None:
     """Resolve a tag as a runtime does, so that the agent fetches the manifest and the blob early. Then pull both."""
     image, tag = scene.registry.put_image(path), f"manifests/v{scene.number}"
@@ -231,6 +246,7 @@ WAYS = (
         Way("slowly, leader and follower", STREAMED, "runtime", nothing, slowly_together),
         Way("over several connections", STREAMED, "runtime", nothing, over_several_connections),
         Way("through a window", STREAMED, "runtime", half_ingested, through_a_window),
+        Way("a follower's window", STREAMED, "runtime", held_and_half_ingested, from_a_peer_through_a_window),
         Way("fetched early, into memory", COPIED, "runtime", nothing, by_tag),
         Way("fetched early, into the spool", HASHED, "runtime", nothing, by_tag),
         Way("fetched early, into the layout", COPIED, "keeper", nothing, by_tag),
