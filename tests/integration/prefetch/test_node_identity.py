@@ -106,8 +106,32 @@ async def test_dockers_classic_store_prefetches_a_private_image_without_showing_
         logins = {"auths": {"docker.io": {"username": LOGIN[0], "password": LOGIN[1]}}}
         machine.path("/etc/logins.json").write_text(json.dumps(logins))
         flags = "--prefetch-auth-file /etc/logins.json --prefetch-disk-percent-max 100"
+        # This Hub's token server has no TLS, so it gets a password only if the agent reaches the Hub without TLS too.
+        machine.path("/etc/skvaller").mkdir()
+        machine.path("/etc/skvaller/skvaller.toml").write_text(f'[registries."docker.io"]\nurl = "{hub.url}"\n')
         await machine.run(f"{SKVALLER} install --reload-docker {flags}")
         await machine.run(f"{SKVALLER} prefetch --wait {image.name} && docker image inspect {image.name}")
         assert not await works(machine, f"{SKVALLER} prefetch --wait team/app:missing")
         assert mirror.tokens, "Docker has asked its other mirror"
         assert LOGIN[1] not in mirror.passwords
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
+async def test_skopeo_at_a_registrys_own_port_also_tries_its_password_before_it_gets_the_last_known_image(lab, scheme):
+    rule, port = 'config=registries."registry.test".refused = "keep"', 29980
+    async with ordinary_cluster(
+        lab, 1, chart_set=(rule,), extra=(f"--registry-ports=registry.test={port}",)
+    ) as cluster:
+        registry, (agent,) = cluster.registry, cluster.agents
+        require_passwords(registry, scheme)
+        old = await registry.publish("team/app:v1", [1000])
+        await agent.pull(old, auth=LOGIN)
+        new = await registry.publish("team/app:v1", [1000])
+        await asyncio.sleep(TAG_MOMENT_S)
+        for flag, image in (("--no-creds", old), (f"--creds={':'.join(LOGIN)}", new)):
+            name = f"docker://127.0.0.1:{port}/team/app:v1"
+            assert str(image.manifest()) in await agent.node.run(
+                "skopeo", "inspect", "--raw", "--tls-verify=false", flag, name
+            )
