@@ -16,22 +16,9 @@ import time
 from tests.integration.ordinary import CHECKOUT, LAST_RELEASE
 from tests.integration.outage.stories import Story, stories_in
 from tests.lab import Lab, Node
-from tests.support.troubles import Trouble
+from tests.support.troubles import OUTAGES
 
 IMAGES, APART_S = 10, 3
-OUTAGES = {
-    "refused": Trouble("all", "refused"),
-    "503": Trouble("all", 503),
-    "429": Trouble("authorized", 429),
-    "closed": Trouble("all", "eof"),
-    "proxy-404": Trouble("all", 404),
-    "silent": Trouble("all", "hang"),
-    "tokens-503": Trouble("tokens", 503),
-    "tokens-silent": Trouble("tokens", "hang"),
-    "private-503": Trouble("authorized", 503, is_private=True),
-    "private-late-504": Trouble("authorized", 504, late_s=15, is_private=True),
-    "private-hung": Trouble("authorized", "hang", is_private=True),
-}
 
 
 async def measure(story: Story, node: Node, limit_s: float) -> str:

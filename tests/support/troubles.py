@@ -22,7 +22,10 @@ BACKOFF_S, BACKOFF_S_MAX = 10, 300
 
 @dataclass(frozen=True)
 class Trouble:
-    """For `lasts_s`, one in `every` of the requests of `which` kind fails in the way `how`, after `late_s`."""
+    """For `lasts_s`, one in `every` of the requests of `which` kind fails in the way `how`, after `late_s`.
+
+    A "slow" request then succeeds. With `at_cache`, the trouble is at a cache in front of a working registry.
+    """
 
     which: str
     how: int | str
@@ -30,6 +33,7 @@ class Trouble:
     every: int = 1
     lasts_s: float = inf
     is_private: bool = False
+    at_cache: bool = False
 
     @classmethod
     def draw(cls, seed: int) -> Trouble:
@@ -50,6 +54,25 @@ class Trouble:
 
     def meets(self, kind: str, after_s: float, dice: random.Random) -> bool:
         return kind in REQUESTS[self.which] and after_s < self.lasts_s and dice.randrange(self.every) == 0
+
+
+OUTAGES = {
+    "refused": Trouble("all", "refused"),
+    "503": Trouble("all", 503),
+    "429": Trouble("authorized", 429),
+    "closed": Trouble("all", "eof"),
+    "proxy-404": Trouble("all", 404),
+    "silent": Trouble("all", "hang"),
+    "tokens-503": Trouble("tokens", 503),
+    "tokens-silent": Trouble("tokens", "hang"),
+    "private-503": Trouble("authorized", 503, is_private=True),
+    "private-late-504": Trouble("authorized", 504, late_s=15, is_private=True),
+    "private-hung": Trouble("authorized", "hang", is_private=True),
+}
+LATE_CACHES = (
+    Trouble("all", "slow", late_s=6, lasts_s=SHORT_S_MAX, at_cache=True),
+    Trouble("authorized", 504, late_s=23, lasts_s=20, at_cache=True),
+)
 
 
 async def kubelet(pull, names, within_s: float) -> dict:

@@ -32,11 +32,19 @@ class Story:
     def __init__(self, registry: HostedRegistry, number: int, trouble: Trouble, images: int) -> None:
         self.trouble, self.held = trouble, {}
         self.registry = own = copy.copy(registry)
-        own.front = registry.front.at(FIRST_PORT + 2 * number, self._api)
-        own.tokens = registry.tokens.at(FIRST_PORT + 2 * number + 1, self._token)
+        own.front = registry.front.at(FIRST_PORT + 3 * number, self._api)
+        own.tokens = registry.tokens.at(FIRST_PORT + 3 * number + 1, self._token)
+        # With trouble at a cache, the front plays the cache, and `origin` is the registry behind it.
+        self.origin = registry.front.at(FIRST_PORT + 3 * number + 2, own._serve_api) if trouble.at_cache else None
         own.name, own.url = f"story-{number}.test", own.front.url
         self.names = [f"{own.name}/team/app-{each}:v1" for each in range(images)]
         self._begun_at, self._dice = None, random.Random(number)
+
+    def connect(self, node: Node) -> None:
+        node.add_registry(self.registry.name, self.registry.url)
+        if self.origin:
+            hosts = f'server = "{self.origin.url}"\n[host."{self.registry.url}"]\n'
+            (node.certs_d / self.registry.name / "hosts.toml").write_text(hosts)
 
     async def start_pods(self, node: Node, within_s: float) -> dict[str, str]:
         """Pull all names as a kubelet does, and return the IDs of the images that arrived in time."""
@@ -68,10 +76,14 @@ class Story:
     async def _api(self, request, served):
         is_anonymous = NOBODY in request.headers.get("Authorization", NOBODY)
         kind = "anonymous" if is_anonymous else "tag" if request.path.endswith("/v1") else "authorized"
-        return await (self._fail(request) if self._meets(kind) else self.registry._serve_api(request, served))
+        if self._meets(kind):
+            if self.trouble.how != "slow":
+                return await self._fail(request)
+            await asyncio.sleep(self.trouble.late_s)
+        return await self.registry._serve_api(request, served)
 
     async def _token(self, request, served):
-        if self._meets("token"):
+        if not self.trouble.at_cache and self._meets("token"):
             return await self._fail(request)
         if self.trouble.is_private and request.method == "GET" and "Authorization" not in request.headers:
             return web.json_response({"token": NOBODY})
@@ -95,14 +107,14 @@ async def stories_in(lab, troubles: list[Trouble], images: int, sides: list[str]
         registry = cluster.registry
         stories = [Story(registry, number, trouble, images) for number, trouble in enumerate(troubles)]
         for story in stories:
-            for server in (story.registry.front, story.registry.tokens):
+            for server in filter(None, (story.registry.front, story.registry.tokens, story.origin)):
                 stack.push_async_callback(server.stop)
                 await server.start()
 
         async def connect(node: Node) -> None:
             await HostedRegistry.connect(registry, node)
             for story in stories:
-                node.add_registry(story.registry.name, story.registry.url)
+                story.connect(node)
 
         async def publish() -> list:
             return [await registry.publish(name.partition("/")[2], [1000]) for name in stories[0].names]
