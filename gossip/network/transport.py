@@ -70,6 +70,7 @@ _CONNECTION: Final[Mapping[int, int]] = {
     zmq.TCP_MAXRT: 10_000,
     zmq.HANDSHAKE_IVL: 10_000,  # a busy member takes seconds, and a new handshake would only add to its work
     zmq.IPV6: 1,
+    zmq.BACKLOG: 4096,  # all members may connect at once, and TCP repeats a dropped attempt only after a second
 }
 _PUBLISH: Final = {
     **_CONNECTION,

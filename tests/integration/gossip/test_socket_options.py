@@ -29,6 +29,7 @@ EVERY = {
     zmq.HANDSHAKE_IVL: 10_000,
     zmq.HEARTBEAT_IVL: 0,
     zmq.IPV6: 1,
+    zmq.BACKLOG: 4096,
     zmq.MECHANISM: zmq.CURVE,
 }
 MIB = 1024 * 1024
