@@ -7,13 +7,16 @@ gossip's connections. So does a `Look`, which asks an *uploader*, the peer that 
 Each object has a first coordinator and fallbacks, in an order of *rank* that all nodes compute alike
 (`mirror.p2p.cluster.rendezvous`). A claim goes to them in that order until one answers. A coordinator that missed a
 deadline is *silent*: it is asked last until it answers again.
+
+In a rollout, all nodes of a zone connect to the same coordinator at the same moment. So the deadlines grow with the
+zone's size. Otherwise the nodes would move to the fallbacks together, queue there again, and get further leaders.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -38,16 +41,16 @@ from mirror.p2p.coordination.messages import (
 from mirror.p2p.peers.deadlines import Deadlines, Waits
 from mirror.p2p.peers.health import Health
 from mirror.p2p.peers.hedging import HedgeDelay
+from mirror.p2p.peers.upload_slots import CHAIN_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
     from typing import Any
 
     from mirror.p2p.cluster.rendezvous import Roster
     from mirror.p2p.coordination.messages import Question, Small, Verdict
     from mirror.p2p.coordination.pace import Pace
-    from mirror.p2p.peers.deadlines import Deadline
 
 SILENT_TRIES_MAX: Final = 60
 """The maximum number of pings to a silent coordinator. By the last one, gossip has decided whether it is alive."""
@@ -55,6 +58,10 @@ YOUNG_S: Final = 5.0
 """How long a coordinator counts as newly started. In this time it waits briefly before it grants a lease, because an
 existing leader may not have renewed at it yet.
 """
+QUEUE_S_PER_NODE: Final = 0.005
+"""The CPU time that a coordinator may need for one node's first claim, most of it for the new connection."""
+QUEUE_S_MAX: Final = 3.0
+"""The longest extra wait for a coordinator's queue. A pull loses this time if the coordinator's process hangs."""
 _PING: Final = Release(Scope.CLUSTER, "", End.LOST)
 """A question that changes no lease, and that agents of every version answer."""
 
@@ -253,7 +260,7 @@ class Claims:
             raise
 
     async def _ask_briefly(self, name: str, question: Question) -> Verdict:
-        """Ask a member, with the short timeout `Timing.answer_s`.
+        """Ask a member, with the short timeout `Timing.answer_s` plus the time for its queue.
 
         Several calls may wait for the same member. If one of them times out:
 
@@ -263,7 +270,7 @@ class Claims:
         async with self._waits.of(name):
             waiting = self._waits.by_name[name]
             try:
-                verdict = await self._ask_or_report(name, question, self._timing.answer_s)
+                verdict = await self._ask_or_report(name, question, self._timing.answer_s + self._queue_s())
             except UnansweredError:
                 if self._waits.by_name.get(name) is waiting:  # an answer meanwhile would have removed this set
                     self._waits.end(name)
@@ -271,24 +278,37 @@ class Claims:
             self._waits.by_name.pop(name, None)
             return verdict
 
-    def _probe_if_late(self, late: str, ranked: list[str]) -> Deadline:
-        """Start a timer for the answer of the coordinator `late`. If it fires, probe the coordinators in `ranked`.
+    @contextmanager
+    def _probe_if_late(self, late: str, ranked: list[str]) -> Iterator[None]:
+        """Wrap the wait for the coordinator `late`. If its answer is late, probe the coordinators in `ranked`.
 
-        They are probed together, so that a pull waits only once however many are down. With an empty `ranked`, no ping
-        is sent. The first stage of `claim` uses that in a large zone, where pings from all nodes would double the queue
-        that delays the answer.
+        They are probed together, so that a pull waits only once however many are down. There are two probes:
+
+        - A test connection finds a node that is gone. The kernel accepts it however long the queue is, so it is made
+          after at most `Timing.answer_s`.
+        - A ping finds a process that hangs. It costs as much as a claim, so it waits until the queue should be empty.
+
+        With an empty `ranked`, no ping is sent. The first stage of `claim` uses that in a large zone.
         """
+        others = [name for name in ranked if name != self.roster().me.name]
 
-        def probe() -> None:
-            others = [name for name in ranked if name != self.roster().me.name]
+        def connect() -> None:
             self._late([late, *(name for name in others if name != late)])
+
+        def ping() -> None:
             for name in others:
                 if not self._health.silent_s(name, _now()) and name not in self._waits.by_name:
                     self.spawn(self._ping(name))
 
         timing = self._timing
         late_s = min(max(timing.late_factor * self._answers.usual_s, timing.answer_s / 5), timing.answer_s / 2)
-        return self._deadlines.after(late_s, probe)
+        late_s += self._queue_s()
+        with self._deadlines.after(min(late_s, timing.answer_s), connect), self._deadlines.after(late_s, ping):
+            yield
+
+    def _queue_s(self) -> float:
+        """How long a question may wait behind those of the other nodes. `Timing.answer_s` covers a small zone."""
+        return min(max(0, self.roster().size - CHAIN_MAX) * QUEUE_S_PER_NODE, QUEUE_S_MAX)
 
     async def _ping(self, name: str) -> None:
         with suppress(UnansweredError, UnavailableError):

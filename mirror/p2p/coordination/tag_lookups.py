@@ -3,6 +3,9 @@
 As for a blob, a coordinator grants one node a lease. That leader asks the registry, and the others wait for its answer.
 Failures are not shared: if the leader fails, each node asks the registry itself.
 
+A coordinator needs a few milliseconds for each node that connects. So a large zone is split into *groups*, each with a
+lease and a coordinator of its own. Only a group's leader claims the zone's lease, and it passes the answer on.
+
 A node stops waiting after `TIMING.hold_s`, and asks the registry itself. The coordinator lets a few nodes do so
 earlier, after `PATIENCE_S`. If the cluster already knows an image for the tag, a node waits only `KNOWN_HOLD_S`.
 
@@ -22,13 +25,14 @@ import asyncio
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 import orjson
 
 from mirror.core.errors import OverQuotaError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest, InvalidDigestError
 from mirror.p2p.coordination.leases import PATIENCE_S
-from mirror.p2p.coordination.messages import Claim, End, Follow, Given, Lead, Scope, Small, Wait
+from mirror.p2p.coordination.messages import Claim, End, Follow, Given, Lead, Probe, Scope, Small, Wait
 from mirror.p2p.coordination.plan import TIMING, pause_s
 
 if TYPE_CHECKING:
@@ -36,13 +40,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mirror.core.content.source import Request, Source
-    from mirror.p2p.coordination.claims import Claims
+    from mirror.p2p.coordination.claims import Claims, Lease
+    from mirror.p2p.coordination.messages import Verdict
 
 KNOWN_HOLD_S: Final = 2.0
 """How long a node waits for the leader's answer if the cluster already knows an image for the tag.
 
 With a shorter time, more nodes ask a slow registry. A longer time delays every node when the leader's request hangs.
 """
+GROUP_NODES: Final = 50
+"""The approximate size of a group. A zone with fewer than twice as many nodes has no groups."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +86,38 @@ class SharedTags:
         `age_max_s` is the greatest acceptable age of another node's result; with 0, nothing is shared. `invalidated_at`
         identifies the tag's last invalidation. Only nodes that pass the same value share results.
         """
+        begun_at = asyncio.get_running_loop().time()
+        hold_s = KNOWN_HOLD_S if self._is_known(request) else TIMING.hold_s
+        leases: list[Lease] = []
+        try:
+            for name in self._lease_names(request, invalidated_at):
+                verdict = await self._wait(name, age_max_s, begun_at, hold_s)
+                if verdict != Lead():
+                    break
+                leases.append(self._claims.hold(Scope.ZONE, name, 0))
+            else:
+                return _share(leases, ResolvedTag(await self._ask(request)))
+            match verdict:
+                case Given(small) if small.age_s <= age_max_s and (resolved := _read(small)):
+                    return _share(leases, resolved)
+                case Probe():  # the zone's leader failed, so the group need not wait for this node's attempt
+                    _end(leases, End.REFUSED)
+            return _share(leases, ResolvedTag(await self._upstream.resolve(request)))
+        except SourceError:
+            _end(leases, End.REFUSED)  # unlike CLOSED, this makes coordinators of every release let each node ask
+            raise
+        finally:
+            _end(leases, End.LOST)
+
+    def _lease_names(self, request: Request, invalidated_at: int) -> list[str]:
+        """The leases that this node needs, in order, to ask the registry for the whole zone."""
+        name, roster = _name(request, invalidated_at), self._claims.roster()
+        groups = roster.size // GROUP_NODES
+        return [f"{name} group {crc32(roster.me.name.encode()) % groups}", name] if groups > 1 else [name]
+
+    async def _wait(self, name: str, age_max_s: float, begun_at: float, hold_s: float) -> Verdict | None:
+        """Claim a lease for as long as another node has it. Return the last verdict, or None after `hold_s`."""
         loop = asyncio.get_running_loop()
-        name = _name(request, invalidated_at)
-        begun_at, hold_s = loop.time(), KNOWN_HOLD_S if self._is_known(request) else TIMING.hold_s
         while age_max_s and (waited_s := loop.time() - begun_at) < hold_s:
             # `Claim.known`, which says that the client has credentials, is left False on purpose. After the registry
             # has refused a leader, such clients would get the lease one after the other, instead of all asking at once.
@@ -92,20 +128,13 @@ class SharedTags:
             except TimeoutError:
                 break
             match verdict:
-                case Given(small) if small.age_s <= age_max_s:
-                    if meaning := _read(small):
-                        return meaning
-                    break
-                case Lead(escape=False):
-                    return ResolvedTag(await self._lead(request, name))
                 case Follow():
-                    sleep_s = pause_s(waited_s, self._rng)
+                    await asyncio.sleep(pause_s(waited_s, self._rng))
                 case Wait(seconds):
-                    sleep_s = min(seconds, hold_s) * self._rng.uniform(0.9, 1.1)
+                    await asyncio.sleep(min(seconds, hold_s) * self._rng.uniform(0.9, 1.1))
                 case _:
-                    break
-            await asyncio.sleep(sleep_s)
-        return ResolvedTag(await self._upstream.resolve(request))
+                    return verdict
+        return None
 
     async def _ask(self, request: Request) -> Descriptor:
         """Resolve the tag at the registry, as the leader.
@@ -124,18 +153,16 @@ class SharedTags:
                     raise
                 await asyncio.sleep(error.retry_s)
 
-    async def _lead(self, request: Request, name: str) -> Descriptor:
-        lease = self._claims.hold(Scope.ZONE, name, 0)
-        try:
-            descriptor = await self._ask(request)
-        except SourceError:
-            lease.end(End.REFUSED)  # unlike CLOSED, this makes coordinators of every release let each node ask
-            raise
-        except BaseException:
-            lease.end(End.LOST)
-            raise
-        lease.end(End.DONE, Small(descriptor.media_type, _write(descriptor)))
-        return descriptor
+
+def _share(leases: list[Lease], resolved: ResolvedTag) -> ResolvedTag:
+    """Send an answer to the coordinators of the leases, and return it."""
+    _end(leases, End.DONE, Small(resolved.descriptor.media_type, _write(resolved.descriptor), resolved.age_s))
+    return resolved
+
+
+def _end(leases: list[Lease], end: End, small: Small | None = None) -> None:
+    while leases:
+        leases.pop().end(end, small)
 
 
 def _name(request: Request, invalidated_at: int) -> str:
