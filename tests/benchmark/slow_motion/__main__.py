@@ -25,7 +25,7 @@ SCENES = {
     "direct": "all nodes pull a new image from the registry, without the mirror",
     "rollout": "all nodes pull a new image through the mirror",
     "tiny": "a rollout of three tiny layers, which shows the cost of coordination",
-    "kill": "a rollout in which a third of the nodes lose power when the registry has sent half of the image",
+    "kill": "a third of the nodes, including a leader, lose power when the registry has sent half of the image",
 }
 LAYERS_MB = 29, 3.5, 0.0003, 12, 0.002, 20, 0.4, 0.0001
 """About a slim Python image with an application."""

@@ -10,6 +10,7 @@ import re
 import socket
 import ssl
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -77,7 +78,8 @@ class Registry:
     """Answers each request after `delay_s`. The two rates are in bytes per second."""
 
     def __init__(self, delay_s: float, total_rate: float, connection_rate: float, rng: random.Random) -> None:
-        self.sent_bytes = self.tag_lookups = 0
+        self.tag_lookups = 0
+        self.sent_bytes: Counter[str] = Counter()  # by the client's address
         self._delay_s, self._total, self._connection_rate, self._rng = delay_s, Rate(total_rate), connection_rate, rng
         self._objects: dict[str, Blob] = {}
 
@@ -98,7 +100,8 @@ class Registry:
         index = _document(INDEX, manifests=[manifest.descriptor | {"platform": platform}])
         image = Image(f"v{len(self._objects)}", index, manifest, config, layers)
         self._objects |= {image.tag: index} | {blob.digest: blob for blob in image.blobs}
-        self.sent_bytes = self.tag_lookups = 0
+        self.tag_lookups = 0
+        self.sent_bytes.clear()
         return image
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -130,6 +133,7 @@ class Registry:
             await self._send(blob, request, writer)
 
     async def _send(self, blob: Blob, request: str, writer: asyncio.StreamWriter) -> None:
+        client, _ = writer.get_extra_info("peername") or ("", 0)  # the client may be gone
         first, stop, connection = 0, blob.size, Rate(self._connection_rate)
         headers = [f"Content-Type: {blob.media_type}", f"Docker-Content-Digest: {blob.digest}", "Accept-Ranges: bytes"]
         if part := re.search(r"range: bytes=(\d+)-(\d*)", request):
@@ -140,7 +144,7 @@ class Registry:
             await connection.take(len(chunk))
             await self._total.take(len(chunk))
             writer.write(chunk)
-            self.sent_bytes += len(chunk)
+            self.sent_bytes[client] += len(chunk)
             await writer.drain()
 
 

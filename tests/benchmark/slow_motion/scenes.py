@@ -118,7 +118,7 @@ class Cluster:
         seconds, cpu_s = time.monotonic() - began, [node.group.cpu_s() - used_s[node] for node in self._nodes]
         result = {
             "slowest_s": max(pull.seconds for pull in pulls),
-            "copies": self._registry.sent_bytes / image.size,
+            "copies": self._registry.sent_bytes.total() / image.size,
             "failed": sum(bool(pull.error) for pull in pulls),
         }
         figure("slowest pull", result["slowest_s"], "s")
@@ -145,9 +145,12 @@ class Cluster:
         async with asyncio.TaskGroup() as group:
             tasks = {node: group.create_task(pull.run(image)) for node, pull in pulls.items()}
             if scene == "kill":
-                while self._registry.sent_bytes < image.size / 2 and not all(map(asyncio.Task.done, tasks.values())):
+                sent = self._registry.sent_bytes
+                while sent.total() < image.size / 2 and not all(map(asyncio.Task.done, tasks.values())):
                     await asyncio.sleep(0.005)
-                for node in self._rng.sample(self._nodes, len(self._nodes) // 3):
+                leader = max(self._nodes, key=lambda node: sent[node.link.address])
+                others = self._rng.sample([node for node in self._nodes if node != leader], len(self._nodes) - 1)
+                for node in [leader, *others][: len(self._nodes) // 3]:
                     node.lose_power()
                     tasks[node].cancel()
                     self._nodes.remove(node)
