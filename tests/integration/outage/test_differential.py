@@ -172,14 +172,15 @@ LONG = (pytest.mark.release, pytest.mark.both_containerds, pytest.mark.timeout(9
 @pytest.mark.parametrize(("seed", "rounds"), [(0, 1), *(pytest.param(seed, 6, marks=LONG) for seed in (1, 2, 3))])
 async def test_containerd_gets_the_same_image_with_and_without_caches_and_logins(lab, seed, rounds):
     async with cluster_behind_a_cache(lab) as cluster:
-        direct, *mirrored = map(pulls_on, cluster.nodes)
-        steps = story(seed, list(ROUTES.values()), rounds, is_quick=rounds == 1)
-        await compare(cluster.registry, steps, direct, mirrored, seed)
-
+        # This comes first, because trouble at the token server pauses the agents' login for a while.
         image = await cluster.registry.publish("agent/large:v1", [2_000_000])
         cluster.registry.hide("agent/large")
         await asyncio.gather(*(agent.node.pull(f"{BLOCKED}/agent/large:v1") for agent in cluster.agents))
         assert cluster.registry.copies(image) <= 1.05, "the agents' login makes a rollout cost one copy"
+
+        direct, *mirrored = map(pulls_on, cluster.nodes)
+        steps = story(seed, list(ROUTES.values()), rounds, is_quick=rounds == 1)
+        await compare(cluster.registry, steps, direct, mirrored, seed)
 
         agent = cluster.agents[0]
         await cluster.registry.publish("runtime/app:v1", [1000])  # layers that a peer has would not bypass the mirror
