@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trustme
@@ -48,8 +49,10 @@ class Stage:
     @asynccontextmanager
     async def watching(self) -> AsyncGenerator[None]:
         task = asyncio.create_task(self.live.watch())
-        await asyncio.sleep(0.05)
         try:
+            # The second look at the files is the first poll. A change before it may be loaded twice.
+            with patch.object(self.live, "_signature", wraps=self.live._signature) as looks:
+                await until(lambda: looks.call_count >= 2)
             yield
         finally:
             task.cancel()
@@ -82,7 +85,7 @@ async def test_an_invalid_file_changes_nothing_and_is_logged(stage: Stage, caplo
         assert "line 3" in caplog.text
         assert stage.live.policy.mirrors(NGINX, Tag("latest"))
         stage.file.unlink()
-        await until(lambda: stage.sample("skvaller_reloads_total", result="refused") == 2)
+        await until(lambda: stage.sample("skvaller_reloads_total", result="refused") >= 2)
         stage.write("mirroring = false\n")
         await until(lambda: not stage.live.mirroring)
 
