@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from mirror.core.cpu import read_usage
 from tests.benchmark.slow_motion.clock import Clock
-from tests.benchmark.slow_motion.groups import Group
+from tests.benchmark.slow_motion.groups import CORES_MIN, Group
 
 INTERVAL_REAL_S_MIN = 1.0
 CANARY_SHARE_MIN = 0.8
@@ -105,6 +105,7 @@ class Governor:
         return time.monotonic(), self.canary_s(), self._group.cpu_s(), own.ran_s + own.waited_s
 
     async def _change(self, factor: float) -> None:
+        factor = min(factor, self._cores / CORES_MIN)  # on a slower clock, agents would get more than their quota
         await self.clock.change(factor)
         self._canary.set_quota(self._cores / factor)
         self._apply(factor)

@@ -11,6 +11,7 @@ QUOTA_US = 5000
 """The CPU time that a group may use without a pause. With less, agents would evict each other's caches more often."""
 PERIOD_US_MIN, PERIOD_US_MAX, QUOTA_US_MIN = 1000, 1_000_000, 1000
 """The kernel's limits."""
+CORES_MIN = QUOTA_US_MIN / PERIOD_US_MAX
 
 
 class Group:
