@@ -50,9 +50,9 @@ class Stage:
     async def watching(self) -> AsyncGenerator[None]:
         task = asyncio.create_task(self.live.watch())
         try:
-            # The second look at the files is the first poll. A change before it may be loaded twice.
-            with patch.object(self.live, "_signature", wraps=self.live._signature) as looks:
-                await until(lambda: looks.call_count >= 2)
+            # Wait until the watcher sleeps for the first time. An earlier change may be loaded twice.
+            with patch.object(live_module, "to_tick", wraps=live_module.to_tick) as sleeps:
+                await until(lambda: sleeps.called)
             yield
         finally:
             task.cancel()
