@@ -9,7 +9,6 @@ Docker does not record when it pulled an image. So any image that it did not get
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mirror.config.runtimes.docker_config import dockerd_arguments
@@ -31,15 +30,18 @@ ANSWER_S_MAX: Final = 3.0
 async def may_have_newer_image(socket: Path, store: Source, request: Request, last: Digest) -> bool:
     """Whether Docker has pulled an image for the tag that is neither `last` nor the one in the agent's `store`.
 
-    False if Docker does not answer, because the pull then comes from another client.
+    False if Docker is not running, because the pull then comes from another client. True if it is too busy to tell.
     """
-    pulled = set()
-    with suppress(UnavailableError, TimeoutError, InvalidReferenceError):
+    try:
         async with asyncio.timeout(ANSWER_S_MAX):
             if socket == SOCKET and await in_thread_or_here(dockerd_arguments) is None:
                 return False  # connecting would make systemd start Docker
             names = await Docker(socket).repo_digests(f"{request.repository}:{request.reference}") or ()
             pulled = {digest for origin, digest in map(parse_image_name, names) if origin == request.repository}
+    except TimeoutError:
+        return True
+    except (UnavailableError, InvalidReferenceError):
+        return False
     if not pulled or last in pulled:
         return False
     try:

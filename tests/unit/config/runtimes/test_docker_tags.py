@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from pathlib import Path
 
@@ -27,6 +28,7 @@ OLDER = Digest.of(b"older")
         ([f"other.test/app@{NEW}"], OLD, OLD),
         (None, None, OLD),
         ("down", OLD, OLD),
+        ("busy", OLD, LEFT),
     ],
 )
 def test_the_last_known_image_replaces_none_that_docker_pulled_itself(in_docker, in_store, answer, monkeypatch) -> None:
@@ -34,6 +36,8 @@ def test_the_last_known_image_replaces_none_that_docker_pulled_itself(in_docker,
         assert image == f"{REPOSITORY}:v1"
         if in_docker == "down":
             raise UnavailableError("no answer")
+        if in_docker == "busy":
+            await asyncio.Event().wait()
         return in_docker
 
     class Store:
