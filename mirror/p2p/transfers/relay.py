@@ -17,10 +17,11 @@ Once there is a transfer, the local client's response continues from it (`Conten
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.errors import LeftBehindError
+from mirror.core.errors import LeftBehindError, UnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -62,6 +63,8 @@ class Relay:
         assert content.positions is not None
         self.request = request
         self.source = source
+        self.replacing = asyncio.Lock()
+        """Held while the transfer that replaces this relay is being opened."""
         self._relayed = replace(content)
         self._size = content.positions.stop
         self._file = file
@@ -115,9 +118,16 @@ class Relay:
         rest = range(position, self._size)
         return replace(self._transfer.content, positions=rest, body=self._transfer.take_over(rest))
 
-    def pieces(self) -> AsyncGenerator[Chunk, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk, None]:
         """Yield the holder's bytes."""
-        return self._relayed.body.pieces()
+        try:
+            async with aclosing(self._relayed.body.pieces()) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+        except UnavailableError:
+            # Wait for a transfer that is being opened. Resuming beside it would download the blob twice.
+            async with self.replacing:
+                raise
 
     async def release(self) -> None:
         """Unregister the relay, stop exchanging pieces, and free the file that was reserved for them."""

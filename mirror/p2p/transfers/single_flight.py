@@ -194,10 +194,11 @@ class Transfers:
         if relay is None or key in self._transfers or key in self._openings or (restarted := relay.restart()) is None:
             return False
         with suppress(SourceError, OSError):
-            content = await self._begin(restarted, relay.source, verify=False, instead_of=relay)
-            if content is not None:
-                if transfer := self._transfers.get(key):
+            async with relay.replacing:
+                content = await self._begin(restarted, relay.source, verify=False, instead_of=relay)
+                if content is not None and (transfer := self._transfers.get(key)):
                     relay.move_to(transfer)
+            if content is not None:
                 await content.body.aclose()
         return transfer is not None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing, asynccontextmanager
 
 import pytest
@@ -35,6 +36,26 @@ async def test_a_second_node_gets_the_whole_blob_from_the_only_reader_which_rest
                 assert await read_all(second.body, len(DATA)) == DATA
         assert [request.slot_at for request in holder.opened] == ["", "holder"]
         assert first.stream.came <= size + CHUNK_BYTES
+
+
+async def test_a_relay_that_breaks_during_its_restart_continues_from_the_new_transfer(tmp_path):
+    holder, is_opening = FakePeer(only_reader=True), asyncio.Event()
+    open_at_once = holder.open
+
+    async def open_restart_late(request):
+        if request.slot_at:
+            is_opening.set()
+            await asyncio.sleep(0.05)
+        return await open_at_once(request)
+
+    holder.open = open_restart_late
+    async with place(tmp_path) as here:
+        async with reading(here, holder, CHUNK_BYTES) as first:
+            following = asyncio.create_task(here.transfers.follow(BLOB))
+            await is_opening.wait()
+            first.stream.leave()
+        assert await read_all((await following).body, len(DATA)) == DATA
+    assert [request.slot_at for request in holder.opened] == ["", "holder"]
 
 
 async def test_a_reader_that_has_half_of_the_blob_does_not_restart(tmp_path):
