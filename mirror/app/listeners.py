@@ -66,7 +66,7 @@ def create_client_listeners(
     push, mirror = sources.push, WatchedPulls(complete, sources.pull_reports)
     # `mirror` serves real registries, subject to the rules. Pushed images use `sources.pull`, which applies none.
     source, lists = push.for_clients(sources.pull or mirror, mirror, sources.admission)
-    if settings.containerd_pin_bytes_max and (pinning_first := getattr(agent.store, "pinning_first", None)):
+    if pinning_first := getattr(agent.store, "pinning_first", None):
         source = pinning_first(source)
     loopback = [
         Middleware(LoopbackMiddleware, observer=counters),

@@ -124,6 +124,7 @@ class Pins:
         *,
         guard: DiskGuard | None = None,
         image_gc_percent: int = IMAGE_GC_PERCENT,
+        expected: ExpectedBlobs | None = None,
     ) -> None:
         self._socket = socket
         self._namespaces = tuple(namespaces)
@@ -137,7 +138,7 @@ class Pins:
         self._dropped: dict[Digest, str] = {}  # fresh objects that are not pinned, with the reason
         self._discards = Discards(socket, namespaces, content, lambda digest: self._dropped.get(digest, ""))
         self._events: deque[StoreEvent] = deque()
-        self._expected = ExpectedBlobs()
+        self._expected = expected or ExpectedBlobs()
         self._woken = asyncio.Event()
         self._images_in_use: frozenset[Digest] = frozenset()
         self._parts: dict[Digest, frozenset[Digest]] = {}  # the objects of each image in use

@@ -17,6 +17,7 @@ from mirror.core.content.source import Content, FileBody, part_in_memory
 from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.core.oci import MANIFEST_BYTES_MAX, OCTET_STREAM, Descriptor, Digest, Kind, manifest_media_type
 from mirror.core.threads import in_thread
+from mirror.stores import ContentAdded
 from mirror.stores.blob_files import closed_on_failure
 from mirror.stores.containerd import labels
 from mirror.stores.containerd.connection import ReconnectBackoff, connect
@@ -24,7 +25,7 @@ from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.ingests import find_ingest
 from mirror.stores.containerd.moved_root import RootWatch, ask_directory
 from mirror.stores.containerd.names import ImageNames, read_sources
-from mirror.stores.containerd.pin_first import PinFirst
+from mirror.stores.containerd.pin_first import ExpectedBlobs, PendingPin, PinFirst
 from mirror.stores.containerd.pins import IMAGE_GC_PERCENT, Pins
 from mirror.stores.containerd.unpinned import Unpinned
 from mirror.stores.notes import has_invalidation
@@ -90,6 +91,7 @@ class ContainerdStore:
         self._directory: ContentDirectory | None = None
         self._root: RootWatch | None = None
         self._pins: Pins | Unpinned | None = None
+        self._expected = ExpectedBlobs()  # a busy agent serves layers before `watch` has created the pins
         self._images_in_use: Collection[Digest] = ()
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -140,8 +142,10 @@ class ContainerdStore:
         async with aclosing(directory.changes()) as content, aclosing(self._names.changes()) as names:
             listing = await anext(content) + await anext(names)
             # `root` notices when the content directory moves. `pinning` tracks the layers that arrive from now on, so
-            # it does not get the first listing.
+            # of the first listing it gets only what this agent has served.
             root.note(listing)
+            if served := set(self._expected.digests()):
+                pinning.note([each for each in listing if isinstance(each, ContentAdded) and each.digest in served])
             yield listing
             async with aclosing(_merged(content, names, _eventless(pinning.keep), _eventless(root.run))) as batches:
                 async for batch in batches:
@@ -171,7 +175,10 @@ class ContainerdStore:
 
     def pinning_first(self, source: Source) -> Source:
         """Wrap the source of this node's clients, so that each layer is pinned before containerd gets it."""
-        return PinFirst(source, lambda digest: self._pins.expect(digest) if isinstance(self._pins, Pins) else None)
+        return PinFirst(source, self._expect) if self._settings.pin_bytes_max else source
+
+    def _expect(self, digest: Digest) -> PendingPin | None:
+        return self._pins.expect(digest) if isinstance(self._pins, Pins) else self._expected.add(digest)
 
     def use(self, images: Collection[Digest]) -> None:
         """Set the root digests of the images whose pinned layers are released last."""
@@ -313,6 +320,7 @@ class ContainerdStore:
                 self._absence,
                 guard=self._guard,
                 image_gc_percent=self._settings.image_gc_percent,
+                expected=self._expected,
             )
         return Unpinned(socket, namespaces, directory, self._absence)
 
