@@ -121,7 +121,7 @@ class JobLogins:
         self._report(provider, "")
 
         async def find(wanted: Repository) -> str | None:
-            # A pattern such as `*.azurecr.io` also matches a mirror that belongs to somebody else.
+            # A pattern such as `*.azurecr.io` also matches a mirror that has another owner.
             login = best_login(entries, wanted) if wanted == repository else None
             return login.header if login else None
 

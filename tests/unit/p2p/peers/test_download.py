@@ -40,7 +40,7 @@ async def download(chunk_bytes, pause_s, ask=None, *, start=0, size=SIZE, timing
         head = f"Content-Length: {size - start}\r\nContent-Range: bytes {start}-{size - 1}/{size}"
         writer.write(f"HTTP/1.1 206 OK\r\n{head}\r\nSkvaller-Source: upstream\r\n\r\n".encode())
         for position in itertools.count(0, chunk_bytes):
-            writer.write(DATA[position % len(DATA) :][:chunk_bytes])
+            writer.write(memoryview(DATA)[position % len(DATA) :][:chunk_bytes])
             await writer.drain()
             await asyncio.sleep(pause_s)
 

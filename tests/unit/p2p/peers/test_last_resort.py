@@ -36,7 +36,7 @@ async def closed(url: str) -> AsyncGenerator[Peers]:
     async with Peers(index, None, ranking) as peers:
         with pytest.raises(UnavailableError):
             await peers.open(REQUEST)
-        while peers.paths.is_open("peer"):
+        while peers.paths.is_open("peer") or peers.paths._paths["peer"].probe:  # a running probe has the old address
             await asyncio.sleep(0.01)
         index.everything = [Holder(holder.target, url, "")]
         yield peers
