@@ -1,6 +1,6 @@
 """Compares pulls through the mirror with direct pulls, under conditions that could make the mirror slower.
 
-    python -m tests.benchmark.never_slower [--only NAME,NAME] [--cpu SHARE] [--commit COMMIT] [--logs]
+    python -m tests.benchmark.never_slower [--only NAME,NAME] [--cpu SHARE] [--commit COMMIT] [--beside COMMIT] [--logs]
 
 Each condition gets a new lab with real containerds. A node without an agent and a node with one pull images of the same
 size from the same servers, one after the other. The budget is 1.25 times the direct pull plus 2 s. `copies` is what the
@@ -18,7 +18,7 @@ import argparse
 import asyncio
 import json
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import count
@@ -324,21 +324,33 @@ CONDITIONS = (
 )
 
 
+async def measure(condition: Callable[[Scene], Awaitable[Result]], options: argparse.Namespace) -> Result:
+    async with Lab.open() as lab:
+        scene = Scene(lab, options)
+        result = await condition(scene)
+        for agent in scene.agents if options.logs else ():
+            print(agent.node.name, agent.process.log(), sep="\n", file=sys.stderr)
+    return result
+
+
+def print_row(name: str, result: Result) -> None:
+    times = " | ".join(f"{seconds:.1f} s" for seconds in (result.mirror_s, result.direct_s, result.budget_s))
+    verdict = "ok" if result.mirror_s <= result.budget_s else "OVER"
+    print(f"| {name} | {times} | {result.copies:.2f} | {verdict} |", flush=True)
+
+
 async def main(options: argparse.Namespace) -> bool:
     print("| condition | with the mirror | without | budget | copies | |\n|---|---|---|---|---|---|", flush=True)
     all_ok = True
     for condition in CONDITIONS:
         if options.only and condition.__name__ not in options.only.split(","):
             continue
-        async with Lab.open() as lab:
-            scene = Scene(lab, options)
-            result = await condition(scene)
-            for agent in scene.agents if options.logs else ():
-                print(agent.node.name, agent.process.log(), sep="\n", file=sys.stderr)
-        is_ok = result.mirror_s <= result.budget_s
-        all_ok &= is_ok
-        times = " | ".join(f"{seconds:.1f} s" for seconds in (result.mirror_s, result.direct_s, result.budget_s))
-        print(f"| {condition.__doc__} | {times} | {result.copies:.2f} | {'ok' if is_ok else 'OVER'} |", flush=True)
+        result = await measure(condition, options)
+        all_ok &= result.mirror_s <= result.budget_s
+        print_row(condition.__doc__, result)
+        if options.beside:
+            baseline = argparse.Namespace(**vars(options) | {"commit": options.beside})
+            print_row(f"the same with {options.beside}", await measure(condition, baseline))
     return all_ok
 
 
@@ -353,5 +365,6 @@ if __name__ == "__main__":
     parser.add_argument("--only", default="", help=f"some of: {', '.join(each.__name__ for each in CONDITIONS)}")
     parser.add_argument("--cpu", type=float, default=requested_cpu(), help="a busy agent's share of a core")
     parser.add_argument("--commit", default=CHECKOUT, help="run the agents of this commit")
+    parser.add_argument("--beside", metavar="COMMIT", help="repeat each condition with the agents of this commit")
     parser.add_argument("--logs", action="store_true", help="print the agents' logs")
     sys.exit(not asyncio.run(main(parser.parse_args())))
