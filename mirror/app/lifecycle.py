@@ -24,7 +24,7 @@ from mirror.config.settings.settings import AUTO
 from mirror.config.settings.store_choice import LAYOUT
 from mirror.core.http_server.library_threads import start_resolver_threads, threads_left
 from mirror.core.http_server.listener import HttpServer
-from mirror.core.http_server.watchdog import EXIT_CODE, Watchdog
+from mirror.core.http_server.watchdog import EXIT_CODE, STARVED_PATIENCE, Watchdog
 from mirror.core.observability.member_log import log_members
 from mirror.core.observability.metrics import Metrics
 from mirror.core.threads import started_threads
@@ -53,12 +53,6 @@ The wait is limited so that the agent also starts while the runtime is down.
 THREADS_MAX: Final = 32
 """The maximum number of threads for blocking calls, mostly file I/O. A machine with few processors gets fewer."""
 
-LITTLE_CPU_LIMIT_FACTOR: Final = 4.0
-"""The factor by which the watchdog's time limits are extended for an agent that gets little CPU time.
-
-With a twentieth of a core, the usual limit of 3 s allows only 0.15 s of CPU time. Listing the store can take that much.
-"""
-
 RULES_S: Final = 2.0
 """The interval at which the agent exchanges protected registries with the cluster and checks the kill switch."""
 RULES_WAIT_S_MAX: Final = 1.0
@@ -79,7 +73,7 @@ async def run_agent(
       when `file` changes.
     - `file` is the settings file, if there is one.
     - `little_cpu` says that the process gets very little CPU time. The agent then lists its store only after it has
-      begun to serve, and the watchdog's limits are longer.
+      begun to serve.
 
     The agent also stops, with an exit code other than 0, if its event loop stalls or if this node's address changes
     while the setting `address` is `auto`.
@@ -105,10 +99,9 @@ async def run_agent(
         if settings.address == AUTO:
             services.tasks.append(partial(watch_address, agent.settings, on_stall))
         sockets: list[socket.socket] = []  # the listening sockets, which `serve` adds and the watchdog may close
-        # A job agent gets the longer limits too. It competes with builds for the CPU, and some of its clients cannot
-        # fall back to the registry if the watchdog ends the process.
-        limit_factor = LITTLE_CPU_LIMIT_FACTOR if little_cpu or agent.settings.job_registries else 1.0
-        watchdog = Watchdog(loop, sockets, on_stall, metrics.loop_lag.observe, limit_factor)
+        # A job agent always has the longer limits, because some of its clients cannot fall back to the registry.
+        patience = STARVED_PATIENCE if agent.settings.job_registries else 1.0
+        watchdog = Watchdog(loop, sockets, on_stall, metrics.loop_lag.observe, patience)
         watchdog.start()
         stack.callback(watchdog.stop)
         await serve(agent, bootstrap, services, stopping=stopping, on_listening=sockets.extend, little_cpu=little_cpu)
