@@ -6,6 +6,7 @@ debootstrap creates the base once, and it stays in buildah's storage. The image 
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import tempfile
@@ -20,7 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 BASE: Final = "localhost/skvaller-tests/python:bookworm-without-bytecode"
-IMAGE: Final = "localhost/skvaller-tests/skvaller"
+IMAGE: Final = f"localhost/skvaller-tests/skvaller:{os.getpid()}"
+"""Each test process builds and removes its own image."""
 PACKAGES: Final = "ca-certificates,python3,python3-venv"
 CERTIFICATES: Final = Path("/etc/ssl/certs/ca-certificates.crt")
 STEP_S_MAX: Final = 900

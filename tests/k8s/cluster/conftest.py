@@ -99,6 +99,8 @@ async def dns(control_plane: ControlPlane) -> AsyncIterator[Process]:
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     """Write the report if all tests of this directory ran and passed."""
+    if hasattr(session.config, "workerinput"):  # only xdist's main process sees all results
+        return
     terminal = session.config.pluginmanager.get_plugin("terminalreporter")
     assert terminal is not None
     whole = {Path(__file__).parent, *Path(__file__).parent.parents}
@@ -106,5 +108,5 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     passed = [report for report in terminal.stats.get("passed", []) if report.when == "call"]
     mine = [report for report in passed if report.fspath.startswith("tests/k8s/cluster/")]
     chosen = not {"deselected", "skipped"}.isdisjoint(terminal.stats) or not asked <= whole
-    if exitstatus == pytest.ExitCode.OK and not chosen and len(passed) == len(session.items):
-        write_report({report.location[2]: report.duration for report in mine})
+    if exitstatus == pytest.ExitCode.OK and not chosen and len(passed) == session.testscollected:
+        write_report({report.location[2]: report.duration for report in sorted(mine, key=lambda each: each.location)})
