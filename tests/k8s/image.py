@@ -79,9 +79,7 @@ def _build_base() -> None:
 
 
 def _run(*command: str) -> str:
-    """Run a command at a low priority, and return its output."""
-    done = subprocess.run(
-        ["nice", "-n", "15", *command], capture_output=True, text=True, timeout=STEP_S_MAX, check=False
-    )
+    """Run a command, and return its output."""
+    done = subprocess.run(command, capture_output=True, text=True, timeout=STEP_S_MAX, check=False)
     assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout}{done.stderr}"
     return done.stdout.strip()

@@ -56,6 +56,12 @@ def agent_image(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(autouse=True)
+def _slow_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Most polls start kubectl, which would otherwise take a core away from the cluster."""
+    monkeypatch.setattr("tests.waiting.IDLE_S_MAX", 1.5)
+
+
+@pytest.fixture(autouse=True)
 def cgroups() -> Iterator[Cgroups]:
     """The kubelets' cgroups. As an autouse fixture it outlives `lab`, whose processes must end first."""
     cgroups = Cgroups()
