@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.repetitions import first_in_ci
 from tests.support.troubles import Trouble, kubelet
 from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, World, play
 from tests.unit.pull.test_tag_resolution import NEW, OLD
@@ -45,7 +46,7 @@ def images_of_pods(trouble: Trouble, seed: int, pods: int) -> list:
     return play(scene)
 
 
-@pytest.mark.parametrize("seeds", [range(120), pytest.param(range(120, 3000), marks=pytest.mark.release)], ids=str)
+@pytest.mark.parametrize("seeds", first_in_ci(1, (range(start, start + 120) for start in range(0, 3000, 120))), ids=str)
 def test_pods_get_the_last_known_image_exactly_in_a_lasting_outage(seeds):
     for seed in seeds:
         trouble = Trouble.draw(seed)

@@ -51,7 +51,9 @@ async def test_exactly_the_covered_images_arrive_in_an_outage_and_all_do_after_t
         covered = {(row["name"], row["platform"]) for row in before if row["covered"]}
         assert 0 < len(covered) < len(before)
         assert " of 7 running images can be pulled" in await reporter.command("status")
-        assert [(name, PLATFORM) in covered for name in WITHOUT_CONTAINER] == [False, True, False]
+        # The CronJob's image may share a layer that was discarded before the agents started.
+        is_held = all(any(layer in node.content() for node in cluster.nodes) for layer in story.cron_job.layers())
+        assert [(name, PLATFORM) in covered for name in WITHOUT_CONTAINER] == [False, is_held, False]
         assert await story.pull_in_an_outage(before, check_screens=True) == covered
 
         with suppress(CommandError):  # only the moved tag needs a disk below prefetch_disk_percent_max
@@ -143,7 +145,8 @@ class Story:
         for number in range(3):
             job = await self.cluster.registry.publish(f"team/job:{number}", [PIN_BYTES // 3 - LAYER_BYTES // 2])
             await asyncio.gather(*(agent.node.pull(job.name) for agent in usual))
-        await rng.choice(usual).node.pull((await self._publish(CRON_JOB)).name)
+        node, self.cron_job = rng.choice(usual).node, await self._publish(CRON_JOB)
+        await node.pull(self.cron_job.name)
         await self._publish(NEVER_PULLED)
         await self._restart()  # this also ends the transfers, which serve a layer for a moment after its pull
 
