@@ -63,7 +63,11 @@ async def test_the_registry_sends_a_large_layer_once_to_late_nodes_and_when_the_
             if trouble == "cancelled":  # the follower has to take over
                 await following[0]
             await asyncio.gather(first.pull(image.name, timeout_s=PULL_S_MAX), *following)
-            assert registry.copies(image) < 1.4, f"{trouble}: only what was in buffers is sent again"
+            # The first response is not counted: the stopped leader's kernel may have buffered 32 MB of it.
+            [layer] = image.layers()
+            sizes = [each.body_bytes for each in registry.blobs.requests if each.path.endswith(str(layer))]
+            _, *resumed = filter(None, sizes)
+            assert sum(resumed) < 0.8 * LAYER_BYTES, f"{trouble}: only the rest is requested, and only once"
         assert sum(map(written_bytes, pids)) - written < 0.05 * LAYER_BYTES
 
 
