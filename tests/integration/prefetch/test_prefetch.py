@@ -155,7 +155,9 @@ async def test_a_killed_agents_partial_download_is_resumed_or_deleted_by_the_nex
         await agent.start()
         await until(lambda: nothing_left(node), WITHIN_S)
         assert await has(node, image.name) == wanted
-        assert registry.bytes_sent() < 1.4 * image.size(), "the download resumed at its offset"
+        [layer] = image.layers()
+        sizes = [each.body_bytes for each in registry.exchanges if layer.hex in each.path and each.body_bytes]
+        assert sum(sizes[1:]) < 0.9 * image.size(), "the download resumed at its offset"
 
 
 async def test_a_waiting_command_completes_although_its_agent_restarts(lab: Lab) -> None:

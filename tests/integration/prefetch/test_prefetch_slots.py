@@ -60,8 +60,11 @@ async def test_after_an_interruption_only_the_rest_of_the_layer_is_fetched(lab: 
     await node.pull(bulk.name if wanted == "the same image" else small.name)
     assert await agent.metric("skvaller_prefetch_pauses_total") >= 1
     await arrived(node, bulk.name)
-    # Starting again would cost 10 MB more. The registry also counts what was in the sockets, which is up to 5 MB.
-    assert registry.bytes_sent() < bulk.size() + 9_000_000
+    # The registry counts what was in the sockets too, so the interrupted response may have the whole layer.
+    interrupted, other = bulk.layers()
+    _, *resumed = (each.body_bytes for each in registry.exchanges if interrupted.hex in each.path and each.body_bytes)
+    assert sum(resumed) < 15_000_000, "starting again would take 20 MB"
+    assert registry.bytes_sent(other) < 1.4 * LAYERS[1]
     assert await agent.metric("skvaller_content_bytes_total", face="client") < 1.1 * bulk.size()
     await until(lambda: nothing_left(node), WITHIN_S)
     assert not list((node.content_dir / "ingest").glob("*/data")), "no half layer is left"
