@@ -90,7 +90,6 @@ def test_skip_verify_applies_only_to_the_token_server_of_its_own_host(text, tmp_
         assert not registries.token_server("other.test", realm).has_tls_settings
 
 
-@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs Linux")
 async def test_a_replaced_directory_is_read_again_unless_a_mount_still_shows_the_old_one(tmp_path) -> None:
     (root := tmp_path / "certs.d").mkdir()
     old = os.open(root, os.O_RDONLY)  # like a bind mount, it keeps the deleted directory
