@@ -1,7 +1,14 @@
 """A real agent pins a layer before a containerd that discards layers gets it."""
 
+import asyncio
+from contextlib import aclosing
+
+from mirror.core.content.source import Request
+from mirror.core.oci import Kind, parse_image_name
+from mirror.stores.containerd import ContainerdSettings, ContainerdStore, pins
 from tests.integration.agents import CLIENT_PORT, start_agents
 from tests.integration.containerd.test_containerd_pins import add_discarding_node, leased, start_as_after_a_pull
+from tests.unit.stores.test_pin_first import EmptyFiles
 from tests.waiting import until
 
 PINS = "--containerd-pin-bytes-max", "1G"
@@ -36,3 +43,23 @@ async def test_a_layer_that_is_served_before_the_agent_has_reached_containerd_is
     layer = await download_layer(node, registry, image)
     await start_as_after_a_pull(node)
     assert await until(lambda: leased(node)) == {layer}
+
+
+async def test_of_the_layers_in_the_first_listing_only_those_that_the_agent_served_are_pinned(lab, monkeypatch):
+    monkeypatch.setattr(pins, "FREE_SHARE_MIN", 0)  # the machine's disk may be nearly full
+    registry = await lab.add_registry()
+    image = await registry.publish("lib/app:v1", layer_bytes=[1_000, 2_000])
+    served, _ = image.layers()
+    [node] = await lab.add_nodes(1)
+    store = ContainerdStore(ContainerdSettings(node.socket, pin_bytes_max=10**9))
+    content = await store.pinning_first(EmptyFiles()).open(Request(parse_image_name(image.name)[0], Kind.BLOB, served))
+    await content.body.aclose()
+    await node.pull(image.name)
+
+    async with aclosing(store.watch()) as batches, asyncio.TaskGroup() as tasks:
+        await anext(batches)
+        watching = tasks.create_task(anext(batches))
+        await store.pins.pin(())
+        watching.cancel()
+    assert await leased(node) == {served}
+    assert store.pins.holds([served]), "the pin of a blob that is only expected would expire"
