@@ -247,6 +247,14 @@ class Peers:
         """Whether the index lists a member as a holder of the digest."""
         return any(each.target.name == name for each in self._index.holders(digest))
 
+    def usable_holders(self, request: Request) -> set[str]:
+        """The names of the holders that a request may ask now. A tag has none. This starts no probe."""
+        health = self.paths.health
+        if health.distrusts_all or not isinstance(request.reference, Digest):
+            return set()
+        names = {each.target.name for each in self._index.holders(request.reference)} - request.left_out
+        return {name for name in names if not health.reason(name)}
+
     def busy_holders(self, digest: Digest) -> list[Holder]:
         """The digest's holders that accept connections but answer late, in the order of their rank."""
         busy = [each for each in self._index.holders(digest) if self.paths.is_busy(each.target.name)]
@@ -535,7 +543,8 @@ class Peers:
 class LastResort:
     """Wraps the registries, and falls back to peers that are normally skipped when a registry fails.
 
-    1. If the registry is unavailable, the holders that are down are probed again. The peers are asked if one is up.
+    1. If the registry is unavailable, the holders that are down are probed again. The peers are asked if one is up,
+       or if a holder has recovered or appeared during the wait for the registry.
     2. After any failure of the registry, including a refusal or a 404, the holders that `suspects` returns are asked.
        They are normally skipped because they may have wrong bytes. Asking them is safe because the caller hashes a blob
        that has suspects (`mirror.p2p.peers.quarantine`).
@@ -565,13 +574,16 @@ class LastResort:
         ask_upstream: Callable[[Request], Awaitable[T]],
         ask_peers: Callable[[Request, Sequence[Holder]], Awaitable[T]],
     ) -> T:
+        usable_before = self._peers.usable_holders(request)
         try:
             return await ask_upstream(request)
         except SourceError as error:
             is_challenge = isinstance(error, RefusedError) and error.status == 401 and request.authorization is None
             if is_challenge or not isinstance(request.reference, Digest):
                 raise
-            if isinstance(error, UnavailableError) and await self._peers.reopen(request):
+            if isinstance(error, UnavailableError) and (
+                await self._peers.reopen(request) or self._peers.usable_holders(request) - usable_before
+            ):
                 with suppress(SourceError):
                     return await ask_peers(request, ())
             if suspects := [

@@ -13,7 +13,7 @@ from mirror.core.content.source import Request, read_all
 from mirror.core.errors import NotFoundError, OverQuotaError, SourceError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
-from mirror.p2p.peers.health import Health, Timing
+from mirror.p2p.peers.health import FAILURES_IN_A_ROW, Health, Timing
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import LastResort, Peers
 from tests.support.fakes import FakeRegistry
@@ -55,3 +55,30 @@ async def test_the_registrys_error_is_raised_when_no_peer_can_be_reached(failure
         with pytest.raises(type(failure)) as raised:
             await LastResort(FakeRegistry(failure=failure), peers).resolve(REQUEST)
         assert raised.value is failure
+
+
+@pytest.mark.parametrize("was", ["down", "distrusted", "unknown"])
+async def test_a_holder_that_becomes_usable_during_the_wait_for_the_registry_is_asked(was: str) -> None:
+    async with scripted(GOOD) as server, closed(server.url) as peers:
+        health, holders = peers.paths.health, peers._index.everything
+        if was != "down":
+            health.probe_passed("peer")
+        if was == "distrusted":
+            for number in range(FAILURES_IN_A_ROW):
+                health.probe_failed(f"other-{number}", "refused", 0.0)
+        if was == "unknown":
+            peers._index.everything = []
+        source = LastResort(FakeRegistry(failure=UnavailableError("away")), peers)
+        opening = asyncio.create_task(source.open(REQUEST))
+        await asyncio.sleep(0)  # the request reaches the registry
+        health.probe_passed("peer")
+        peers._index.everything = holders
+        assert await read_all((await opening).body, 1000) == DATA
+
+
+async def test_a_holder_that_was_usable_all_the_time_is_not_asked_again() -> None:
+    async with scripted(GOOD) as server, closed(server.url) as peers:
+        peers.paths.health.probe_passed("peer")
+        with pytest.raises(UnavailableError, match="away"):
+            await LastResort(FakeRegistry(failure=UnavailableError("away")), peers).open(REQUEST)
+        assert not server.heard
