@@ -19,8 +19,9 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
 # Hypothesis fails an example that takes 0.2 s, which any example does when the machine pauses.
-settings.register_profile("no-deadline", settings.default, deadline=None)
-settings.load_profile("no-deadline")
+settings.register_profile("random", settings.default, deadline=None, derandomize=False)
+settings.register_profile("seeded", settings.default, deadline=None, derandomize=True, database=None)
+settings.load_profile("seeded")
 
 if TYPE_CHECKING:
     import asyncio

@@ -61,6 +61,7 @@ class Coordinator(RuleBasedStateMachine):
         self.doubted_at: float | None = None
         self.done_at: float | None = None
         self.small_at: float | None = None
+        self.followed: set[tuple[str, str]] = set()  # members, each with a leader that it was sent to
         # the replaced leader, its position, and when it was last heard from
         self.former: tuple[str, int, float] | None = None
 
@@ -115,6 +116,7 @@ class Coordinator(RuleBasedStateMachine):
             return
         if self.leader not in (None, name) and not self.has_nothing() and not self.is_over():
             assert verdict == Follow(str(self.leader))
+            self.followed.add((name, verdict.leader))
             return
         assert verdict == Lead()
         if name != self.leader or self.done_at is not None:
@@ -131,9 +133,13 @@ class Coordinator(RuleBasedStateMachine):
 
     def judge(self, name: str, claim: Claim, verdict: Verdict) -> None:
         match verdict:
+            case Follow(other) if self.leader in claim.lost:  # a detour around the leader
+                assert other not in (name, *claim.lost, *claim.absent)
+                assert (other, self.leader) in self.followed
             case Follow(leader):
                 assert leader not in (name, *claim.lost)
                 assert leader == self.leader
+                self.followed.add((name, leader))
                 assert self.leader not in self.gone or self.now - self.heard_at <= GONE_S
             case Wait(seconds):
                 assert 0 <= seconds < PATIENCE_S
@@ -262,3 +268,15 @@ class Coordinator(RuleBasedStateMachine):
 
 TestCoordinator = Coordinator.TestCase
 TestCoordinator.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
+
+
+def test_a_member_that_cannot_reach_a_finished_leader_is_sent_to_its_follower() -> None:
+    state = Coordinator()
+    state.renew("bob", 0)
+    state.claim("ann", 0, lost=(), absent=(), known=False, waited_s=0.0, second=False, barren=())
+    state.wait(1.0)
+    state.release("bob", End.DONE, 0.0, small=False)
+    claim = Claim(Scope.ZONE, OBJECT, lost=("bob",))
+    verdict = state.leases.answer("new", claim, state.now)
+    assert verdict == Follow("ann")
+    state.judge("new", claim, verdict)
