@@ -12,6 +12,8 @@ from mirror.p2p.coordination.leases import (
     DOUBTED_S,
     ESCAPES_S,
     GONE_S,
+    NEARLY_S,
+    OBJECT_IDLE_S,
     PATIENCE_S,
     RENEW_S,
     RENEWED_S,
@@ -48,7 +50,7 @@ class Coordinator(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.now = 100.0
+        self.now = self.asked_at = 100.0
         self.gone: set[str] = set()
         self.leases = Leases(lambda name: name not in self.gone, lambda: False)
         self.leader: str | None = None  # the member that got the lease last and has not released it
@@ -62,6 +64,7 @@ class Coordinator(RuleBasedStateMachine):
         self.done_at: float | None = None
         self.small_at: float | None = None
         self.followed: set[tuple[str, str]] = set()  # members, each with a leader that it was sent to
+        self.lost: set[tuple[str, str]] = set()  # members, each with a node that it reported as lost
         # the replaced leader, its position, and when it was last heard from
         self.former: tuple[str, int, float] | None = None
 
@@ -96,7 +99,7 @@ class Coordinator(RuleBasedStateMachine):
     ) -> None:
         lost = tuple(other for other in lost if other != name)
         claim = Claim(Scope.ZONE, OBJECT, offset, lost, absent, known, waited_s, second, barren=barren)
-        self.expire_small_object()
+        self.expire()
         if self.leader not in (None, name) and self.small_at is None:
             self.barren |= self.leader in barren
             if self.leader in absent and offset < self.offset:
@@ -110,13 +113,16 @@ class Coordinator(RuleBasedStateMachine):
     @rule(name=members, offset=st.integers(0, 3))
     def take(self, name: str, offset: int) -> None:
         """A member has received first bytes. It may keep them unless another leader already has some."""
-        self.expire_small_object()
+        self.expire()
         verdict = self.leases.answer(name, Claim(Scope.ZONE, OBJECT, offset, got=True), self.now)
         if isinstance(verdict, Given):
             return
         if self.leader not in (None, name) and not self.has_nothing() and not self.is_over():
-            assert verdict == Follow(str(self.leader))
-            self.followed.add((name, verdict.leader))
+            if isinstance(verdict, Wait):  # the heir waits for a lease that is about to end
+                assert verdict.seconds == self.passed_at + STARVED_S - self.now <= NEARLY_S
+            else:
+                assert verdict == Follow(str(self.leader))
+                self.followed.add((name, verdict.leader))
             return
         assert verdict == Lead()
         if name != self.leader or self.done_at is not None:
@@ -126,19 +132,23 @@ class Coordinator(RuleBasedStateMachine):
         if offset + 1 > self.offset:
             self.offset, self.doubted_at = offset + 1, None
 
-    def expire_small_object(self) -> None:
-        """Drop a cached small object that has expired, so that it must be fetched again."""
-        if self.small_at is not None and self.now - self.small_at > DONE_S:
+    def expire(self) -> None:
+        """Before each message, forget an idle object, or a cached small one that has expired."""
+        closed_until = max((each.closed_until for each in self.leases._objects.values()), default=0.0)
+        is_idle = self.now - max(self.asked_at, closed_until) > OBJECT_IDLE_S
+        self.asked_at = self.now
+        if is_idle or (self.small_at is not None and self.now - self.small_at > DONE_S):
             self.leader = self.small_at = self.done_at = self.doubted_at = None
 
     def judge(self, name: str, claim: Claim, verdict: Verdict) -> None:
+        self.lost.update((name, each) for each in claim.lost)
         match verdict:
-            case Follow(other) if self.leader in claim.lost:  # a detour around the leader
+            case Follow(other) if other != self.leader:  # a detour around the leader
+                assert (name, self.leader) in self.lost
                 assert other not in (name, *claim.lost, *claim.absent)
                 assert (other, self.leader) in self.followed
             case Follow(leader):
                 assert leader not in (name, *claim.lost)
-                assert leader == self.leader
                 self.followed.add((name, leader))
                 assert self.leader not in self.gone or self.now - self.heard_at <= GONE_S
             case Wait(seconds):
@@ -200,13 +210,13 @@ class Coordinator(RuleBasedStateMachine):
         """Give the lease back to the replaced leader if its successor has no bytes. Return whether that happened."""
         if self.leader is None or not self.has_nothing():
             return False
-        self.leader, self.heard_at, self.doubted_at, self.former = name, self.now, None, None
+        self.leader, self.heard_at, self.doubted_at, self.former = name, self.former[2], None, None
         self.offset = self.begun_with = -1
         return True
 
     @rule(name=members, offset=st.integers(0, 3))
     def renew(self, name: str, offset: int) -> None:
-        self.expire_small_object()
+        self.expire()
         assert self.leases.answer(name, Renewal(Scope.ZONE, OBJECT, offset), self.now) == Noted()
         former = self.formerly(name)
         if former is not None and name != self.leader:
@@ -222,7 +232,7 @@ class Coordinator(RuleBasedStateMachine):
 
     @rule(name=members, end=st.sampled_from(End), retry_s=st.sampled_from([0.0, 3.0, 60.0]), small=st.booleans())
     def release(self, name: str, end: End, retry_s: float, small: bool) -> None:
-        self.expire_small_object()
+        self.expire()
         body = Small("text/plain", b"x") if small and end is End.DONE else None
         assert self.leases.answer(name, Release(Scope.ZONE, OBJECT, end, retry_s, body), self.now) == Noted()
         if self.formerly(name) is not None:
@@ -243,7 +253,7 @@ class Coordinator(RuleBasedStateMachine):
             waited_s = self.now - began
             assert waited_s <= PATIENCE_S + ESCAPES_S + 2 * AGAIN_S, "the member waits forever"
             claim = Claim(Scope.ZONE, OBJECT, lost=tuple(sorted(unreachable)), known=True, waited_s=waited_s)
-            self.expire_small_object()
+            self.expire()
             if self.leader in unreachable and self.small_at is None and self.doubted_at is None:
                 self.doubted_at = self.now
             verdict = self.leases.answer("new", claim, self.now)
