@@ -59,7 +59,9 @@ RELOADED: Final = frozenset(
         "prefetch_rollouts",
         "prefetch_join_percent",
         "prefetch_copies",
+        "prefetch_copies_images",
         "prefetch_copies_nodes",
+        "prefetch_workloads_file",
     }
 )
 """The names of the settings that take effect without a restart."""

@@ -214,14 +214,14 @@ def _read_up_to_100(text: str, what: str) -> int:
     return int(text)
 
 
-def read_images(text: str) -> tuple[str, ...]:
+def read_images(text: str, images_max: int = IMAGES_MAX) -> tuple[str, ...]:
     """Parse a list of image names. They are expanded to their full form, and duplicates are removed."""
     try:
         names = tuple(dict.fromkeys(map(image_name, words(plain_text(text)))))
     except InvalidReferenceError as error:
         raise ValueError(f"images such as nginx:1.27 or quay.io/team/app:v2 ({error})") from error
-    if len(names) > IMAGES_MAX:
-        raise ValueError(f"at most {IMAGES_MAX} images")
+    if len(names) > images_max:
+        raise ValueError(f"at most {images_max} images")
     return names
 
 

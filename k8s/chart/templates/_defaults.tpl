@@ -16,6 +16,7 @@ commonLabels: {}
 image: {digest: ""}
 address: ""
 apiServer: ""
+readNode: false
 dualStack: false
 containerd: {enabled: true, imageGcPercent: 85, pinBytesMax: "0", socket: /run/containerd/containerd.sock, contentDir: /var/lib/containerd/io.containerd.content.v1.content}
 hosts: {enabled: true, certsDir: "", mountDir: "", onlyNamed: false, intervalSeconds: 600}
@@ -24,7 +25,7 @@ layoutBytesMax: 20G
 diskFreeMin: ""
 registryPullSecret: ""
 cachePullSecret: ""
-prefetch: {images: [], diskPercentMax: 75, pullSecret: "", provider: false, rollouts: false, joinPercent: 0, joinTimeoutSeconds: 300, copies: 0, copiesNodes: []}
+prefetch: {images: [], diskPercentMax: 75, pullSecret: "", provider: false, rollouts: false, joinPercent: 0, joinTimeoutSeconds: 300, copies: 0, copiesNodes: [], copiesNodeSelector: {}, copiesImages: [], workloads: false}
 push: {enabled: false, bytesMax: 10G, nodes: [], expiryDays: 0, registries: [], mirrorSets: false}
 jobs: {enabled: false, registries: [docker.io], pullSecret: "", replicas: 2, diskGigabytes: 20, pushNamespaces: [], resources: {}, nodeSelector: {}, tolerations: []}
 securityContextConstraints: ""

@@ -181,6 +181,9 @@
 {{- with .Values.prefetch.images }}
 prefetch_images = {{ toJson . }}
 {{ end }}
+{{- with .Values.prefetch.copiesImages }}
+prefetch_copies_images = {{ toJson . }}
+{{ end }}
 {{- with .Values.prefetch.rollouts }}
 prefetch_rollouts = {{ toJson . }}
 {{ end }}

@@ -10,7 +10,9 @@ from mirror.config.settings.settings import Settings
 
 _GROUPS: Final = {
     "Common settings": "seeds secret_file address zone registries prefetch_rollouts push disk_free_min",
-    "Cluster and ports": "name cluster *_address client_port peer_port publish_port router_port metrics_port epoch_*",
+    "Cluster and ports": (
+        "name cluster read_node *_address client_port peer_port publish_port router_port metrics_port epoch_*"
+    ),
     "Runtime and registries": "mirroring store containerd_* docker_* registr* cache_* upstream_*",
     "Disk space": "layout_* spool_* kubelet_*",
     "Prefetching": "prefetch_*",
