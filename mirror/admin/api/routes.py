@@ -48,7 +48,7 @@ from mirror.core.errors import SourceError, UnavailableError, without_credential
 from mirror.core.oci import Digest, InvalidReferenceError, Kind, parse_image_name, parse_registry
 from mirror.p2p.cluster.encryption import unencrypted_members
 from mirror.p2p.cluster.index import JOBS, PEER_PORT
-from mirror.p2p.cluster.outage_reports import outages_elsewhere
+from mirror.p2p.cluster.outage_reports import failed_pulls_elsewhere, outages_elsewhere
 from mirror.version import installed_version
 
 if TYPE_CHECKING:
@@ -175,6 +175,7 @@ def describe_node(
                 for name, each in condition.states().items()
             },
             "outages_elsewhere": outages_elsewhere(node),
+            "failed_pulls_elsewhere": failed_pulls_elsewhere(node),
             "silent_registries": condition.silences(),
             "cut_off_registries": dict(condition.cut_off),
             "refusing_caches": refusing_caches(),

@@ -14,6 +14,7 @@ NAMES_MAX: Final = 20
 """The maximum number of nodes that a list names, and of rows in a summary. The counts include all."""
 COMMAND_NAMES_MAX: Final = 3
 """The maximum number of running images that the printed command names. Without names, it restores all of them."""
+SENTENCE_NAMES_MAX: Final = 5
 _ORDER: Final = [*Risk, None]
 
 
@@ -56,6 +57,12 @@ def summarize(
 def name_list(names: Collection[str], limit: int = NAMES_MAX) -> dict[str, Any]:
     """Return the number of names and the first of them."""
     return {"count": len(names), "names": sorted(names)[:limit]}
+
+
+def some_names(names: Collection[str]) -> str:
+    """Return the first names for a sentence, and the number of the others."""
+    more = len(names) - SENTENCE_NAMES_MAX
+    return ", ".join(sorted(names)[:SENTENCE_NAMES_MAX]) + f" and {more:,} more" * (more > 0)
 
 
 def _command(rows: list[dict[str, Any]], *, named: bool) -> str | None:

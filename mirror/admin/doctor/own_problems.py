@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from mirror.admin.coverage.totals import some_names
 from mirror.admin.doctor.checks import check_cpu, check_prefetching, check_settings, check_store, check_switches
 from mirror.admin.doctor.cluster_checks import (
     check_cut_off,
@@ -20,6 +21,7 @@ from mirror.admin.doctor.cluster_checks import (
 from mirror.admin.doctor.facts import NodeFacts, Probe, Runtime
 from mirror.admin.doctor.findings import Finding, Level
 from mirror.admin.doctor.storage import check_kept_layers
+from mirror.p2p.cluster.outage_reports import FAILED_PULL_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -89,6 +91,7 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     yield from check_secret(facts)
     yield from check_encryption(facts)
     yield from check_outages(facts)
+    yield from _check_failed_pulls(agent.get("failed_pulls_elsewhere", ()))
     yield from check_cut_off(facts)
     for reason in refused:
         yield Finding(
@@ -97,4 +100,16 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
             f"The agent refuses a new member: {reason}.",
             "If it is one of your agents, it shares nothing with this cluster.",
             "Use the same secret_file and the same `cluster` setting on all nodes.",
+        )
+
+
+def _check_failed_pulls(nodes: Sequence[str]) -> Iterator[Finding]:
+    """Name the other nodes with failed pulls, because `kubectl exec daemonset/skvaller` picks any node."""
+    if nodes:
+        yield Finding(
+            "pulls",
+            Level.WARNING,
+            f"Pulls have failed on {some_names(nodes)} in the last {FAILED_PULL_S / 60:.0f} minutes.",
+            "Neither the cluster nor the registry could serve an image there.",
+            f"Run `skvaller top` on {nodes[0]} for the images and the reasons.",
         )

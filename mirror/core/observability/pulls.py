@@ -152,6 +152,12 @@ class PullTracker:
         self.review()
         return sorted(self._listed, key=lambda pull: -pull.id)
 
+    def has_failed_within(self, seconds: float) -> bool:
+        """Whether a pull other than a prefetch has failed in the last `seconds`."""
+        self.review()
+        since = self._clock() - seconds
+        return any(pull.failure and not pull.is_prefetch and pull.ended_at > since for pull in self._listed)
+
     def begin(self, answer: ResponseRecord) -> None:
         """Record that a response with content has started."""
         if pull := self._assign(answer):

@@ -1,4 +1,4 @@
-"""Tells all nodes which registries this node finds down or rate limited, so that `skvaller status` shows it anywhere.
+"""Shares which registries fail on this node and whether its pulls fail, so that `skvaller status` shows it anywhere.
 
 Reports are only displayed. No pull depends on another node's report, because that node alone may have the problem.
 """
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.registry_state import State
 from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
 from mirror.p2p.cluster.keys import OUTAGE_GROUP
 
 if TYPE_CHECKING:
@@ -21,18 +22,25 @@ if TYPE_CHECKING:
 INTERVAL_S: Final = 2.0
 REPORTS_MAX: Final = 16
 """The number of reports that a node publishes or shows. Clients could otherwise name endless registries."""
+FAILED_PULL_S: Final = 600.0
+"""How long a node reports a failed pull. The kubelet retries sooner, so the report lasts while a pod is stuck."""
 
+_FAILED_PULLS: Final = OUTAGE_GROUP + b"failed_pulls"
 _REPORTED: Final = frozenset({State.DOWN.value, State.RATE_LIMITED.value})
 
 
-async def publish_outages(node: Node, states: Callable[[], Mapping[str, Status]]) -> None:
-    """Advertise the outages in `states`, and withdraw those that have ended. Runs until it is cancelled."""
+async def publish_outages(
+    node: Node, states: Callable[[], Mapping[str, Status]], has_failed_within: Callable[[float], bool] = lambda _: False
+) -> None:
+    """Advertise the outages in `states` and recent failed pulls, and withdraw what has ended. Runs until cancelled."""
     published: set[bytes] = set()
     while True:
         reports = sorted(
             f"{each.state.value} {name}" for name, each in states().items() if each.state.value in _REPORTED
         )
         current = {OUTAGE_GROUP + each.encode() for each in reports[:REPORTS_MAX]}
+        if has_failed_within(FAILED_PULL_S):
+            current.add(_FAILED_PULLS)
         for key in published - current:
             node.remove(key)
         for key in current - published:
@@ -49,3 +57,8 @@ def outages_elsewhere(node: Node) -> dict[str, dict[str, str]]:
         if state in _REPORTED and (holders := node.holders(key)):
             found[registry] = {"state": state, "node": min(each.name for each in holders)}
     return found
+
+
+def failed_pulls_elsewhere(node: Node) -> list[str]:
+    """Return the names of the other nodes on which a pull has failed recently."""
+    return sorted(each.name for each in node.holders(_FAILED_PULLS, MEMBERS_MAX))
