@@ -45,12 +45,22 @@ class Source(Enum):
     CONFIGURED = "configured"
     """The settings list the image."""
     COPIES = "copies"
-    """The image is in use, and too few nodes have it."""
+    """The image is in use or listed, and too few nodes have it."""
 
 
 _ORDER: Final = tuple(Source)
 WITH_CREDENTIALS: Final = frozenset({Source.COMMAND, Source.CONFIGURED})
 """The sources whose jobs may use credentials. Other jobs can pull only a public image, and otherwise stage it."""
+
+
+class CopyLogins(Enum):
+    """The logins with which a job for a spare copy may fetch an image that this node does not have."""
+
+    NONE = "none"
+    NODE = "node"
+    """Only the node's own identity, because anyone who can create a workload may have named the image."""
+    OPERATOR = "operator"
+    """Also `prefetch_auth_file`, because the settings list the image."""
 
 
 class State(Enum):
@@ -75,6 +85,7 @@ class JobRequest:
     image: str
     source: Source
     digest: Digest | None = None
+    copy_logins: CopyLogins = CopyLogins.NONE
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +114,8 @@ class Status:
     """The digest that other nodes run under this tag, if known (see `JobRequest`)."""
     turns: int = 0
     """How often the job was moved back in the queue for being too slow."""
+    copy_logins: CopyLogins = CopyLogins.NONE
+    """From the latest request of `Source.COPIES`."""
 
     @property
     def ended(self) -> bool:
@@ -155,6 +168,8 @@ class JobQueue:
             self._all.pop(wish.image, None)  # to the end of the queue
             now = self._clock()
             self._all[wish.image] = Status(wish.image, sources, wanted_at=now, since=now, digest=wish.digest)
+        if wish.source is Source.COPIES:
+            self._all[wish.image] = replace(self._all[wish.image], copy_logins=wish.copy_logins)
         self._forget()
         self.woken()
         return True

@@ -1,0 +1,62 @@
+"""Shares through gossip why a node does not make a spare copy, although it is that node's turn.
+
+Other nodes then step in sooner or leave the registry alone, and every agent can report the reason. A node advertises an
+obstacle only while the copy is missing.
+
+A key is `C<obstacle><hash>`. The hash is that of an image's digest, or of the full name under which it is listed.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from gossip import Node
+    from mirror.core.oci import Digest
+
+ANY_IMAGE: Final = ""
+"""Stands for any image. A node advertises `Obstacle.NO_SPACE` for it while it lacks the space for some copy."""
+
+
+class Obstacle(Enum):
+    """Why a node does not make a copy."""
+
+    NO_SPACE = b"s"
+    """The copy does not fit, or the node had to release it. The key names the digest."""
+    DELETED = b"d"
+    """The registry does not have the image."""
+    OTHER_PLATFORM = b"p"
+    """The image does not exist for the node's platform."""
+    FAILED = b"f"
+    """The last attempt failed for another reason, such as a missing login."""
+
+    def key(self, image: str | Digest) -> bytes:
+        """Return the key for this obstacle to an image."""
+        return b"C" + self.value + blake2b(str(image).encode(), digest_size=16).digest()
+
+    def nodes(self, node: Node, image: str | Digest = ANY_IMAGE) -> list[str]:
+        """Return the names of the members that advertise this obstacle to an image, including this node."""
+        key = self.key(image)
+        return [node.me.name] * node.holds(key) + [each.name for each in node.holders(key, MEMBERS_MAX)]
+
+
+class OwnObstacles:
+    """Advertises this node's obstacles."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._keys: set[bytes] = set()
+
+    def advertise(self, obstacles: Iterable[tuple[Obstacle, str | Digest]]) -> None:
+        """Advertise these obstacles, and withdraw all others."""
+        keys = {obstacle.key(image) for obstacle, image in obstacles}
+        for key in sorted(self._keys - keys):
+            self._node.remove(key)
+        self._node.add_all(sorted(keys - self._keys))
+        self._keys = keys
