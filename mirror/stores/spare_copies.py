@@ -1,0 +1,37 @@
+"""The interface of a store that keeps spare copies as pinned blobs. Only containerd's store does."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from mirror.core.oci import Digest
+
+
+class Need(IntEnum):
+    """How much the cluster needs an image. A spare copy displaces only what is needed less."""
+
+    NONE = 0
+    EARLIER = 1
+    """The image is listed only for an earlier revision of a workload."""
+    LISTED = 2
+    RUNNING = 3
+
+
+class CopyStore(Protocol):
+    """Keeps spare copies within the limits of the disk."""
+
+    def keep_copies(self, needs: Mapping[Digest, Need] | None) -> None:
+        """Set the root digests of the images that this node should keep as spare copies. None turns copies off.
+
+        Call this once after each count of the copies. The store pins the images' objects, however they arrived. A copy
+        that is left out stays until its space is needed.
+        """
+        ...
+
+    def copy_refusal(self, sizes: Mapping[Digest, int], need: Need) -> str:
+        """Return why a copy with objects of these sizes does not fit, or an empty string if it does."""
+        ...
