@@ -1,13 +1,15 @@
 """A minimal client for the Kubernetes API, which uses the pod's service account and needs no client library.
 
 Only optional features use it: the Lease through which agents find each other (`lease`), the cluster secret (`skvaller
-secret`), and removing a taint from a node that is ready (`skvaller untaint`).
+secret`), the labels of the agent's Node (`node_labels`), and removing a startup taint (`skvaller untaint`).
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
 
 import aiohttp
 import orjson
@@ -55,10 +57,12 @@ class KubernetesApi:
     """
 
     def __init__(self, environment: Mapping[str, str], account: Path = ACCOUNT) -> None:
+        self._ca_file = account / "ca.crt"
+        self._ca: bytes | None = None
         try:
             host, port = environment["KUBERNETES_SERVICE_HOST"], environment["KUBERNETES_SERVICE_PORT"]
             self.namespace = (account / "namespace").read_text().strip()
-            self._ssl = tls_context(ca_files=[account / "ca.crt"])
+            self._load_ca()
         except (KeyError, OSError) as error:
             missing = f"{error.args[0]} is not set" if isinstance(error, KeyError) else describe_error(error)
             raise SettingsError(
@@ -70,6 +74,8 @@ class KubernetesApi:
     async def call(self, method: str, path: str, document: object = None, media_type: str = "application/json") -> Any:
         """Make a request, with `document` as its body if given, and return the response's object. Raises `ApiError`."""
         url = self._url + path
+        with suppress(OSError):  # the previous CA may still be right
+            self._load_ca()
         try:
             # Read the token for each call, because the kubelet rotates it.
             headers = {"Authorization": f"Bearer {self._token.read_text().strip()}", "Content-Type": media_type}
@@ -91,3 +97,14 @@ class KubernetesApi:
         if not (isinstance(result, dict) and isinstance(result.get("metadata"), dict)):
             raise ApiError(f"{method} {url}: the answer is no object")
         return result
+
+    async def cached_node(self, name: str) -> Any:
+        """Return a Node from the API server's cache, so that polling on every node spares etcd. Raises `ApiError`."""
+        return await self.call("GET", f"/api/v1/nodes/{quote(name, safe='')}?resourceVersion=0")
+
+    def _load_ca(self) -> None:
+        """Trust the CA file's current content, which the kubelet replaces in a rotation. Raises `OSError`."""
+        ca = self._ca_file.read_bytes()
+        if ca != self._ca:
+            self._ssl = tls_context(ca_files=[self._ca_file])
+            self._ca = ca
