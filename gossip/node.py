@@ -10,6 +10,7 @@ import random
 import secrets
 import time
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
@@ -254,7 +255,16 @@ class Node:
             await self._waiters.until(partial(self._replica.lookup.holders, key, 1))
         return self.holders(key)
 
-    # This node's own keys.
+    # This node's own record and keys.
+
+    def set_zone(self, zone: str) -> None:
+        """Move this node to another zone. Raises `ConfigError` for a zone that `Config` does not allow.
+
+        Other members count a move as a refutation, so three moves in quick succession rank this node last for a while.
+        """
+        self._raise_unsupervised_failure()
+        self.config = replace(self.config, zone=zone)
+        self._perform(self._replica.set_zone(zone, self._now()))
 
     def add(self, key: bytes) -> bool:
         """Advertise that this node holds `key`. Adding a key again changes nothing.

@@ -98,7 +98,7 @@ class PeerRanking:
 
     def __init__(self, zone: str, rng: random.Random, clock: Callable[[], float], health: Health | None = None) -> None:
         self.health = health or Health()
-        self._zone = zone
+        self.zone = zone
         self._rng = rng
         self._clock = clock
         self._busy: Counter[str] = Counter()
@@ -132,7 +132,7 @@ class PeerRanking:
         """The reasons for a holder's rank, for display."""
         now = self._clock()
         avoided_s, because = self.health.avoided(holder.target.name, now)
-        return RankingInputs(holder.zone == self._zone, avoided_s, because, self._load(holder, now))
+        return RankingInputs(holder.zone == self.zone, avoided_s, because, self._load(holder, now))
 
     def ranked(self, holders: Sequence[Holder]) -> Iterator[Holder]:
         """The holders in the order in which to ask them."""
@@ -141,7 +141,7 @@ class PeerRanking:
         for holder in holders:
             avoided = self.health.verdict(holder.target.name, now) is not Verdict.UP
             full = self._load(holder, now) >= 1
-            groups.setdefault((avoided, holder.suspect, full, holder.zone != self._zone), []).append(holder)
+            groups.setdefault((avoided, holder.suspect, full, holder.zone != self.zone), []).append(holder)
         for _, group in sorted(groups.items()):
             while group:
                 pair = self._rng.sample(group, min(2, len(group)))

@@ -118,6 +118,11 @@ class Contacts:
         if name in self._names:
             self._names.remove(name)
 
+    def clear(self) -> None:
+        """Forget all members."""
+        self._offers.clear()
+        self._names.clear()
+
     def some(self, count: int, besides: str = "") -> list[str]:
         """Return up to `count` random members, leaving out the member `besides`."""
         names = self._rng.sample(self._names, min(count + 1, len(self._names)))
