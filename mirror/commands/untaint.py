@@ -1,20 +1,23 @@
-"""`skvaller untaint`: remove a startup taint from this Kubernetes node once the node's agent responds.
+"""`skvaller untaint`: remove a startup taint from this Kubernetes node once the node's agent is ready.
 
-With --prefetched, the command also waits until the agent has prefetched the images for a new node.
+With --prefetched, the command also waits until the agent has prefetched the images for a new node. With --watch it
+keeps running, because an update of a node pool also taints the nodes that already run.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
+from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.commands import Commands, complain
 from mirror.compat import released
 
 if TYPE_CHECKING:
-    import argparse
     from collections.abc import Awaitable, Callable
 
     from mirror.p2p.discovery.kubernetes import KubernetesApi
@@ -23,6 +26,8 @@ else:
 
 RETRY_S: Final = 2.0
 """The time between attempts to reach the agent and the Kubernetes API, and the timeout for the agent's response."""
+WATCH_S: Final = 60.0
+"""How often --watch reads the node. A Kubernetes watch would need the permission to read all nodes at once."""
 
 
 def add(commands: Commands[argparse.ArgumentParser]) -> None:
@@ -48,7 +53,23 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         help="also wait until the node has the images that most others use (`prefetch_join_percent`), but no longer "
         "than `prefetch_join_timeout_s`",
     )
+    untaint.add_argument(
+        "--timeout",
+        type=_seconds,
+        default=0,
+        metavar="SECONDS",
+        help="remove the taint after this time, even if the agent is not ready. 0 waits without a limit [default: 0]",
+    )
+    untaint.add_argument(
+        "--watch", action="store_true", help="keep running, and remove the taint within a minute if it comes back"
+    )
     untaint.set_defaults(run=_run)
+
+
+def _seconds(text: str) -> int:
+    if not (text.isascii() and text.isdecimal()):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds, such as 300")
+    return int(text)
 
 
 def _run(options: argparse.Namespace) -> int:
@@ -56,44 +77,102 @@ def _run(options: argparse.Namespace) -> int:
 
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
-    api = KubernetesApi(os.environ)
-    is_ready = partial(_is_warm if options.prefetched else _is_up, options.mirror)
-    return asyncio.run(_until_done(api, options.node, options.taint, is_ready))
+    obstacle = partial(_obstacle, options.mirror, prefetched=options.prefetched)
+    taint = StartupTaint(KubernetesApi(os.environ), options.node, options.taint, obstacle)
+    asyncio.run(taint.run(options.timeout or inf, watch=options.watch))
+    return 0
 
 
-async def _until_done(api: KubernetesApi, node: str, taint: str, is_ready: Callable[[], Awaitable[bool]]) -> int:
-    import asyncio
+class StartupTaint:
+    """The taint `key` of a node. `obstacle` returns what the node still waits for, or "" if it can take pods."""
 
-    from mirror.p2p.discovery.kubernetes import ApiError
+    def __init__(self, api: KubernetesApi, node: str, key: str, obstacle: Callable[[], Awaitable[str]]) -> None:
+        self._api = api
+        self._node = node
+        self._key = key
+        self._obstacle = obstacle
 
-    last_error = ""
-    while True:
-        try:
-            if await is_ready():
-                removed = await remove_taint(api, node, taint)
-                print(f"taint {taint} of node {node}: {'removed' if removed else 'not there'}")
-                return 0
-        except ApiError as error:
-            if str(error) != last_error:
-                last_error = str(error)
-                complain(f"{error}; retrying every {RETRY_S:.0f} s")
-        await asyncio.sleep(RETRY_S)
+    async def run(self, timeout_s: float, *, watch: bool) -> None:
+        """Remove the taint once, or with `watch` until cancelled. A taint that comes back gets no new timeout."""
+        import asyncio
+
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        while True:
+            await self._remove(deadline)
+            if not watch:
+                return
+            await self._wait_for_taint()
+
+    async def _remove(self, deadline: float) -> None:
+        import asyncio
+
+        from mirror.p2p.discovery.kubernetes import ApiError
+
+        last_problem = ""
+        while True:
+            obstacle, left_s = await self._obstacle(), deadline - asyncio.get_running_loop().time()
+            if obstacle and left_s > 0:
+                if obstacle != last_problem:
+                    limit = "without a time limit" if left_s == inf else f"at most {left_s:.0f} s"
+                    self._log(f"waiting {limit} for {obstacle}")
+                last_problem = obstacle
+            else:
+                try:
+                    result = "removed" if await remove_taint(self._api, self._node, self._key) else "not there"
+                except ApiError as error:
+                    if str(error) != last_problem:
+                        complain(f"{error}; retrying every {RETRY_S:.0f} s")
+                    last_problem = str(error)
+                else:
+                    self._log(f"{result}; gave up waiting for {obstacle}" if obstacle else result)
+                    return
+            await asyncio.sleep(RETRY_S)
+
+    async def _wait_for_taint(self) -> None:
+        import asyncio
+
+        from mirror.p2p.discovery.kubernetes import ApiError
+
+        is_failing = False
+        while True:
+            await asyncio.sleep(WATCH_S)
+            try:
+                if any(each.get("key") == self._key for each in _taints(await self._api.cached_node(self._node))):
+                    return
+                is_failing = False
+            except ApiError as error:
+                if not is_failing:
+                    complain(f"{error}; retrying every {WATCH_S:.0f} s")
+                is_failing = True
+
+    def _log(self, text: str) -> None:
+        print(f"taint {self._key} of node {self._node}: {text}", flush=True)
+
+
+async def _obstacle(mirror: str, *, prefetched: bool) -> str:
+    """Return what the node still waits for, or "" if it can take pods."""
+    if not await _is_up(mirror):
+        return f"the agent at {mirror} to become ready (see the agent's log)"
+    if prefetched and not await _is_warm(mirror):
+        return "the agent to prefetch the images that most nodes use"
+    return ""
 
 
 async def _is_up(mirror: str) -> bool:
-    """Whether the agent accepts pulls."""
-    return (await _get(f"{mirror}/v2/"))[0] == 200
+    """Whether the agent accepts pulls. `/v2/` cannot show that, because it answers 401 if push is on."""
+    return (await _get(f"{mirror}/readyz"))[0] == 200
 
 
 async def _is_warm(mirror: str) -> bool:
     """Whether the agent has finished prefetching the images for a new node, or has given up waiting for them.
 
-    An agent of a release without prefetching answers 404. For such an agent, it is enough that it accepts pulls.
+    An agent of a release without prefetching answers 404, and has nothing to wait for.
     """
     status, body = await _get(f"{mirror}/-/prefetch?here")
-    if status == 404:
-        return await _is_up(mirror)
-    return status == 200 and bool(json.loads(body)["joined"])
+    if status == 200:
+        with suppress(ValueError, KeyError, TypeError):  # another program may hold the agent's port
+            return bool(json.loads(body)["joined"])
+    return status == 404
 
 
 async def _get(url: str) -> tuple[int, bytes]:
@@ -117,7 +196,7 @@ async def remove_taint(api: KubernetesApi, node: str, key: str) -> bool:
     """
     path = f"/api/v1/nodes/{node}"
     document = await api.call("GET", path)
-    taints: list[dict[str, Any]] = document.get("spec", {}).get("taints") or []
+    taints = _taints(document)
     remaining = [taint for taint in taints if taint.get("key") != key]
     if len(remaining) == len(taints):
         return False
@@ -128,3 +207,7 @@ async def remove_taint(api: KubernetesApi, node: str, key: str) -> bool:
     ]
     await api.call("PATCH", path, patch, "application/json-patch+json")
     return True
+
+
+def _taints(node: dict[str, Any]) -> list[dict[str, Any]]:
+    return node.get("spec", {}).get("taints") or []

@@ -208,7 +208,7 @@ def test_the_pods_get_no_api_permission_unless_a_value_needs_it() -> None:
     assert objects()["DaemonSet"]["spec"]["template"]["spec"]["automountServiceAccountToken"] is False
     assert tokens() == set()
     assert tokens("--set=seeding.lease=true") == {"agent"}
-    assert tokens("--set=startupTaint=key") == {"taint"}
+    assert tokens("--set=startupTaint=key") == {"agent", "taint"}
 
 
 def test_the_first_rule_restarts_no_pod() -> None:

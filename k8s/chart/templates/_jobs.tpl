@@ -18,7 +18,7 @@ capabilities:
 {{- range $environment }}
 {{- $own = append $own .name }}
 {{- end }}
-{{- $ofNodes := "^SKVALLER_(CONTAINERD_.*|PREFETCH_.*|DOCKER_SOCKET|ADVERTISE_ADDRESS|CLIENT_PORT|REGISTRY_PORTS|REGISTRIES_DIR)$" }}
+{{- $ofNodes := "^CHART_EXPECTS_ZONES$|^SKVALLER_(CONTAINERD_.*|PREFETCH_.*|READ_NODE|DOCKER_SOCKET|ADVERTISE_ADDRESS|CLIENT_PORT|REGISTRY_PORTS|REGISTRIES_DIR)$" }}
 {{- range include "skvaller.environment" . | fromYamlArray }}
 {{- if not (or (has .name $own) (regexMatch $ofNodes .name)) }}
 {{- $environment = append $environment . }}

@@ -127,7 +127,7 @@ spec:
             - name: secret
               mountPath: /etc/skvaller/secret
               readOnly: true
-            {{- if include "skvaller.leases" . }}
+            {{- if or (include "skvaller.leases" .) (include "skvaller.readsNode" .) }}
             {{- include "skvaller.tokenMount" . | nindent 12 }}
             {{- end }}
             # The agent reaches registries with the runtime's settings and CAs, and doctor reads the runtime's configuration.
@@ -179,7 +179,7 @@ spec:
               done
         {{- end }}
         {{- if .Values.startupTaint }}
-        # Removes the startup taint once the agent is ready and has prefetched its images, and then idles.
+        # Removes the startup taint once the agent is ready and has prefetched its images, and again if it comes back.
         - name: taint
           image: {{ include "skvaller.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -187,7 +187,14 @@ spec:
           args:
             - |
               trap exit TERM
-              skvaller untaint --node "$NODE" --taint {{ .Values.startupTaint }} --mirror http://127.0.0.1:{{ .Values.ports.client }}{{ if .Values.prefetch.joinPercent }} --prefetched{{ end }} & wait $! || exit
+              {{- if include "skvaller.pushedNamesNeedAgent" . }}
+              echo "The taint has no timeout, because a node without an agent would ask a real registry for pushed names."
+              {{- end }}
+              set -- --node "$NODE" --taint {{ .Values.startupTaint }} --mirror http://127.0.0.1:{{ .Values.ports.client }}{{ if .Values.prefetch.joinPercent }} --prefetched{{ end }}
+              skvaller untaint "$@" --watch --timeout {{ include "skvaller.taintTimeout" . }} & wait $!
+              # An upgrade that keeps image.tag can run an image without these two flags. It must not hold new nodes.
+              [ $? = 2 ] || exit
+              skvaller untaint "$@" & wait $! || exit
               sleep infinity & wait $!
           env:
             - name: NODE
@@ -256,6 +263,6 @@ spec:
             path: {{ $dir.path }}
             type: DirectoryOrCreate
         {{- end }}
-        {{- if or (include "skvaller.leases" .) .Values.startupTaint (include "skvaller.makesSecret" .) }}
+        {{- if or (include "skvaller.leases" .) (include "skvaller.readsNode" .) (include "skvaller.makesSecret" .) }}
         {{- include "skvaller.tokenVolume" . | nindent 8 }}
         {{- end }}

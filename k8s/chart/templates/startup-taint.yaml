@@ -2,32 +2,6 @@
 {{- if .Values.startupTaint }}
 {{- $name := printf "%s-%s" .Release.Namespace (include "skvaller.name" .) }}
 {{- $account := printf "system:serviceaccount:%s:%s" .Release.Namespace (include "skvaller.name" .) }}
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "skvaller.labels" . | nindent 4 }}
-rules:
-  - apiGroups: [""]
-    resources: [nodes]
-    verbs: [get, patch]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "skvaller.labels" . | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: {{ $name }}
-subjects:
-  - kind: ServiceAccount
-    name: {{ include "skvaller.name" . }}
-    namespace: {{ .Release.Namespace }}
----
 # A role cannot be limited to a pod's own node or to one field. This policy allows the account only to remove the startup
 # taint from the node that its pod runs on.
 apiVersion: admissionregistration.k8s.io/v1
