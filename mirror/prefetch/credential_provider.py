@@ -33,14 +33,35 @@ OUTPUT_BYTES_MAX: Final = 1024 * 1024
 POLL_S: Final = 0.05
 """How often a run checks for output."""
 
-ECR_IMAGES: Final = (
-    "*.dkr.ecr.*.amazonaws.com",
-    "*.dkr.ecr.*.amazonaws.com.cn",
-    "*.dkr.ecr-fips.*.amazonaws.com",
-    "*.dkr-ecr.*.on.aws",
-    "*.dkr-ecr-fips.*.on.aws",
+_AWS_DOMAINS: Final = (
+    "amazonaws.com",
+    "amazonaws.eu",
+    "c2s.ic.gov",
+    "sc2s.sgov.gov",
+    "cloud.adc-e.uk",
+    "csp.hci.ic.gov",
 )
-"""The default images for ECR's provider, which returns the node's ECR password for any host that it is asked about."""
+DEFAULT_IMAGES: Final = {
+    "ecr-credential-provider": (
+        *(f"*.dkr.{service}.*.{domain}" for service in ("ecr", "ecr-fips") for domain in _AWS_DOMAINS),
+        "*.dkr.ecr.*.amazonaws.com.cn",
+        "*.dkr-ecr.*.on.aws",
+        "*.dkr-ecr-fips.*.on.aws",
+        "*.dkr-ecr.*.on.amazonwebservices.com.cn",
+    ),
+    "auth-provider-gcp": ("container.cloud.google.com", "gcr.io", "*.gcr.io", "*.pkg.dev"),
+    "acr-credential-provider": tuple(
+        f"{registry}.azurecr.{cloud}" for registry in ("*", "*.*.geo") for cloud in ("io", "cn", "de", "us")
+    ),
+}
+"""The kubelet's `matchImages` for each cloud's provider, by the name of its program.
+
+Amazon's and Google's return the node's login for any host that they are asked about, so only these patterns keep it
+from other registries. ECR Public is left out, because it needs no login.
+
+Sources: nodeadm in amazon-eks-ami; Bottlerocket's kubernetes-aws-credential-provider.toml; GKE's cri_auth_config.yaml;
+`writeCredentialProviderConfig` in AKS's AgentBaker.
+"""
 
 _REQUEST: Final = {"apiVersion": "credentialprovider.kubelet.k8s.io/v1", "kind": "CredentialProviderRequest"}
 _INHERITED: Final = frozenset(
@@ -54,16 +75,19 @@ class ProviderError(Exception):
 
 
 class CredentialProvider:
-    """The provider that the settings `prefetch_provider` and `prefetch_provider_images` describe."""
+    """The provider that the settings `prefetch_provider` and `prefetch_provider_images` describe.
+
+    `images` are the patterns of the images that it is meant for. They are empty if the agent does not know them.
+    """
 
     def __init__(self, command: str, images: Sequence[str] = ()) -> None:
         self._variables, self._arguments = split_command(command)
         self.path = Path(self._arguments[0])
-        self._images = images or ECR_IMAGES * ("ecr-credential-provider" in self.path.name)
+        self.images = images or next((each for name, each in DEFAULT_IMAGES.items() if name in self.path.name), ())
 
     def is_for(self, repository: Repository) -> bool:
         """Whether the provider's logins may be used for a repository."""
-        return not self._images or any(covers(each, repository) for each in self._images)
+        return not self.images or any(covers(each, repository) for each in self.images)
 
     def check(self) -> str:
         """Return why the program cannot be run, or "". This blocks while it looks at the file."""

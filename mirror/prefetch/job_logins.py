@@ -23,7 +23,7 @@ from mirror.upstream.login_hosts import Keyring, choose_login
 from mirror.upstream.prefetch_logins import USERNAME
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Callable
     from pathlib import Path
 
     from mirror.core.oci import Repository
@@ -40,9 +40,13 @@ _PROVIDER: Final = "prefetch_provider"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobLogin(Login):
-    """A job's ticket as a login at the agent. `endpoints` are those of the image's registry."""
+    """A job's ticket as a login at the agent. `endpoints` are those of the image's registry.
+
+    `has_password` is false if the ticket stands only for anonymous tokens.
+    """
 
     ticket: Ticket
+    has_password: bool
     endpoints: tuple[Endpoint, ...]
     upstream: Upstream = field(repr=False)
 
@@ -56,18 +60,32 @@ class JobLogin(Login):
 
 
 class JobLogins:
-    """Opens the logins of jobs, and reports the failures of `provider` to the log and to `skvaller doctor`."""
+    """Opens the logins of jobs, and reports the failures of `provider` to the log and to `skvaller doctor`.
 
-    def __init__(self, upstream: Upstream, registries: Registries, provider: CredentialProvider | None) -> None:
+    `lists_workloads` returns whether automatic jobs also fetch the images that workloads name. Any author of a workload
+    can then choose a job's registry.
+    """
+
+    def __init__(
+        self,
+        upstream: Upstream,
+        registries: Registries,
+        provider: CredentialProvider | None,
+        lists_workloads: Callable[[], bool] = bool,
+    ) -> None:
+        self._lists_workloads = lists_workloads
         self._upstream = upstream
         self._registries = registries
         self._provider = provider
 
     @asynccontextmanager
-    async def open(self, repository: Repository, file: Path | None, setting: str) -> AsyncGenerator[Login | None]:
+    async def open(
+        self, repository: Repository, file: Path | None, setting: str, *, is_requested: bool = False
+    ) -> AsyncGenerator[Login | None]:
         """Yield the login for the pull in this block. If the pull fails, its error also says why a login was missing.
 
         `file` is the value of `setting`. The provider runs only if that file has no login for the registry.
+        `is_requested` is whether the operator has named the image.
         """
         found: dict[Repository, str | None] = {}
 
@@ -79,20 +97,27 @@ class JobLogins:
         keyrings, advice = [Keyring(setting, find, is_pull_secret=setting == "prefetch_auth_file")], []
         if self._provider and not await find(repository):
             try:
-                keyrings.append(await self._ask(self._provider, repository))
+                keyrings.append(await self._ask(self._provider, repository, is_requested=is_requested))
             except ProviderError as error:
                 advice.append(f"The credential provider {self._provider.path} {error}")
-        endpoints, described = self._registries.endpoints(repository.registry), WITHOUT_LOGIN
+        endpoints, has_password, described = self._registries.endpoints(repository.registry), False, WITHOUT_LOGIN
         for endpoint in (*endpoints, usual_endpoint(repository.registry)):
             if choice := await choose_login(self._registries, keyrings, repository, endpoint, None):
+                has_password = True
                 described = "with the credential provider's login" if choice.setting == _PROVIDER else WITH_FILE
         with self._upstream.prefetch_logins.issue(repository, keyrings) as ticket:
             login = JobLogin(
-                USERNAME, ticket.password, described, ticket=ticket, endpoints=endpoints, upstream=self._upstream
+                USERNAME,
+                ticket.password,
+                described,
+                ticket=ticket,
+                has_password=has_password,
+                endpoints=endpoints,
+                upstream=self._upstream,
             )
             try:
                 # Behind a mirror, even an anonymous job needs a ticket, because each host wants a token of its own.
-                yield login if described != WITHOUT_LOGIN or len(endpoints) > 1 else None
+                yield login if has_password or len(endpoints) > 1 else None
             except (PullFailedError, UnavailableError) as error:
                 if not (advice := [*advice, *ticket.advice.values()]):
                     raise
@@ -100,19 +125,26 @@ class JobLogins:
                 raise kind(". ".join([str(error), *advice])) from error
 
     async def watch_provider(self) -> None:
-        """Report a missing provider before a job needs it."""
+        """Report a provider that is missing, or whose registries are unknown, before a job needs it."""
         assert self._provider is not None
         problem = ""
         while True:
             before, problem = problem, await in_thread_or_here(self._provider.check)
             if problem or before:
                 self._report(self._provider, problem)
+            if not self._provider.images:
+                result = "any registry may get its login"
+                if self._lists_workloads():
+                    result = "automatic restoring and spare copies do not use it"
+                self._upstream.bypasses.report(Cause.PROVIDER_IMAGES, str(self._provider.path), result)
             await asyncio.sleep(CHECK_S)
 
-    async def _ask(self, provider: CredentialProvider, repository: Repository) -> Keyring:
+    async def _ask(self, provider: CredentialProvider, repository: Repository, *, is_requested: bool) -> Keyring:
         """Run the provider. Raises `ProviderError` unless it has a login for the repository."""
         if not provider.is_for(repository):
             raise ProviderError(f"was not run, because {repository.registry} is not in prefetch_provider_images")
+        if not (provider.images or is_requested) and self._lists_workloads():
+            raise ProviderError("was not run, because prefetch_provider_images is not set and workloads name images")
         try:
             entries = await provider.ask(repository)
         except ProviderError as error:

@@ -63,6 +63,10 @@ class Cause(Enum):
             "configuration. If the provider is not meant for this image, set prefetch_provider_images."
         ),
     )
+    PROVIDER_IMAGES = (
+        "The agent does not know which registries the credential provider {host} is for, so {detail}.",
+        "Copy matchImages from the kubelet's configuration to prefetch_provider_images (in the chart: in config).",
+    )
 
     def describe(self, host: str, detail: str) -> dict[str, str]:
         """Return `what` happens, and its `remedy`."""
@@ -70,6 +74,8 @@ class Cause(Enum):
         described = {"what": what.format(host=host, detail=detail), "remedy": remedy}
         if self is Cause.PROVIDER:  # it does not affect the pulls of pods
             described |= {"check": "prefetching", "why": "Images that need its login are not prefetched or restored."}
+        elif self is Cause.PROVIDER_IMAGES:
+            described |= {"check": "prefetching", "why": "Some providers return the node's login for any host."}
         return described
 
 

@@ -2,12 +2,13 @@
 
 import asyncio
 import json
+import re
 from pathlib import Path
 
 import pytest
 
 from mirror.config.settings.settings import load
-from mirror.core.oci import Repository
+from mirror.core.oci import InvalidReferenceError, Repository, parse_image_name
 from mirror.core.options import SettingsError, split_command
 from mirror.prefetch import credential_provider
 from mirror.prefetch.credential_provider import CredentialProvider, ProviderError
@@ -90,6 +91,30 @@ async def test_a_cancelled_run_ends_the_programs_that_the_provider_has_started(s
 )
 def test_the_provider_of_ecr_is_only_for_ecr_unless_other_images_are_named(registry, images, is_for):
     assert CredentialProvider("/none/ecr-credential-provider", images).is_for(Repository(registry, "team/a")) == is_for
+
+
+CLOUD_HOSTS = {
+    "ecr-credential-provider": ["1.dkr.ecr.eusc-de-east-1.amazonaws.eu", "1.dkr-ecr-fips.us-east-1.on.aws"],
+    "auth-provider-gcp": ["gcr.io", "eu.gcr.io", "europe-docker.pkg.dev", "container.cloud.google.com"],
+    "acr-credential-provider": ["team.azurecr.io", "team.azurecr.cn", "team.westus.geo.azurecr.io"],
+}
+
+
+def test_each_provider_of_the_chart_is_asked_only_about_its_clouds_hosts():
+    template = (Path(__file__).parents[3] / "k8s/chart/templates/_provider.tpl").read_text()
+    commands = re.findall(r"(?m)^\w+: (/.+)$", template)
+    hosts = [host + suffix for own in CLOUD_HOSTS.values() for host in own for suffix in ("", ".test", ":5000")]
+    hosts += ["docker.io", "notgcr.io", "a.b.pkg.dev"]
+    assert len(commands) == 4
+    for provider in map(CredentialProvider, commands):
+        asked = [host for host in hosts if provider.is_for(Repository(host, "gcr.io/app"))]
+        assert asked == CLOUD_HOSTS[provider.path.name]
+
+
+@pytest.mark.parametrize("separator", ["#", "?", "@", "\\", "%2f", " ", "\n", ":1@", "\u3002"])
+def test_no_image_name_hides_another_host_in_the_part_that_a_wildcard_matches(separator):
+    with pytest.raises(InvalidReferenceError):
+        parse_image_name(f"other{separator}eu.gcr.io/app:v1")
 
 
 @pytest.mark.parametrize("value", ['["/my bin/p", "--a=b,c"]', "\"'/my bin/p' --a=b,c\""])
