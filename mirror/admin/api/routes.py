@@ -145,7 +145,7 @@ def describe_node(
             "cluster": settings.cluster,
             "secret": settings.secret_file is not None,
             "has_login": settings.registry_auth_file is not None,
-            "zone": settings.zone,
+            "zone": node.me.zone,
             "seeds": [without_credentials(seed) for seed in settings.seeds],
             "store": settings.store,
             "layout_dir": str(settings.layout_dir),
