@@ -6,19 +6,23 @@ from typing import TYPE_CHECKING
 
 from mirror.admin.coverage.assessment import Assessor
 from mirror.admin.coverage.report import CoverageReport
+from mirror.app.prefetch import create_automatic
 from mirror.config.runtimes.routed_registries import bypassing
 from mirror.core.content.source import FirstOf
 from mirror.core.oci import Digest, parse_image_name
+from mirror.prefetch.jobs import JobQueue, Source, State
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Mapping
 
     from mirror.app.agent import Agent
     from mirror.app.sources import Sources
+    from mirror.prefetch.automatic import Automatic
 
 
-def create_coverage(agent: Agent, sources: Sources) -> CoverageReport:
-    """Create the report that says which running images would survive an outage."""
+def create_coverage(agent: Agent, sources: Sources, automatic: Automatic | None = None) -> CoverageReport:
+    """Create the report that says which running and listed images would survive an outage."""
+    automatic = automatic or create_automatic(agent, sources)  # for the released signature of `status_routes`
 
     def pushed_keys(name: str) -> list[bytes] | None:
         repository, reference = parse_image_name(name)
@@ -33,6 +37,25 @@ def create_coverage(agent: Agent, sources: Sources) -> CoverageReport:
         port, docker = agent.settings.client_port, agent.settings.docker_socket is not None
         return bypassing(registries, agent.live.settings.registries_dir, port, docker=docker)
 
+    def export_gaps(counts: Mapping[str, int]) -> None:
+        for reason, count in counts.items():
+            agent.metrics.cover_gaps.labels(reason).set(count)
+
     assessor = Assessor(agent.node, FirstOf([sources.holdings, sources.peers]), agent.policy, pushed_keys)
-    export = agent.metrics.unservable_running_images.set
-    return CoverageReport(agent.node, agent.cluster.uses, assessor, bypassing=bypassed, export=export)
+    return CoverageReport(
+        agent.node,
+        agent.cluster.uses,
+        assessor,
+        bypassing=bypassed,
+        export=agent.metrics.unservable_running_images.set,
+        export_gaps=export_gaps,
+        settings=lambda: agent.live.settings,
+        listed=automatic.listed,
+        is_allowed=automatic.is_allowed,
+        is_alone=lambda: bool(agent.joining.reason),
+    )
+
+
+def is_making_copy(jobs: JobQueue) -> bool:
+    """Whether the running prefetch job only makes a spare copy or restores an image, so that it saves no download."""
+    return any(each.state is State.PULLING and each.sources <= {Source.COPIES, Source.RESTORE} for each in jobs.all())

@@ -4,18 +4,29 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import stat
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.api.client import AgentError, add_agent_option, ask_agent
 from mirror.commands import complain
 from mirror.commands.cluster_images import cluster_image_lines
+from mirror.commands.flags import duration
 from mirror.commands.image_lists import read_names
 from mirror.commands.push_agent import declare
-from mirror.commands.running_images import NOT_COVERED, ask_named, ask_running, exit_code, risk_lines, running_lines
+from mirror.commands.running_images import (
+    INCOMPLETE,
+    NOT_COVERED,
+    ask_named,
+    ask_running,
+    exit_code,
+    risk_lines,
+    running_lines,
+)
 from mirror.commands.tables import duration_text, printable, size_text, table_lines
 from mirror.core.oci import Digest, parse_image_name
 
@@ -27,6 +38,7 @@ if TYPE_CHECKING:
 
 PLATFORMS_S_MAX: Final = 5.0
 """The time limit for reading manifests to find the platforms of images. Remaining images show them as unknown."""
+WAIT_S: Final = 900.0
 REASONS_MAX: Final = 3
 """The maximum number of nodes per image whose reason for declining a copy is printed."""
 
@@ -35,16 +47,17 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the command."""
     more = (
         "The first table has the images that nodes have pulled and do not run. If push is on, it has the pushed images "
-        "instead, with their copies and expiry. The second has the running images, with the nodes that run them and "
-        "the nodes that can serve them. Exit code with --at-risk: 0 if all the images can be pulled without their "
-        "registry, even from a single node; 1 if one cannot, or on an error; 3 if some nodes or images are unchecked."
+        "instead, with their copies and expiry. The second has the running and listed images, with the nodes that run "
+        "them and the nodes that can serve them. Exit code with --at-risk: 0 if all the images can be pulled without "
+        "their registry, even from a single node; 1 if one cannot, if the lasting nodes lack one, or on an error; 3 if "
+        "some nodes, images or workloads are unchecked, or --wait ran out of time."
     )
     images = declare(commands, "images", _images, "list the images in the cluster", more)
     images.add_argument(
         "images",
         nargs="*",
         metavar="IMAGE",
-        help="with --at-risk, check these images instead of the running ones; - reads names from standard input",
+        help="with --at-risk, check these images instead; - reads names from standard input",
     )
     images.add_argument(
         "--at-risk",
@@ -58,6 +71,12 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         help="list the images that nodes have pulled, even if push is on; with --at-risk, also list the images "
         "without a container that no node can serve",
     )
+    images.add_argument(
+        "--wait", action="store_true", help="with --at-risk, show the progress until the spare copies are complete"
+    )
+    images.add_argument(
+        "--timeout", type=duration, default=WAIT_S, metavar="TIME", help="when --wait gives up: 90s, 1h [default: 15m]"
+    )
     images.add_argument("--json", action="store_true", help="print JSON, which also names the holders of pushed images")
     add_agent_option(images)
 
@@ -65,6 +84,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 def _images(options: argparse.Namespace) -> int:
     if options.at_risk:
         return _at_risk(options)
+    if options.wait:
+        complain("--wait needs --at-risk")
+        return 2
     if options.images:
         complain("image names need --at-risk; `skvaller find IMAGE` lists the nodes that have an image")
         return 2
@@ -87,21 +109,29 @@ def _images(options: argparse.Namespace) -> int:
 
 
 def _at_risk(options: argparse.Namespace) -> int:
+    from mirror.commands.await_cover import await_cover
+
     names, malformed = read_names(options.images) if options.images else ([], [])
-    report = ask_named(options.agent, names) if names else ask_running(options.agent, unused="")
+    ask = partial(ask_named, options.agent, names) if names else partial(ask_running, options.agent, unused="")
+    report, is_late = await_cover(ask, options.timeout) if options.wait else (ask(), False)
     report["images"] = [each for each in report["images"] if each["risk"]]
     print(json.dumps(report, indent=2) if options.json else "\n".join(risk_lines(report, list_unused=options.all)))
     for message in malformed:
         complain(printable(message))
     if not names and not options.json and _has_input():
         complain("standard input was not read; to check the images that it names, add the argument -")
-    return NOT_COVERED if malformed else exit_code(report)
+    if is_late:
+        complain("the cover was not complete within --timeout; the agents keep working on it")
+    return NOT_COVERED if malformed else exit_code(report) or INCOMPLETE * is_late
 
 
 def _has_input() -> bool:
     """Whether standard input is a pipe or a file. It is not read unasked, because under ssh or in CI it may not end."""
     try:
         mode = os.fstat(sys.stdin.fileno()).st_mode if sys.stdin else 0
+        # `kubectl exec --stdin` connects a pipe even to a terminal, so in a pod only waiting bytes are input.
+        if stat.S_ISFIFO(mode) and "KUBERNETES_SERVICE_HOST" in os.environ:
+            return bool(select.select([sys.stdin], [], [], 0)[0] and os.read(sys.stdin.fileno(), 1).strip())
     except OSError:
         return False
     return stat.S_ISFIFO(mode) or stat.S_ISREG(mode)

@@ -1,6 +1,8 @@
 """`skvaller prefetch --restore`: make one node fetch each image that no node can serve, and check the result.
 
 The outage report (`mirror.admin.coverage`) chooses the images and proposes nodes. If a node fails, the next one tries.
+If the cluster has lasting nodes, one of them must have the image in the end, unless the user chooses other nodes.
+
 An image counts as restored only if a node reported no problem and a new report calls the image covered. Neither is
 enough by itself: an old agent restores nothing and reports success, and discarded layers exist for a moment.
 """
@@ -15,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.api.client import AgentError, NoAgentError
 from mirror.admin.coverage.chart_values import with_chart_values
+from mirror.admin.coverage.risks import Risk
 from mirror.commands import complain
 from mirror.commands.image_lists import read_names
 from mirror.commands.running_images import ask_named, ask_running, require_current
@@ -37,17 +40,18 @@ GOSSIP_S_MAX: Final = 10.0
 
 @dataclass(slots=True)
 class _Job:
-    """The work for one row of the report. `problems` is empty at the end if a node has fetched the image."""
+    """The work for one row of the report. `problems` has those of the nodes that failed."""
 
     row: Mapping[str, Any]
     problems: list[str] = field(default_factory=list)
+    is_fetched: bool = False
 
 
 def restore(options: argparse.Namespace, prefetch: Prefetch) -> int:
-    """Restore the named images, or else the running ones. Raises `AgentError` and `InvalidReferenceError`."""
+    """Restore the named images, or the running and listed ones. Raises `AgentError` and `InvalidReferenceError`."""
     names, malformed = read_names(options.images) if options.images else ([], [])
     report = ask_named(options.agent, names) if names else require_current(ask_running(options.agent))
-    jobs = [_Job(row) for row in report["images"] if not row["covered"]]
+    jobs = [_Job(row) for row in report["images"] if _is_at_risk(row, lasting=True)]
     until = time.monotonic() + options.timeout
     _run_in_turns([_fetch(job, options.nodes, prefetch, until) for job in jobs])
     problems: dict[str, list[str]] = {}
@@ -55,18 +59,22 @@ def restore(options: argparse.Namespace, prefetch: Prefetch) -> int:
         known = problems.setdefault(job.row["name"], [])
         known += [each for each in job.problems if each not in known]
     # A failure on one platform does not matter if the image turns out not to be built for that platform.
-    fetched = sorted({job.row["name"] for job in jobs if not job.problems})
-    reasons = _remaining_risks(options.agent, fetched)
+    fetched = sorted({job.row["name"] for job in jobs if job.is_fetched})
+    reasons = _remaining_risks(options, fetched)
     for name in fetched:
         if name not in reasons:
             problems[name] = []
-        elif not problems[name]:
-            problems[name] = [f"The image is still at risk after its prefetch. {reasons[name]}"]
+        else:
+            problems[name].append(f"The image is still at risk after its prefetch. {reasons[name]}")
     images = [{"name": name, "restored": not found, "problems": found} for name, found in problems.items()]
     print(json.dumps({"images": images}, indent=2) if options.json else "\n".join(_lines(images, report["summary"])))
     for message in malformed:
         complain(printable(message))
     return int(bool(malformed) or any(problems.values()))
+
+
+def _is_at_risk(row: Mapping[str, Any], *, lasting: bool) -> bool:
+    return not row["covered"] or (lasting and row["risk"] == Risk.NO_LASTING_COPY)
 
 
 def _run_in_turns(steps: Sequence[Iterator[object]]) -> None:
@@ -101,19 +109,20 @@ def _fetch(job: _Job, nodes: str, prefetch: Prefetch, until: float) -> Iterator[
             job.problems.append(str(error))
             continue
         if any(node["state"] == "done" and not node["reason"] for node in rollout["nodes"]):
-            job.problems.clear()
+            job.is_fetched = True
             return
         for node in rollout["nodes"]:
             late = "not finished within --timeout: " * (node["state"] == "late")
             job.problems.append(f"{node['name']}: {late}{with_chart_values(node['reason'])}")
 
 
-def _remaining_risks(agent: str, names: Sequence[str]) -> dict[str, str]:
+def _remaining_risks(options: argparse.Namespace, names: Sequence[str]) -> dict[str, str]:
     """Wait for the images to be covered, and return the reason for each one that is not."""
     until = time.monotonic() + GOSSIP_S_MAX
     while names:
         time.sleep(INTERVAL_S)
-        reasons = {row["name"]: row["reason"] for row in ask_named(agent, names)["images"] if not row["covered"]}
+        rows = ask_named(options.agent, names)["images"]
+        reasons = {row["name"]: row["reason"] for row in rows if _is_at_risk(row, lasting=options.nodes == "all")}
         if time.monotonic() >= until:
             return reasons
         names = list(reasons)

@@ -87,8 +87,8 @@ def _cluster_rows(status: Mapping[str, Any], images: Mapping[str, int] | None) -
     if images is not None:
         yield "images", f"{images['cluster']:,} pulled in the cluster, {images['here']:,} on this node"
     if (running := status.get("running")) and running["total"]:
-        hint = "; see `skvaller images --at-risk`" * (running["covered"] < running["total"])
-        yield "coverage", printable(running["summary"]) + hint
+        has_details = running["covered"] < running["total"] or running.get("no_lasting_copy") or running.get("gaps")
+        yield "coverage", printable(running["summary"]) + "; see `skvaller images --at-risk`" * bool(has_details)
     new = status.get("new_containers", {})
     if any(new.values()):  # the keys say whether a container's image was already `here` or was `pulled`
         yield (
@@ -103,8 +103,10 @@ def _traffic_rows(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         by_source[_SOURCES.get(source, source)] += size
     sources = ", ".join(f"{size_text(size)} from {source}" for source, size in by_source.most_common() if size)
     yield "pulled", sources or "nothing since the agent started"
+    if copied := status.get("spare_copy_bytes", 0):
+        yield "copies", f"{size_text(copied)} of that were for spare copies, which are no savings"
     repeated = status.get("repeated_bytes", 0)  # bytes served twice: for a prefetch, and again for the pull
-    if (total := by_source.total() - repeated - status.get("unsaved_bytes", 0)) > 0:
+    if (total := by_source.total() - repeated - copied - status.get("unsaved_bytes", 0)) > 0:
         saved = max(0, total - status["upstream_bytes"])
         once = f" ({size_text(repeated)} were prefetched, then pulled, and count once)" if repeated else ""
         yield "saved", f"{size_text(saved)} of registry traffic, {saved / total:.0%} of what this node pulled{once}"

@@ -72,8 +72,8 @@ async def measure(nodes: int, objects: int, directory: Path, images: int, *, adv
 
     manifests, reports = Manifests(), []
 
-    def make_report(agent, sources):
-        reports.append((agent.cluster.uses, create_coverage(agent, sources)))
+    def make_report(agent, *others):
+        reports.append((agent.cluster.uses, create_coverage(agent, *others)))
         return reports[0][1]
 
     with (

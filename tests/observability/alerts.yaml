@@ -276,6 +276,24 @@ tests:
         eval_time: 75m
         exp_samples: [{labels: '{}', value: 1}]
 
+  - name: a gap in the spare copies raises one alert, which outlasts the replacement of a watcher
+    interval: 1m
+    input_series:
+      - {series: 'skvaller_cover_gaps{instance="a", reason="no_lasting_copy"}', values: 2x10 stale}
+      - {series: 'skvaller_cover_gaps{instance="b", reason="no_lasting_copy"}', values: 2x30}
+      - {series: 'skvaller_cover_gaps{instance="b", reason="no_space"}', values: 0x10 1x20}
+      - {series: 'skvaller_cover_gaps{instance="b", reason="malformed_name"}', values: 1x30}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: SkvallerSpareCopiesMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, reason: no_lasting_copy}
+            exp_annotations:
+              summary: 2 images have no copy on a lasting node.
+              description: >-
+                A rollback, a CronJob or a new node may lack its image in a registry outage. `skvaller images --at-risk`
+                on any node names the images and nodes, with the remedies. See docs/guides/outages.md#check-the-cover.
+
   - name: pushed names run out while there is space
     interval: 1m
     input_series:

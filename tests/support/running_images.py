@@ -10,11 +10,13 @@ from gossip import Config, Member, Node
 from gossip.state.or_set import Epoch, Snapshot
 from mirror.admin.coverage.assessment import Assessor
 from mirror.admin.coverage.report import CoverageReport
+from mirror.config.settings.settings import Settings
 from mirror.core.content.source import Content, part_in_memory
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest
 from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.keys import TagFact, TagKey, Use, UseFlag, content_key, group_of
+from mirror.prefetch.listed import ListedImages
 from mirror.pull.policy import Policy
 
 AMD, ARM = "linux/amd64", "linux/arm64"
@@ -77,17 +79,27 @@ def add_member(node, name, keys, platform=AMD, *, reports=True):
 
 
 class Scene:
-    """The view of the node `me`. A test may set `policy`, `bypassed` and `pushed`. `exported` is the metric."""
+    """The view of the node `me`. A test may set its attributes. `exported` and `gaps` are the metrics."""
 
     def __init__(self):
         self.node = Node(Config(name="me", attributes={PLATFORM: AMD}), group_of=group_of)
         self.manifests, self.uses = Manifests(), ClusterUses(self.node)
         self.policy, self.bypassed, self.pushed, self.exported = Policy(), set(), {}, []
         self.build, self.add = self.manifests.build, partial(add_member, self.node)
+        self.settings, self.gaps, self.is_alone = Settings(), {}, False
         self.uses.tell([])
         assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get)
         self.coverage = CoverageReport(
-            self.node, self.uses, assessor, bypassing=self.bypassed.intersection, export=self.exported.append
+            self.node,
+            self.uses,
+            assessor,
+            bypassing=self.bypassed.intersection,
+            export=self.exported.append,
+            export_gaps=self.gaps.update,
+            settings=lambda: self.settings,
+            listed=ListedImages(lambda: self.settings),
+            is_allowed=lambda _: True,
+            is_alone=lambda: self.is_alone,
         )
 
     async def report(self):

@@ -252,6 +252,24 @@ groups:
             During a registry outage, pods with these images cannot start on another node. `skvaller images --at-risk`
             lists the images, with the command that restores their layers. See docs/guides/outages.md.
 
+      - alert: SkvallerSpareCopiesMissing
+        # The agents count a gap after 15 minutes, so rollouts do not show here. A malformed name costs no cover.
+        expr: max by (reason) (skvaller_cover_gaps{reason!="malformed_name"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ if eq $labels.reason "no_lasting_copy" }}{{ $value }} images have no copy on a lasting node.
+            {{- else if eq $labels.reason "unservable_listed_image" }}No node can serve {{ $value }} listed images.
+            {{- else if eq $labels.reason "no_lasting_node" }}No node matches the settings for lasting nodes.
+            {{- else if eq $labels.reason "no_space" }}A node has no space for spare copies.
+            {{- else if eq $labels.reason "list_cut" }}The list of the workloads' images was cut at its limit.
+            {{- else }}The list of the workloads' images is missing or stale.{{ end }}
+          description: >-
+            A rollback, a CronJob or a new node may lack its image in a registry outage. `skvaller images --at-risk` on
+            any node names the images and nodes, with the remedies. See docs/guides/outages.md#check-the-cover.
+
       - alert: SkvallerPushedImagesAtRisk
         expr: max(skvaller_pushed_images_under_replicated) > 0
         for: 10m

@@ -4,5 +4,5 @@ Gossip already tells every node which images run where, and which nodes hold eac
 which objects belong to it, so they are read from this node's store or from a peer, and never from a registry.
 
 Read `assessment.py` first. `risks.py` has the reasons and remedies, and `report.py` serves the result with
-the sums of `totals.py`.
+the sums of `totals.py`. `spare_copies.py` and `gaps.py` say whether the cover will last, and `alerting.py` counts that.
 """

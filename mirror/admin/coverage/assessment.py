@@ -114,6 +114,10 @@ class Assessor:
         missing = Risk.MISSING_LAYERS if running in {None, digest} else Risk.TAG_MOVED
         return await self._assess_content(repository, digest, platform, missing, deadline)
 
+    def is_pushed(self, name: str) -> bool:
+        """Whether a name is that of a pushed image, which has copies of its own kind."""
+        return self._pushed_keys(name) is not None
+
     def unservable_image(self, repository: Repository, tag: Tag) -> Digest | None:
         """Return the image of a tag if no node has all of it. Pushed and invalidated tags are left out.
 

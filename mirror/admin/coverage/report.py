@@ -1,4 +1,4 @@
-"""Lists the running images of the whole cluster with their risks, and counts this node's for a metric.
+"""Lists the running and listed images of the whole cluster with their risks, and keeps the metrics on them current.
 
     GET /-/api/running                    a row for each image and platform, and the totals
     GET /-/api/running?summary            the totals, and only the first rows
@@ -8,7 +8,7 @@
 The agents' own images are left out (`mirror.admin.coverage.agent_image`).
 
 The list is built only when a client requests it. An idle agent checks just the images of its own containers, so that
-work does not grow with the cluster.
+work does not grow with the cluster. With spare copies, two agents check all (`mirror.admin.coverage.alerting`).
 """
 
 from __future__ import annotations
@@ -18,27 +18,34 @@ import shlex
 import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+from zlib import crc32
 
+from mirror.admin.coverage.alerting import WATCH_INTERVAL_S, PersistentGaps, watchers
+from mirror.admin.coverage.chart_values import with_chart_values
+from mirror.admin.coverage.gaps import lasting_gaps, list_gaps, space_gaps
 from mirror.admin.coverage.risks import RESTORABLE, UNSERVABLE, describe
+from mirror.admin.coverage.spare_copies import SpareCopies, runtime_members
 from mirror.admin.coverage.totals import NAMES_MAX, name_list, summarize
 from mirror.core.oci import Digest, image_name, parse_image_name
 from mirror.core.threads import in_thread_or_here
 from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.index import JOBS
-from mirror.p2p.cluster.keys import UseFlag, agent_image_key, content_key, tag_of
-from mirror.p2p.cluster.rendezvous import by_weight
+from mirror.p2p.cluster.keys import Use, UseFlag, agent_image_key, content_key, tag_of
+from mirror.prefetch.node_selection import lasting_members
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
     from typing import NoReturn
 
     from starlette.datastructures import QueryParams
 
-    from gossip import Member, Node
+    from gossip import Node
     from mirror.admin.coverage.assessment import Assessment, Assessor
+    from mirror.config.settings.settings import Settings
     from mirror.p2p.cluster.images_in_use import ClusterUses
-    from mirror.p2p.cluster.keys import Use
+    from mirror.prefetch.listed import ListedImages
 
 T = TypeVar("T")
 
@@ -51,18 +58,23 @@ CPU_SHARE_MAX: Final = 0.1
 UNUSED_MAX: Final = 10_000
 """The maximum number of images without a container that are named. The count includes all."""
 CANDIDATES_MAX: Final = 3
-"""The number of nodes that are proposed for restoring an image."""
+"""The number of lasting nodes, and of other nodes, that are proposed for restoring an image."""
 COUNT_INTERVAL_S: Final = 60.0
 """How often this node's own images are checked."""
 IDLE_S: Final = 600.0
 """The time after the last request at which the memory for other nodes' images is freed."""
+JOINING_S: Final = 15.0
+"""The time after its start in which an agent may not know all nodes, even if it knows some."""
 
 
 class CoverageReport:
-    """Reports on the running images.
+    """Reports on the running and the `listed` images.
 
     - `bypassing` returns those of some registries for which the runtime does not ask the agent. It may block.
     - `export` is called with the number of this node's running images that no node can serve.
+    - `export_gaps` is called with the counts of `mirror.admin.coverage.alerting`.
+    - `is_allowed` returns whether the rules allow fetching an image automatically.
+    - `is_alone` returns whether this agent has failed to join its cluster.
     """
 
     def __init__(
@@ -73,12 +85,24 @@ class CoverageReport:
         *,
         bypassing: Callable[[Collection[str]], set[str]],
         export: Callable[[int], None],
+        export_gaps: Callable[[Mapping[str, int]], None],
+        settings: Callable[[], Settings],
+        listed: ListedImages,
+        is_allowed: Callable[[str], bool],
+        is_alone: Callable[[], bool],
     ) -> None:
         self._node = node
         self._uses = uses
         self._assessor = assessor
         self._bypassing = bypassing
         self._export = export
+        self._export_gaps = export_gaps
+        self._settings = settings
+        self._listed = listed
+        self._is_allowed = is_allowed
+        self._is_alone = is_alone
+        self._persistent = PersistentGaps()
+        self._started_at = time.monotonic()
         self._lock = asyncio.Lock()
         self._report: dict[str, Any] = {}
         self._expires_at = float("-inf")
@@ -110,14 +134,28 @@ class CoverageReport:
         return dict(found)
 
     async def run(self) -> NoReturn:
-        """Keep the metric up to date, until cancelled."""
+        """Keep the metrics up to date, until cancelled."""
+        watched_at = time.monotonic()
         while True:
             await asyncio.sleep(to_tick(COUNT_INTERVAL_S))
+            if time.monotonic() > watched_at + WATCH_INTERVAL_S - COUNT_INTERVAL_S / 2:
+                watched_at = time.monotonic()
+                await self.watch()
             async with self._lock:
                 await self._count_here()
                 if time.monotonic() > max(self._expires_at, self._requested_at) + IDLE_S:
                     self._report = {}
                     self._assessor.forget_except({use.digest for use in self._uses.here})
+
+    async def watch(self) -> None:
+        """Update the metric on spare copies. It is zero unless this node is one of the watchers."""
+        report, settings = {}, self._settings()
+        if settings.prefetch_copies:
+            nodes = [each.name for each in self._uses.advertisers(UseFlag.COPIES.value) or runtime_members(self._node)]
+            if self._node.me.name in watchers(nodes, {each.name for each in lasting_members(self._node, settings)}):
+                self._requested_at = time.monotonic()  # keeps the manifests cached
+                report = await self._build()
+        self._export_gaps(self._persistent.count(report))
 
     async def _count_here(self) -> None:
         platform, deadline, count = self._node.me.attributes.get(PLATFORM, ""), _deadline(), 0
@@ -131,99 +169,139 @@ class CoverageReport:
         self._export(count)
 
     async def _build(self) -> dict[str, Any]:
-        uses = self._uses.named()
+        joining, copies, uses = self._is_joining(), await self._spare_copies(), self._uses.named()
         own = {use for use in uses if self._is_agent(use)}
+        # The gaps are those of the list that is assessed, even if a newer one arrives meanwhile.
+        gaps = [
+            *lasting_gaps(self._settings(), copies.lasting),
+            *space_gaps(Obstacle.NO_SPACE.nodes(self._node)),
+            *list_gaps(self._listed, time.monotonic() - self._started_at),
+        ]
+        unreported = self._unreported()
         bypassed, deadline = await self._bypassed(use.image for use in uses), _deadline()
 
         async def assess(use: Use) -> list[dict[str, Any]]:
             rows = []
             for platform, users in self._users([use]).items():
                 found = await self._assessor.assess(use.image, use.digest, platform, bypassed, deadline)
-                rows.append(self._row(use.image, use.digest, platform, users, found))
+                rows.append(self._row(use.image, platform, users, found, copies) | {"digest": str(use.digest)})
             return rows
 
         rows = await _collect(assess, (use for use in uses if use not in own))
-        return summarize(rows, (use.image for use in own), named=False, unreported=self._unreported())
+        running = {name for use in uses for name in (use.image, f"{parse_image_name(use.image)[0]}@{use.digest}")}
+        listed, _ = await self._assess_names([name for name in copies.listed if name not in running], copies, deadline)
+        rows += (row for row in listed if not row["withdrawn"])
+        return summarize(rows, (use.image for use in own), named=False, unreported=unreported) | {
+            "gaps": gaps,
+            "withdrawn_revisions": name_list({row["name"] for row in listed if row["withdrawn"]}),
+            "joining": joining,
+        }
 
     async def _build_named(self, names: Sequence[str]) -> dict[str, Any]:
-        """Assess images that need not have a container, so that their platforms may be unknown.
+        joining, copies = self._is_joining(), await self._spare_copies()
+        report = summarize(*await self._assess_names(names, copies, _deadline()), named=True)
+        return report | {"gaps": [*lasting_gaps(self._settings(), copies.lasting)], "joining": joining}
+
+    async def _assess_names(
+        self, names: Sequence[str], copies: SpareCopies, deadline: float
+    ) -> tuple[list[dict[str, Any]], list[str]]:
+        """Return the rows of images that need not have a container, and the names that are the agents' own.
 
         An image is assessed for the platforms on which it runs. If it does not run, those of the repository's other
         images apply, as for a rollback, or else all platforms of the cluster for which the image was built.
         """
-        bypassed, deadline, own = await self._bypassed(names), _deadline(), []
-        everywhere = {each.attributes.get(PLATFORM, "") for each in self._runtime_nodes() or [self._node.me]}
+        bypassed, own, by_repository = await self._bypassed(names), [], defaultdict(list)
+        everywhere = {each.attributes.get(PLATFORM, "") for each in runtime_members(self._node) or [self._node.me]}
+        for use in self._uses.named() if names else ():
+            by_repository[parse_image_name(use.image)[0]].append(use)
 
         async def assess(name: str) -> list[dict[str, Any]]:
             repository, reference = parse_image_name(name)
-            related = [use for use in self._uses.named(str(repository)) if parse_image_name(use.image)[0] == repository]
+            related = by_repository[repository]
             same = [use for use in related if use.image == name or use.digest == reference]
-            if any(map(self._is_agent, same)):
-                own.append(name)
-                return []
             users = self._users(same)
             found = {
                 platform: await self._assessor.assess(name, None, platform, bypassed, deadline)
                 for platform in users or self._users(related) or everywhere
             }
-            platforms = [each for each in found if each in users or found[each].suits_platform] or list(found)
-            return [self._row(name, found[each].digest, each, users.get(each, ()), found[each]) for each in platforms]
+            resolved = (Use(name, each.digest) for each in found.values() if each.digest)
+            if any(map(self._is_agent, (*same, *resolved))):
+                own.append(name)
+                return []
+            platforms = [each for each in found if each in users or copies.suits_platform(name, each, found[each])]
+            return [self._row(name, each, users.get(each, ()), found[each], copies) for each in platforms or found]
 
-        return summarize(await _collect(assess, names), own, named=True)
+        return await _collect(assess, names), own
+
+    async def _spare_copies(self) -> SpareCopies:
+        def is_copied(name: str) -> bool:
+            return self._is_allowed(name) and not self._assessor.is_pushed(name)
+
+        await self._listed.reload()
+        return SpareCopies(self._node, self._settings(), self._listed.images, is_copied)
+
+    def _is_joining(self) -> bool:
+        return time.monotonic() < self._started_at + JOINING_S or self._is_alone()
 
     async def _unservable_unused(self) -> list[str]:
-        """Return the tags whose image no container uses and no node can serve, except those of earlier agents."""
+        """Return the unlisted tags whose image no container uses and no node can serve, except earlier agents'."""
         uses, names = self._uses.named(), []
-        running = {each for use in uses for each in (use.image, use.digest)}
+        reported = {*self._listed.images, *(each for use in uses for each in (use.image, use.digest))}
         own = {parse_image_name(use.image)[0] for use in uses if self._is_agent(use)}
         for repository, tag in filter(None, map(tag_of, self._node.groups())):
             name, digest = f"{repository}:{tag}", self._assessor.unservable_image(repository, tag)
-            if digest and running.isdisjoint((name, digest)) and repository not in own:
+            if digest and reported.isdisjoint((name, digest)) and repository not in own:
                 names.append(name)
             await asyncio.sleep(0)
         return names
 
     def _row(
-        self, name: str, digest: Digest | None, platform: str, users: Collection[str], found: Assessment
+        self, name: str, platform: str, users: Collection[str], found: Assessment, copies: SpareCopies
     ) -> dict[str, Any]:
-        repository = parse_image_name(name)[0]
-        reason, remedy = describe(found.risk, repository.registry) if found.risk else (None, None)
+        repository, origin = parse_image_name(name)[0], copies.listed.get(name)
+        risk, outlook = copies.risk(name, found), copies.outlook(name, platform, found)
+        reason, remedy = describe(risk, repository.registry) if risk else (None, None)
         restore = command = None
         image = f"{repository}@{found.digest}" if found.digest else name
-        if found.risk in RESTORABLE and (nodes := self._candidates(image, found.digest, platform, users)):
+        if risk in RESTORABLE and (nodes := self._candidates(image, platform, users, found, copies)):
             restore = {"image": image, "nodes": nodes}
-            command = shlex.join(["skvaller", "prefetch", image, "--nodes", nodes[0], "--wait", "--restore"])
+            if not outlook.is_copying:
+                command = shlex.join(["skvaller", "prefetch", image, "--nodes", nodes[0], "--wait", "--restore"])
         return {
             "name": name,
-            "digest": digest and str(digest),
+            "digest": found.digest and str(found.digest),
             "platform": platform,
             "size": found.size,
             "running_on": name_list(users),
+            "listed": origin and origin.value,
+            "withdrawn": copies.is_withdrawn(name, found),
             "holders": name_list(found.holders),
             "covered": found.covered,
+            "gets_copies": copies.applies_to(name, found),
+            "copying": outlook.is_copying,
             "resolves_to": found.digest and str(found.digest),
-            "risk": found.risk,
+            "risk": risk,
             "reason": reason,
-            "remedy": remedy,
+            "remedy": remedy and (with_chart_values(outlook.remedy) or remedy),
             "command": command,
             "restore": restore,
         }
 
-    def _candidates(self, image: str, digest: Digest | None, platform: str, users: Collection[str]) -> list[str]:
+    def _candidates(
+        self, image: str, platform: str, users: Collection[str], found: Assessment, copies: SpareCopies
+    ) -> list[str]:
         """Return the nodes that should restore an image, best first.
 
-        A node that runs the image keeps its layers longest, and one that has its manifest need not unpack it again. The
-        hash spreads the images over the nodes.
+        Lasting nodes come first, and only they help an image that is covered. Of the others, a node that runs the image
+        keeps its layers longest, and one that has its manifest may have some of them.
         """
-        if users:
-            return by_weight(users, image.encode())[:CANDIDATES_MAX]
-        nodes = [each.name for each in self._runtime_nodes() if each.attributes[PLATFORM] == platform]
-        holders = {each.name for each in self._uses.advertisers(content_key(digest))} if digest else set()
-        return sorted(by_weight(nodes, image.encode()), key=lambda name: name not in holders)[:CANDIDATES_MAX]
-
-    def _runtime_nodes(self) -> list[Member]:
-        members = (self._node.me, *self._node.members())
-        return [each for each in members if PLATFORM in each.attributes and JOBS not in each.attributes]
+        lasting = _spread(copies.lasting & copies.nodes[platform], image)
+        if found.covered:
+            return lasting
+        holders = {each.name for each in self._uses.advertisers(content_key(found.digest))} if found.digest else set()
+        groups = [users] if users else [holders & copies.nodes[platform], copies.nodes[platform]]
+        others = dict.fromkeys(name for group in groups for name in _spread(group, image) if name not in lasting)
+        return lasting + list(others)[:CANDIDATES_MAX]
 
     def _is_agent(self, use: Use) -> bool:
         key = agent_image_key(use.digest)
@@ -246,6 +324,13 @@ class CoverageReport:
         reporting = {member.name for member in self._uses.advertisers(UseFlag.TOLD.value)}
         members = (self._node.me, *self._node.members())
         return sorted(each.name for each in members if each.name not in reporting and JOBS not in each.attributes)
+
+
+def _spread(nodes: Collection[str], image: str) -> list[str]:
+    """Choose `CANDIDATES_MAX` nodes that differ from image to image. Hashing each pair would take seconds."""
+    names = sorted(nodes)
+    first = crc32(image.encode())
+    return [names[(first + step) % len(names)] for step in range(min(CANDIDATES_MAX, len(names)))]
 
 
 def _deadline() -> float:

@@ -28,14 +28,15 @@ class Risk(StrEnum):
     NOT_MIRRORED = "not_mirrored"
     PROTECTED = "protected"
     UNCHECKED = "unchecked"
+    # An image with one of the remaining risks is covered, for as long as its holders exist.
+    NO_LASTING_COPY = "no_lasting_copy"
     SINGLE_HOLDER = "single_holder"
-    """The only risk of an image that is covered."""
 
 
-RESTORABLE: Final = frozenset({Risk.MISSING_LAYERS, Risk.TAG_MOVED, Risk.IMAGE_UNKNOWN})
+RESTORABLE: Final = frozenset({Risk.MISSING_LAYERS, Risk.TAG_MOVED, Risk.IMAGE_UNKNOWN, Risk.NO_LASTING_COPY})
 """The risks that a prefetch removes."""
-UNSERVABLE: Final = RESTORABLE | {Risk.RECALLED, Risk.TAG_UNKNOWN, Risk.PUSH_LOST}
-"""The risks that the operator did not choose with a setting."""
+UNSERVABLE: Final = (RESTORABLE - {Risk.NO_LASTING_COPY}) | {Risk.RECALLED, Risk.TAG_UNKNOWN, Risk.PUSH_LOST}
+"""The risks that prevent a pull, and that the operator did not choose with a setting."""
 
 _LOGIN: Final = "A private image needs a login: set prefetch_provider or prefetch_auth_file."
 _TEXTS: Final = {
@@ -86,9 +87,13 @@ _TEXTS: Final = {
         "No node has sent the image's manifest in time, so its layers were not checked.",
         "Try again. `skvaller doctor` tests the connections between nodes.",
     ),
+    Risk.NO_LASTING_COPY: (
+        "No lasting node has a copy, so the image is lost when its holders are replaced.",
+        "Restore the image.",
+    ),
     Risk.SINGLE_HOLDER: (
         "The image can be pulled, but only one node has some or all of its layers.",
-        "Prefetch it on a second node, or set prefetch_copies to 2, which applies to running images.",
+        "Prefetch it on a second node, or set prefetch_copies to 2, which applies to running and listed images.",
     ),
 }
 

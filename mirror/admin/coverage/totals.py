@@ -15,6 +15,7 @@ NAMES_MAX: Final = 20
 COMMAND_NAMES_MAX: Final = 3
 """The maximum number of running images that the printed command names. Without names, it restores all of them."""
 SENTENCE_NAMES_MAX: Final = 5
+_LOSSES: Final = UNSERVABLE | {Risk.NO_LASTING_COPY}
 _ORDER: Final = [*Risk, None]
 
 
@@ -26,16 +27,25 @@ def summarize(
     `agent_images` has the names that were left out because the agents run them. `named` says that the client chose the
     images, and `unreported` has the nodes whose containers are unknown.
     """
+
+    def identity(row: dict[str, Any]) -> tuple[str, str | None]:
+        return row["name"], row["digest"] if row["running_on"]["count"] and not named else None
+
     rows = sorted(rows, key=lambda row: (_ORDER.index(row["risk"]), row["name"], row["digest"] or "", row["platform"]))
-    images = {(row["name"], None if named else row["digest"]): row for row in reversed(rows)}.values()
+    images = {identity(row): row for row in reversed(rows)}.values()
     risks = [row["risk"] for row in images]
     covered, unchecked = sum(row["covered"] for row in images), risks.count(Risk.UNCHECKED)
     summary = "no other images were named" if named else "no running images are known"
+    listed = 0 if named else sum(not row["running_on"]["count"] for row in images)
     if images:
-        kind = "named" if named else "running"
+        kind = "named" if named else "running and listed" if listed else "running"
         summary = f"{covered:,} of {len(images):,} {kind} images can be pulled without their registry"
     if single := risks.count(Risk.SINGLE_HOLDER):
         summary += f", {single:,} of them from only one node"
+    if no_lasting_copy := risks.count(Risk.NO_LASTING_COPY):
+        summary += f"; no lasting node has {no_lasting_copy:,} of them"
+    if copying := len({identity(row) for row in rows if row.get("copying")}):
+        summary += f"; spare copies of {copying:,} are being made"
     if unchecked:
         summary += f"; {unchecked:,} could not be checked yet"
     if unreported:
@@ -47,9 +57,13 @@ def summarize(
         "covered": covered,
         "unservable": sum(risk in UNSERVABLE for risk in risks),
         "unchecked": unchecked,
+        "listed": listed,
+        "no_lasting_copy": no_lasting_copy,
+        "copying": copying,
+        "needs_operator": name_list({row["name"] for row in rows if row["risk"] in _LOSSES and not row.get("copying")}),
         "unreported_nodes": name_list(unreported),
         "agent_images": sorted(set(agent_images)),
-        "command": _command([row for row in rows if row["restore"]], named=named),
+        "command": _command([row for row in rows if row["command"]], named=named),
         "images": rows,
     }
 

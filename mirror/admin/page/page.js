@@ -10,7 +10,7 @@ import { showPrefetching } from "./prefetch.js";
 import { showProblems } from "./problems.js";
 import { showPushed } from "./pushed.js";
 import { Rates } from "./rates.js";
-import { coverageTile, showRunning } from "./running.js";
+import { coverageProblems, coverageTile, showRunning } from "./running.js";
 
 const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
 const THEMES = ["system", "light", "dark"];
@@ -106,7 +106,7 @@ function takeStatus(status) {
   who.replaceChildren(element("b", {}, status.name), ` · cluster ${status.cluster}${status.zone ? ` · zone ${status.zone}` : ""} · ${status.version} · up ${durationText(status.uptime_s)}`);
   document.title = `${status.name} – Skvaller`;
   showTiles(status);
-  showProblems(byId("problems"), status.problems ?? []);
+  showProblems(byId("problems"), [...(status.problems ?? []), ...coverageProblems(state.coverage)]);
   if (state.view === "gossip") show();
 }
 

@@ -1,10 +1,11 @@
-// The images that containers use, and whether another node could pull each of them without its registry.
+// The images that containers use or that are listed, and whether another node could pull each of them without its registry.
 
 import { byId, countText, element, numberText, redraw, shortDigest } from "./dom.js";
 import { table } from "./table.js";
 
 const ROWS = 100;
 const NAMES = 3; // the number of nodes that a cell names
+const LISTED = { setting: "listed in the settings", current: "listed for a workload", earlier: "listed for a rollback" };
 const HEADS = [{ text: "Image", kind: "name" }, { text: "Platform", kind: "key" }, "Runs on", "Served by", { text: "Without the registry", kind: "why" }];
 
 function nodesText({ count, names }) {
@@ -12,21 +13,29 @@ function nodesText({ count, names }) {
 }
 
 function verdict(image) {
-  if (image.covered) {
+  if (image.covered && image.risk !== "no_lasting_copy") {
     const newer = image.resolves_to !== image.digest ? " A pull gets the tag's newer image." : "";
-    return `Can be pulled${image.risk ? ", but depends on one node" : ""}.${newer}`;
+    return `Can be pulled${image.risk ? ", but depends on one node" : ""}.${newer}${image.copying ? " A spare copy is being made." : ""}`;
   }
   const command = image.command && element("p", {}, element("code", {}, image.command));
-  return [element("b", { class: "error" }, image.reason), ` ${image.remedy}`, command];
+  return [element("b", { class: image.copying ? "" : "error" }, image.reason), ` ${image.remedy}`, command];
 }
 
 /** The name, value, remark and class of the tile that sums up the report. */
-export function coverageTile({ covered, total, unchecked, unreported_nodes: unreported }) {
-  const tile = ["Running images", `${numberText(covered)} of ${numberText(total)}`];
-  const atRisk = total - covered - unchecked;
+export function coverageTile({ covered, total, unchecked, listed, copying, gaps, needs_operator: lost, no_lasting_copy: transient, unreported_nodes: unreported }) {
+  const tile = [listed ? "Running and listed" : "Running images", `${numberText(covered)} of ${numberText(total)}`];
+  const atRisk = total - covered - unchecked + transient;
+  if (copying && copying >= atRisk && !lost.count) return [...tile, `covered; copying ${numberText(copying)}`];
   if (atRisk) return [...tile, `covered; ${numberText(atRisk)} at risk`, "bad"];
+  if (gaps.some((each) => each.level === "warning")) return [...tile, "covered for now", "bad"];
+  if (gaps.some((each) => each.gap === "list_missing")) return [...tile, "covered; workloads unknown"];
   if (unchecked) return [...tile, `covered; ${numberText(unchecked)} unchecked`];
   return [...tile, unreported.count ? `covered; ${countText(unreported.count, "node")} not included` : "covered in an outage"];
+}
+
+/** The report's warnings, in the form of the agent's own problems. */
+export function coverageProblems(report) {
+  return (report?.gaps ?? []).filter((gap) => gap.level === "warning").map((gap) => ({ ...gap, check: gap.gap, why: "" }));
 }
 
 let drawn = "";
@@ -34,22 +43,24 @@ let drawn = "";
 /** `report` is the local API's list of running images, those at risk first. Draws nothing if there are none. */
 export function showRunning(place, report) {
   const wanted = byId("image-text").value.trim().toLowerCase().split(/\s+/);
-  const found = report.images.filter((image) => wanted.every((word) => image.name.includes(word) || image.digest.startsWith(word)));
+  const found = report.images.filter((image) => wanted.every((word) => image.name.includes(word) || image.digest?.startsWith(word)));
   const shown = found.slice(0, ROWS);
   // Redrawing would clear the selection of a user who is copying a command.
-  const content = JSON.stringify([report.summary, report.command, found.length, shown]);
+  const content = JSON.stringify([report.summary, report.gaps, report.command, found.length, shown]);
   if (content === drawn || place.matches(":active")) return;
   drawn = content;
-  if (!report.total) return redraw(place);
+  if (!report.total && !report.gaps.length) return redraw(place);
   const rows = shown.map((image) => [
-    [image.name.split("@")[0], element("p", { class: "mono why", title: image.digest }, shortDigest(image.digest))],
+    [image.name.split("@")[0], image.digest && element("p", { class: "mono why", title: image.digest }, shortDigest(image.digest))],
     image.platform.replace("linux/", ""),
-    nodesText(image.running_on),
+    nodesText(image.running_on) || LISTED[image.listed],
     nodesText(image.holders) || (image.covered ? "several nodes together" : "no node"),
     verdict(image),
   ]);
   const more = found.length > ROWS ? element("p", { class: "empty" }, `The filter searches ${countText(found.length - ROWS, "more image")}.`) : "";
-  redraw(place, element("h2", {}, "Running images"), element("p", { class: "about" }, `${report.summary}.`),
+  const title = report.listed ? "Running and listed images" : "Running images";
+  const hints = report.gaps.filter((gap) => gap.level === "hint").map((gap) => element("p", { class: "about" }, `${gap.what} ${gap.remedy}`));
+  redraw(place, element("h2", {}, title), element("p", { class: "about" }, `${report.summary}.`), ...hints,
     report.command ? element("p", { class: "about" }, "To restore the missing layers while the registry is up, run ", element("code", {}, report.command)) : "",
-    rows.length ? table("Running images", HEADS, rows) : "", more, element("h2", {}, "Pulled tags"));
+    rows.length ? table(title, HEADS, rows) : "", more, element("h2", {}, "Pulled tags"));
 }

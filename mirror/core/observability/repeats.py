@@ -2,7 +2,7 @@
 
 The prefetcher downloads through the client listener like any client. When the runtime then pulls the image, the same
 objects are served again, which is a *repeat*. Without the mirror they would have been downloaded only once. So the
-reported totals subtract the repeats.
+reported totals subtract the repeats. They also subtract spare copies, which no node would download without the mirror.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from cachetools import FIFOCache
 from mirror.core.oci import Kind
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from mirror.core.content.trace import ResponseRecord
     from mirror.core.oci import Digest
 
@@ -29,6 +31,9 @@ class Repeats:
     def __init__(self) -> None:
         self.bytes = 0
         self.pulls = 0
+        self.copy_bytes = self.copy_pulls = 0
+        self.is_copying: Callable[[], bool] = lambda: False
+        """Whether the prefetcher is making a spare copy. The owner sets this."""
         self._prefetched: FIFOCache[Digest, int] = FIFOCache(OBJECTS_MAX)
         """For each prefetched object, the bytes that have not been served again. A runtime may ask for ranges."""
 
@@ -40,7 +45,9 @@ class Repeats:
         """
         assert answer.content is not None
         digest = answer.content.descriptor.digest
-        if digest in self._prefetched and _is_repeat(answer):
+        if self._is_for_copy(answer):
+            self.copy_bytes += size
+        elif digest in self._prefetched and _is_repeat(answer):
             repeated = min(size, self._prefetched[digest])
             self._prefetched[digest] -= repeated
             self.bytes += repeated
@@ -54,6 +61,9 @@ class Repeats:
         """
         if answer.request is None or answer.content is None:
             return
+        if self._is_for_copy(answer):
+            self.copy_pulls += is_pull
+            return
         digest = answer.content.descriptor.digest
         if not _is_repeat(answer):
             self._prefetched.pop(digest, None)
@@ -62,6 +72,9 @@ class Repeats:
             self.pulls += is_pull
         if answer.request.user_agent == OWN_CLIENT:
             self._prefetched[digest] = answer.content.descriptor.size or answer.progress()
+
+    def _is_for_copy(self, answer: ResponseRecord) -> bool:
+        return answer.request is not None and answer.request.user_agent == OWN_CLIENT and self.is_copying()
 
 
 def _is_repeat(answer: ResponseRecord) -> bool:

@@ -187,8 +187,8 @@ def test_only_a_pod_names_chart_values_and_the_chart_has_them(monkeypatch):
     schema = json.loads((CHART / "values.schema.json").read_text())
     for path in CHART_VALUES.values():
         assert reduce(lambda table, key: table["properties"][key], path.split("."), schema)
-    text = "set prefetch_copies (in the chart: prefetch.copies), not prefetch_copies_nodes"
+    text = "set prefetch_copies (in the chart: prefetch.copies), not prefetch_provider_images"
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     assert with_chart_values(text) == text
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
-    assert with_chart_values(text) == "set the chart value prefetch.copies, not prefetch_copies_nodes"
+    assert with_chart_values(text) == "set the chart value prefetch.copies, not prefetch_provider_images"

@@ -1,0 +1,92 @@
+"""Finds *gaps*: the conditions of the whole cluster under which images go without their spare copies."""
+
+from __future__ import annotations
+
+import time
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+from mirror.admin.coverage.chart_values import with_chart_values
+from mirror.admin.coverage.totals import some_names
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from mirror.config.settings.settings import Settings
+    from mirror.prefetch.listed import ListedImages
+
+FIRST_LIST_S_MAX: Final = 600.0
+"""The time after an agent's start in which a missing list is normal. The job must run, and a kubelet mount its list."""
+
+_CHECK_JOB: Final = (
+    "Read the log of `skvaller workloads`: `kubectl --namespace skvaller logs deployment/skvaller-workloads`."
+)
+
+
+class Gap(StrEnum):
+    """A gap, by its name in JSON and in the metric."""
+
+    NO_LASTING_NODE = "no_lasting_node"
+    NO_SPACE = "no_space"
+    LIST_MISSING = "list_missing"
+    LIST_STALE = "list_stale"
+    LIST_CUT = "list_cut"
+    MALFORMED_NAME = "malformed_name"
+
+
+INCOMPLETE_LIST: Final = frozenset({Gap.LIST_MISSING, Gap.LIST_STALE, Gap.LIST_CUT})
+"""The gaps with which workloads may need images that the report does not know."""
+
+
+def lasting_gaps(settings: Settings, lasting: Collection[str]) -> Iterator[dict[str, str]]:
+    """Report settings for lasting nodes that match no node."""
+    chosen = [name for name in ("prefetch_copies_nodes", "prefetch_copies_selector") if getattr(settings, name)]
+    if settings.prefetch_copies and chosen and not lasting:
+        yield _gap(
+            Gap.NO_LASTING_NODE,
+            with_chart_values(f"No node matches {' or '.join(chosen)}, so an autoscaler may delete every spare copy."),
+            "Choose nodes that stay and that run an agent. `skvaller members` lists the agents.",
+        )
+
+
+def space_gaps(full: Collection[str]) -> Iterator[dict[str, str]]:
+    """Report the nodes on which a missing copy does not fit."""
+    if full:
+        yield _gap(
+            Gap.NO_SPACE,
+            f"Spare copies do not fit on {some_names(full)}, or were released there because pods needed the space.",
+            "Free or add disk space there. If the copies need more than 25% of the disk, raise containerd_pin_bytes_max.",
+        )
+
+
+def list_gaps(listed: ListedImages, uptime_s: float) -> Iterator[dict[str, str]]:
+    """Report what is wrong with the list of the workloads' images."""
+    subject, workloads, now = "The list of the workloads' images", listed.workloads, time.time()
+    if listed.problem:
+        gap = Gap.LIST_STALE if workloads else Gap.LIST_MISSING
+        yield _gap(gap, f"{subject} cannot be read: {listed.problem}.", _CHECK_JOB)
+    elif listed.awaits_workloads and uptime_s < FIRST_LIST_S_MAX:
+        remedy = "That takes about two minutes. `skvaller images --at-risk --wait` waits for it."
+        yield _gap(Gap.LIST_MISSING, f"{subject} has not arrived yet.", remedy, "hint")
+    elif listed.awaits_workloads:
+        yield _gap(Gap.LIST_MISSING, f"{subject} has not arrived.", _CHECK_JOB)
+    elif workloads and workloads.is_stale(now):
+        hours = (now - workloads.written_at) / 3600
+        yield _gap(Gap.LIST_STALE, f"{subject} is stale: it was written {hours:,.0f} hours ago.", _CHECK_JOB)
+    if workloads and workloads.cut:
+        yield _gap(
+            Gap.LIST_CUT,
+            f"{subject} was cut at its limit, and lacks {workloads.cut:,} of them. Current revisions come first.",
+            "Delete unused workloads, or lower their revisionHistoryLimit.",
+        )
+    if workloads and workloads.malformed:
+        yield _gap(
+            Gap.MALFORMED_NAME,
+            f"Malformed image names in workloads are skipped: {some_names([*map(repr, workloads.malformed)])}.",
+            "Correct the names. If a webhook replaces them, add the real ones to prefetch_copies_images.",
+            "hint",  # no registry could serve such a name either
+        )
+
+
+def _gap(gap: Gap, what: str, remedy: str, level: str = "warning") -> dict[str, str]:
+    return {"gap": gap, "level": level, "what": what, "remedy": with_chart_values(remedy)}
