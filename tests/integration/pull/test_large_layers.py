@@ -43,6 +43,8 @@ async def start_late_followers(cluster, tag, followers):
 async def test_the_registry_sends_a_large_layer_once_to_late_nodes_and_when_the_leaders_runtime_stops(lab):
     async with ordinary_cluster(lab, nodes=0) as cluster:
         first, second = await cluster.add_nodes(2, extra=ONE_CONNECTION)
+        # The registry also counts what a stopped leader's kernel has buffered, and some kernels allow 32 MB.
+        await first.run("sysctl", "-qw", "net.ipv4.tcp_rmem=4096 131072 1048576")
         [released] = await cluster.add_nodes(side=LAST_RELEASE)
         registry, pids = cluster.registry, [agent.process.pid for agent in cluster.agents[:2]]
         written = sum(map(written_bytes, pids))
@@ -63,11 +65,7 @@ async def test_the_registry_sends_a_large_layer_once_to_late_nodes_and_when_the_
             if trouble == "cancelled":  # the follower has to take over
                 await following[0]
             await asyncio.gather(first.pull(image.name, timeout_s=PULL_S_MAX), *following)
-            # The first response is not counted: the stopped leader's kernel may have buffered 32 MB of it.
-            [layer] = image.layers()
-            sizes = [each.body_bytes for each in registry.blobs.requests if each.path.endswith(str(layer))]
-            _, *resumed = filter(None, sizes)
-            assert sum(resumed) < 0.8 * LAYER_BYTES, f"{trouble}: only the rest is requested, and only once"
+            assert registry.copies(image) < 1.4, f"{trouble}: only what was in buffers is sent again"
         assert sum(map(written_bytes, pids)) - written < 0.05 * LAYER_BYTES
 
 
