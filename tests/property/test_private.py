@@ -7,6 +7,9 @@ rule, have a different one, learn of it late, or run the first release. An oracl
 Content that a member served while it knew of no rule has leaked, and counts as public from then on. What a member of
 the first release serves to its own node's clients does not count as leaked, so the other members must still protect it.
 
+The first release neither sends rules to a peer nor checks those of a peer. So its own rule protects an object only from
+members that have the rule too, which Security states as a limit.
+
 Every request also goes to a job agent's mirror port on the same member. That port ignores rules and credentials.
 """
 
@@ -150,8 +153,8 @@ class Cluster:
         self.proofs = Proofs(Node(Config(name="jobs")))
         self.members = [Member(self, number, *each) for number, each in enumerate(members)]
         self.exposed: set[Digest] = set()
-        """Objects that an authorized client pulled through a member that knew of no rule, and so serves them to any
-        client.
+        """Objects that an authorized client pulled through a member that serves them to any peer, because it knew of
+        no rule or runs the first release.
         """
         self.leaked: set[Digest] = set()
         """Objects that such a member has served to an unauthorized client."""
@@ -162,13 +165,13 @@ class Cluster:
             return True
         if client in READERS.get(repository, ()) and digest in HAS[repository]:
             return True
-        return member.is_open(digest) and digest in self.exposed
+        return (member.old or member.is_open(digest)) and digest in self.exposed
 
     async def ask(self, number: int, repository: Repository, client: str | None, digest: Digest) -> None:
         """Send a client's request to a member, and assert that the client gets nothing that it may not have."""
         member = self.members[number]
         for each in self.members:
-            self.exposed |= {held for held in each.brought if each.is_open(held)}
+            self.exposed |= {held for held in each.brought if each.old or each.is_open(held)}
         request = Request(repository, Kind.BLOB, digest, authorization=client)
         await self.ask_as_job(member, request)
         try:
@@ -359,6 +362,14 @@ EXAMPLES = {
     "a member of the first release lacks the rule, and is asked for nothing": (
         [("host", True, False), ("none", True, True)],
         [asks(1, APP, ALICE), asks(0, FORGED, ANONYMOUS)],
+    ),
+    "only a member of the first release has the rule, which protects it from members that know it": (
+        [("host", True, True), ("none", True, False), ("host", True, False)],
+        [asks(0, APP, ALICE), asks(2, APP, ANONYMOUS), asks(2, FORGED, ANONYMOUS), asks(1, APP, ANONYMOUS)],
+    ),
+    "a member of the first release takes it from one without the rule": (
+        [("none", True, False), ("host", True, True), ("host", True, False)],
+        [asks(0, APP, ALICE), asks(1, FORGED, ANONYMOUS), asks(2, FORGED, ANONYMOUS), asks(2, APP, ANONYMOUS)],
     ),
     "a rule without a port": (
         [("host", True, False), ("host", True, False)],
