@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import multiprocessing
+import random
 import sys
 import tempfile
 import time
@@ -31,7 +32,7 @@ def main(arguments: Sequence[str]) -> int:
         return pytest.main(list(arguments))
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seeds", type=int, required=True, metavar="N", help="how many scenarios to play")
-    parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed (default: 0)")
+    parser.add_argument("--first", type=_seed, default=0, metavar="SEED", help="the first seed, or random (default: 0)")
     parser.add_argument("--processes", type=int, default=1, metavar="N", help="how many to play at the same time")
     options = parser.parse_args(arguments)
     # Imported only now, because pytest must be the first to import its plugins' modules.
@@ -46,6 +47,10 @@ def main(arguments: Sequence[str]) -> int:
             return _report(map(one, seeds), options.seeds)
         with multiprocessing.Pool(options.processes) as pool:
             return _report(pool.imap_unordered(one, seeds, chunksize=8), options.seeds)
+
+
+def _seed(text: str) -> int:
+    return random.randrange(2**32) if text == "random" else int(text)
 
 
 def _report(results: Iterable[Failure | None], total: int) -> int:
