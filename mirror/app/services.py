@@ -60,7 +60,8 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
     if settings.page_token_file is not None:
         listeners.append(create_page_server(settings, read_token(settings.page_token_file), status, agent.metrics))
     tasks = [*tasks, *push.tasks, sources.pace.cpu.run, coverage.run]
-    tasks.append(partial(publish_outages, agent.node, sources.upstream.condition.states))
+    has_failed_within = sources.journal.pulls.has_failed_within
+    tasks.append(partial(publish_outages, agent.node, sources.upstream.condition.states, has_failed_within))
     tasks.append(partial(follow_recalls, agent.node, partial(_unpin, agent.store)))
     if settings.store == CONTAINERD:
         tasks.append(partial(advertise_agent_image, agent.node, settings.containerd_socket))
