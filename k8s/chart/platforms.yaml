@@ -13,6 +13,7 @@ aks:
     https://github.com/Azure/AgentBaker/blob/dev/aks-node-controller/parser/templates/containerd_no_GPU.toml.gtpl
   values:
     diskFreeMin: 12%
+    expectZones: true
 bottlerocket:
   notes: |
     Bottlerocket 1.56 or later. /etc is read-only and mirrors are a setting of the operating system, so the chart does not
@@ -45,6 +46,7 @@ bottlerocket:
     containerd:
       pinBytesMax: '0'
     diskFreeMin: auto
+    expectZones: true
     hosts:
       certsDir: /etc/containerd/certs.d
       enabled: false
@@ -69,6 +71,7 @@ eks:
     containerd:
       pinBytesMax: 25%
     diskFreeMin: 12%
+    expectZones: true
 gke:
   notes: |
     Google Kubernetes Engine 1.34.1-gke.2980000 or later (Standard, Linux nodes). containerd reads hosts.toml files there
@@ -99,6 +102,7 @@ gke:
     containerd:
       pinBytesMax: 25%
     diskFreeMin: auto
+    expectZones: true
     hosts:
       certsDir: /etc/containerd/hosts.d
       mountDir: /etc/containerd

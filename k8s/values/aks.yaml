@@ -11,3 +11,4 @@
 
 # The kubelet evicts pods at nodefs.available<10%; see its flag --eviction-hard on a node.
 diskFreeMin: 12%
+expectZones: true

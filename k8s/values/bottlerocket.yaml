@@ -34,3 +34,4 @@ containerd:
 
 # Without settings.kubernetes.eviction-hard, the kubelet evicts pods at its default, imagefs.available<15%.
 diskFreeMin: auto
+expectZones: true

@@ -17,3 +17,4 @@ containerd:
 # The kubelet evicts pods at nodefs.available<10%. If your NodeConfig sets imagefs.available, stay above that.
 # https://github.com/awslabs/amazon-eks-ami/blob/main/nodeadm/internal/kubelet/config.go
 diskFreeMin: 12%
+expectZones: true

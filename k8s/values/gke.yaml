@@ -32,3 +32,4 @@ containerd:
 # GKE documents eviction at 10% of the boot disk, but its API accepts no soft threshold below 15% for the image disk.
 # `auto` is safe for both.
 diskFreeMin: auto
+expectZones: true

@@ -13,6 +13,7 @@ from mirror.admin.page.token import read_token
 from mirror.app.coverage import create_coverage
 from mirror.app.jobs import create_job_listeners
 from mirror.app.listeners import create_client_listeners, create_page_server, create_peer_listener
+from mirror.app.node_labels import create_node_labels
 from mirror.app.prefetch import create_automatic, create_prefetching
 from mirror.app.sources import Sources, create_sources
 from mirror.app.status import status_routes
@@ -53,13 +54,14 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
         agent.node, sources.wishes, sources.rollouts, lambda: automatic.joined, push.digest_of_tag
     )
     coverage = create_coverage(agent, sources)
-    status = status_routes(agent, sources, prefetching, coverage)
+    label_tasks, describe_labels = create_node_labels(agent, sources)
+    status = status_routes(agent, sources, prefetching, coverage, describe_labels)
     listeners = [*create_client_listeners(agent, sources, status, prefetching), create_peer_listener(agent, sources)]
     if settings.job_registries:
         listeners += create_job_listeners(agent, sources)
     if settings.page_token_file is not None:
         listeners.append(create_page_server(settings, read_token(settings.page_token_file), status, agent.metrics))
-    tasks = [*tasks, *push.tasks, sources.pace.cpu.run, coverage.run]
+    tasks = [*label_tasks, *tasks, *push.tasks, sources.pace.cpu.run, coverage.run]
     has_failed_within = sources.journal.pulls.has_failed_within
     tasks.append(partial(publish_outages, agent.node, sources.upstream.condition.states, has_failed_within))
     tasks.append(partial(follow_recalls, agent.node, partial(_unpin, agent.store)))

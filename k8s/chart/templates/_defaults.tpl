@@ -17,6 +17,8 @@ image: {digest: ""}
 address: ""
 apiServer: ""
 readNode: false
+expectZones: false
+startupTaintTimeoutSeconds: 300
 dualStack: false
 containerd: {enabled: true, imageGcPercent: 85, pinBytesMax: "0", socket: /run/containerd/containerd.sock, contentDir: /var/lib/containerd/io.containerd.content.v1.content}
 hosts: {enabled: true, certsDir: "", mountDir: "", onlyNamed: false, intervalSeconds: 600}

@@ -57,6 +57,7 @@
     fieldRef:
       fieldPath: metadata.labels['topology.kubernetes.io/zone']
   {{- end }}
+{{- include "skvaller.nodeVariables" . }}
 - name: SKVALLER_CLUSTER
   value: {{ .Values.cluster | quote }}
 - name: SKVALLER_SEEDS

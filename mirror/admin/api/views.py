@@ -114,7 +114,7 @@ class Views:
         return {
             "name": self.settings.name,
             "cluster": self.settings.cluster,
-            "zone": self.settings.zone,
+            "zone": self.node.me.zone,
             "version": installed_version(),
             "uptime_s": time.monotonic() - self.started_at,
             "store": self.settings.store,
