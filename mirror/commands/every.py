@@ -28,6 +28,7 @@ from mirror.commands import (
     top,
     transfers,
     untaint,
+    workloads,
 )
 
 COMMANDS = (
@@ -51,5 +52,6 @@ COMMANDS = (
     simulate,
     secret,
     untaint,
+    workloads,
     completion,
 )

@@ -146,6 +146,10 @@
 - name: SKVALLER_PREFETCH_JOIN_TIMEOUT_S
   value: {{ .joinTimeoutSeconds | quote }}
 {{- end }}
+{{- if .workloads }}
+- name: SKVALLER_PREFETCH_WORKLOADS_FILE
+  value: /etc/skvaller/workloads/workloads.json
+{{- end }}
 {{- if .copies }}
 - name: SKVALLER_PREFETCH_COPIES
   value: {{ .copies | quote }}
