@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from mirror.admin.api.prefetch import Prefetching
 from mirror.admin.coverage.agent_image import advertise_agent_image
 from mirror.admin.page.token import read_token
-from mirror.app.coverage import create_coverage
+from mirror.app.coverage import create_coverage, is_making_copy
 from mirror.app.jobs import create_job_listeners
 from mirror.app.listeners import create_client_listeners, create_page_server, create_peer_listener
 from mirror.app.node_labels import create_node_labels
@@ -53,7 +53,8 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
     prefetching = Prefetching(
         agent.node, sources.wishes, sources.rollouts, lambda: automatic.joined, push.digest_of_tag
     )
-    coverage = create_coverage(agent, sources)
+    coverage = create_coverage(agent, sources, automatic)
+    agent.metrics.repeats.is_copying = partial(is_making_copy, sources.wishes)
     label_tasks, describe_labels = create_node_labels(agent, sources)
     status = status_routes(agent, sources, prefetching, coverage, describe_labels)
     listeners = [*create_client_listeners(agent, sources, status, prefetching), create_peer_listener(agent, sources)]

@@ -124,6 +124,7 @@ class Views:
             "index": {name: getattr(gauges, name) for name in ("keys", "pairs", "owners_behind", "lag_seconds")},
             "client_bytes": by_source,
             "repeated_bytes": self.metrics.repeats.bytes,
+            "spare_copy_bytes": self.metrics.repeats.copy_bytes,
             "unsaved_bytes": self.journal.pulls.unsaved_bytes,
             "failed_pulls": self.journal.pulls.failed_pulls,
             "peer_bytes": self.metrics.peer_bytes_given(),

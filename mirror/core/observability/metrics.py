@@ -119,6 +119,11 @@ class Metrics:
         self.unservable_running_images = self._gauge(
             "unservable_running_images", "Images of this node's containers that no node can serve."
         )
+        self.cover_gaps = self._gauge(
+            "cover_gaps",
+            "Gaps in the cluster's spare copies that have lasted 15 minutes. Two agents count them.",
+            "reason",
+        )
         self.store_answers = self._gauge("store_answers", "Whether containerd responds to the agent.")
         self.loop_lag = self._histogram("event_loop_lag_seconds", "Event loop lag, sampled twice a second.", _LAG_S)
         self._gauge("build_info", "Always 1; the version is in the label.", "version").labels(version).set(1)
@@ -262,7 +267,7 @@ class Metrics:
 
         A prefetched image is served twice: to the prefetcher, and later to the runtime. The second time (`repeats`) is
         subtracted from `served_bytes` and `pulls`, so that each image counts once. So is what the cluster has sent for
-        pulls that failed.
+        pulls that failed, and what was fetched for spare copies.
         """
         self.tracker.review()
         served, pulls = sum(self.client_bytes().values()), self.client_pulls()
@@ -273,9 +278,11 @@ class Metrics:
             and not is_test_pull(sample.labels["registry"])
         ]
         return Totals(
-            served_bytes=max(0, served - self.repeats.bytes - self.tracker.unsaved_bytes),
+            served_bytes=max(0, served - self.repeats.bytes - self.repeats.copy_bytes - self.tracker.unsaved_bytes),
             upstream_bytes=self.fetched_bytes(),
-            pulls=max(0, sum(pulls.values()) - self.repeats.pulls - self.tracker.unsaved_pulls),
+            pulls=max(
+                0, sum(pulls.values()) - self.repeats.pulls - self.repeats.copy_pulls - self.tracker.unsaved_pulls
+            ),
             upstream_pulls=self._upstream_pulls(),
             outage_pulls=self.tracker.outage_pulls,
             failed_pulls=self.tracker.failed_pulls,
