@@ -58,4 +58,5 @@ def create_coverage(agent: Agent, sources: Sources, automatic: Automatic | None 
 
 def is_making_copy(jobs: JobQueue) -> bool:
     """Whether the running prefetch job only makes a spare copy or restores an image, so that it saves no download."""
-    return any(each.state is State.PULLING and each.sources <= {Source.COPIES, Source.RESTORE} for each in jobs.all())
+    for_pods = {Source.COMMAND, Source.ROLLOUT, Source.JOIN, Source.CONFIGURED}
+    return any(each.state is State.PULLING and for_pods.isdisjoint(each.sources) for each in jobs.all())

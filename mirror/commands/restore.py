@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.api.client import AgentError, NoAgentError
 from mirror.admin.coverage.chart_values import with_chart_values
-from mirror.admin.coverage.risks import Risk
+from mirror.admin.coverage.risks import RESTORABLE, Risk
 from mirror.commands import complain
 from mirror.commands.image_lists import read_names
 from mirror.commands.running_images import ask_named, ask_running, require_current
@@ -94,6 +94,8 @@ def _fetch(job: _Job, nodes: str, prefetch: Prefetch, until: float) -> Iterator[
     """Try one node after the other, or the `nodes` that the user chose. Yields while a node is working."""
     if not (plan := job.row["restore"]):
         job.problems.append(f"{job.row['reason']} {job.row['remedy']}")
+        if job.row["risk"] in RESTORABLE and job.row.get("listed") in {"current", "earlier"}:
+            job.problems.append("Only a workload lists it. To fetch it with your login, pass its name to --restore.")
         return
     for candidate in plan["nodes"] if nodes == "all" else [nodes]:
         if time.monotonic() >= until:

@@ -55,7 +55,7 @@ def space_gaps(full: Collection[str]) -> Iterator[dict[str, str]]:
         yield _gap(
             Gap.NO_SPACE,
             f"Spare copies do not fit on {some_names(full)}, or were released there because pods needed the space.",
-            "Free or add disk space there. If the copies need more than 25% of the disk, raise containerd_pin_bytes_max.",
+            "Free or add disk space there. To give copies more than 25% of the disk, raise containerd_pin_bytes_max.",
         )
 
 

@@ -33,6 +33,7 @@ from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.index import JOBS
 from mirror.p2p.cluster.keys import Use, UseFlag, agent_image_key, content_key, tag_of
+from mirror.prefetch.listed import ListedImages, ListOrigin
 from mirror.prefetch.node_selection import lasting_members
 
 if TYPE_CHECKING:
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
     from mirror.admin.coverage.assessment import Assessment, Assessor
     from mirror.config.settings.settings import Settings
     from mirror.p2p.cluster.images_in_use import ClusterUses
-    from mirror.prefetch.listed import ListedImages
 
 T = TypeVar("T")
 
@@ -190,6 +190,10 @@ class CoverageReport:
         rows = await _collect(assess, (use for use in uses if use not in own))
         running = {name for use in uses for name in (use.image, f"{parse_image_name(use.image)[0]}@{use.digest}")}
         listed, _ = await self._assess_names([name for name in copies.listed if name not in running], copies, deadline)
+        for row in listed:
+            # Any workload's author can list a name, so only an operator who names it may use prefetch_auth_file for it.
+            if row["listed"] != ListOrigin.SETTING.value:
+                row.update(restore=None, command=None)
         rows += (row for row in listed if not row["withdrawn"])
         return summarize(rows, (use.image for use in own), named=False, unreported=unreported) | {
             "gaps": gaps,
