@@ -140,6 +140,11 @@ spec:
               readOnly: true
             {{- end }}
             {{- with include "skvaller.settingsMounts" . | trim }}{{ . | nindent 12 }}{{ end }}
+            {{- if .Values.prefetch.workloads }}
+            - name: workloads
+              mountPath: /etc/skvaller/workloads
+              readOnly: true
+            {{- end }}
             {{- if .Values.registryPullSecret }}
             - name: registry-login
               mountPath: /etc/skvaller/registry
@@ -233,6 +238,13 @@ spec:
         - name: tmp
           emptyDir: {}
         {{- include "skvaller.settingsVolumes" . | nindent 8 }}
+        {{- if .Values.prefetch.workloads }}
+        - name: workloads
+          configMap:
+            name: {{ $name }}-workloads
+            # The job creates it. The kubelet then adds the file, and updates it, while the agent runs.
+            optional: true
+        {{- end }}
         {{- with .Values.registryPullSecret }}
         - name: registry-login
           secret:
