@@ -118,6 +118,7 @@ async def test_the_account_may_use_one_secret_and_one_lease_and_nothing_else(con
         (): {"secrets [] [skvaller] [get update]"},
         (given, "--set=seeding.lease=true"): {lease},
         (given, f"--set=startupTaint={TAINT}"): {"nodes [] [] [get patch]"},
+        (given, "--set=readNode=true"): {"nodes [] [] [get]"},
     }
     for arguments, more in ways.items():
         await install(control_plane, *arguments)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from math import inf
 from typing import Any
 
 import pytest
@@ -9,10 +11,12 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from mirror.commands.untaint import _is_warm, remove_taint
-from mirror.p2p.discovery.kubernetes import KubernetesApi
+from mirror.commands.untaint import RETRY_S, WATCH_S, StartupTaint, _obstacle, remove_taint
+from mirror.p2p.discovery.kubernetes import ApiError, KubernetesApi
+from tests.support import simulated_time
 from tests.support.ports import free_port
 from tests.support.serving import serving
+from tests.unit.push.agents import agents
 
 KEY = "skvaller.example/starting"
 
@@ -58,8 +62,9 @@ async def test_a_node_without_the_taint_is_not_written_to() -> None:
         (JSONResponse({"joined": False}), False),
         (Response(status_code=404), True),
         (Response(status_code=503), False),
+        (Response("<html>"), False),
     ],
-    ids=["warm", "not yet", "an agent of an earlier release", "stopping"],
+    ids=["warm", "not yet", "an agent of an earlier release", "stopping", "another program"],
 )
 async def test_a_node_is_warm_when_its_agent_says_so(answer: Response, is_warm: bool) -> None:
     async def prefetch(_: object) -> Response:
@@ -68,9 +73,72 @@ async def test_a_node_is_warm_when_its_agent_says_so(answer: Response, is_warm: 
     async def greeting(_: object) -> Response:
         return Response()
 
-    async with serving(Starlette(routes=[Route("/-/prefetch", prefetch), Route("/v2/", greeting)])) as url:
-        assert await _is_warm(url) is is_warm
+    async with serving(Starlette(routes=[Route("/-/prefetch", prefetch), Route("/readyz", greeting)])) as url:
+        assert (not await _obstacle(url, prefetched=True)) is is_warm
 
 
 async def test_a_node_without_an_agent_is_not_warm() -> None:
-    assert not await _is_warm(f"http://127.0.0.1:{free_port()}")
+    assert "to become ready" in await _obstacle(f"http://127.0.0.1:{free_port()}", prefetched=True)
+
+
+@pytest.mark.parametrize("prefetched", [False, True])
+async def test_an_agent_with_push_on_holds_no_node(tmp_path, prefetched):
+    async with agents(tmp_path, commands_need_secret=True) as [agent]:
+        assert await _obstacle(agent.url, prefetched=prefetched) == ""
+
+
+class TaintedNode(KubernetesApi):
+    """A node in simulated time, whose agent is ready from `ready_at` on."""
+
+    def __init__(self, ready_at):
+        self.ready_at, self.taints, self.is_down, self.calls, self.removed_at = ready_at, [{"key": KEY}], False, 0, inf
+
+    async def call(self, method, _path, document=None, _media_type=""):
+        self.calls += 1
+        if self.is_down:
+            raise ApiError("connection refused")
+        if method == "PATCH":
+            self.taints, self.removed_at = document[1]["value"], asyncio.get_running_loop().time()
+        return {"metadata": {"resourceVersion": "7"}, "spec": {"taints": self.taints}}
+
+    async def obstacle(self):
+        return "the agent" if asyncio.get_running_loop().time() < self.ready_at else ""
+
+    def untaint(self, timeout_s, *, watch):
+        return StartupTaint(self, "n1", KEY, self.obstacle).run(timeout_s, watch=watch)
+
+
+@pytest.mark.parametrize(
+    ("ready_at", "timeout_s", "lines"),
+    [
+        (200, 300, ["waiting at most 300 s for the agent", "removed"]),
+        (inf, 300, ["waiting at most 300 s for the agent", "removed; gave up waiting for the agent"]),
+        (3600, inf, ["waiting without a time limit for the agent", "removed"]),
+    ],
+)
+def test_the_taint_stays_until_the_agent_is_ready_or_the_time_is_up(capsys, ready_at, timeout_s, lines):
+    node = TaintedNode(ready_at)
+    simulated_time.run(node.untaint(timeout_s, watch=False))
+    assert 0 <= node.removed_at - min(ready_at, timeout_s) <= RETRY_S
+    assert capsys.readouterr().out.splitlines() == [f"taint {KEY} of node n1: {line}" for line in lines]
+
+
+@pytest.mark.parametrize("ready_at", [0, inf])
+def test_a_taint_that_comes_back_is_removed_and_the_hours_before_are_quiet(capsys, ready_at):
+    async def scene():
+        node = TaintedNode(ready_at)
+        watching = asyncio.create_task(node.untaint(300, watch=True))
+        await asyncio.sleep(310)
+        capsys.readouterr()
+        node.calls = 0
+        for is_down in (False, True, False):
+            node.is_down = is_down
+            await asyncio.sleep(3600)
+        assert node.calls == 3 * 3600 / WATCH_S
+        assert len("".join(capsys.readouterr()).splitlines()) == 1, "only the API server's outage is logged"
+        node.taints = [{"key": KEY}]
+        await asyncio.sleep(WATCH_S)
+        assert node.taints == []
+        watching.cancel()
+
+    simulated_time.run(scene())

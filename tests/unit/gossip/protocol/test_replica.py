@@ -832,3 +832,19 @@ def test_a_node_whose_ticks_are_late_publishes_content_less_often(late_s: float,
     outputs = [output for step in range(20) for output in replica.add(b"%d" % step, now + 0.11 * step)]
     published = sum(isinstance(each, Publish) and isinstance(each.message, Deltas) for each in outputs)
     assert 2 <= published <= 3 if is_slowed else published == 20
+
+
+def test_a_change_of_zone_outranks_the_old_record_and_reorders_the_holders() -> None:
+    replica, _ = knowing_ben(b"key")
+    near, hers = replace(CYD, zone="b"), ORSet("cyd", CYD.epoch, lambda _key: None)
+    hers.add(b"key")
+    deliver(replica, Join(near), 0.0, member=near)
+    deliver(replica, Deltas((hers.snapshot("cyd"),)), 0.0, member=near)
+    before = replica.me
+    assert replica.lookup.holders(b"key") == [BEN, near]
+
+    messages = published(replica.set_zone("b", 0.0) + ticks(replica, 0.5))
+    assert replica.lookup.holders(b"key") == [near, BEN]
+    assert any(isinstance(each, Members) and Claim(replica.me) in each.claims for each in messages)
+    replica.set_zone("b", 0.5)
+    assert replica.me == replace(before, zone="b", refutation=1)

@@ -240,3 +240,21 @@ async def test_an_agent_that_stops_gives_its_lease_up(tmp_path: Path) -> None:
             task.cancel()
             await asyncio.wait({task})
         assert not api.spec["holderIdentity"]
+
+
+async def test_a_new_ca_is_trusted_without_a_restart_and_a_broken_file_changes_nothing(tmp_path: Path) -> None:
+    async with api_server(tmp_path) as api:
+        file, former = tmp_path / "ca.crt", trustme.CA().cert_pem.bytes()
+        current = file.read_bytes()
+        file.write_bytes(former)
+        candidate = api.candidate("192.0.2.1:29993")
+        with pytest.raises(SeedError, match="certificate"):
+            await candidate.ask(0.0)
+        for content in (former + current, b"", current):
+            file.write_bytes(content)
+            api.calls.clear()
+            await candidate.ask(0.0)
+            assert api.calls
+        file.write_bytes(former)
+        with pytest.raises(SeedError, match="certificate"):
+            await candidate.ask(0.0)

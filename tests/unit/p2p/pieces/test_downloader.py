@@ -37,7 +37,7 @@ HEAD = [f"Content-Range: bytes 0-{SIZE - 1}/{SIZE}", f"Content-Length: {SIZE}", 
 
 
 @asynccontextmanager
-async def taking(directory, script, pace, *, pieces=None, members=None, search=None):
+async def taking(directory, script, pace, *, pieces=None, members=None, search=None, own=None, first_zone="zone"):
     """A layer that comes in pieces from a scripted leader, which is added to `members`."""
     rng, pieces, members = random.Random(1), pieces or Pieces(SIZE), members or Listed()
     file = Spool(directory, 2 * pieces.size).take(BLOB.digest, pieces.size, verify=False, whole=True)
@@ -49,8 +49,11 @@ async def taking(directory, script, pace, *, pieces=None, members=None, search=N
         index = TrustedIndex(members, Quarantine(time.monotonic, lambda: None, Metrics().quarantine()))
         async with (
             Peers(index, None, PeerRanking("zone", rng, time.monotonic), "me") as peers,
-            aclosing(PieceDownloader(peers, index, Contacts("me", rng), pace, zone="zone", rng=rng)) as taker,
+            aclosing(
+                PieceDownloader(peers, index, own or Contacts("me", rng), pace, zone=first_zone, rng=rng)
+            ) as taker,
         ):
+            taker.zone = "zone"
             yield await taker.open_from([leader], replace(BLOB, gaps=gaps), search or Search()), gaps
     await file.abort()
 
@@ -198,3 +201,10 @@ async def test_a_member_that_is_late_gets_no_further_requests(tmp_path):
         while not gaps.pieces.whole:
             await gaps.changed()
     assert sum(PATH in path for path in asked) == 1
+
+
+async def test_after_a_change_of_zone_the_own_contacts_are_those_of_the_new_zone(tmp_path):
+    own = Contacts("me", random.Random(1))
+    own.hear(["without-a-zone"])
+    async with taking(tmp_path, answering("206 Part", HEAD, bytes(SIZE)), Pace(), own=own, first_zone=""):
+        assert own.some(10) == ["leader"]
