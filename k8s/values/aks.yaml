@@ -6,6 +6,8 @@
 #     containerd:
 #       contentDir: /mnt/aks/containers/io.containerd.content.v1.content
 #
+# The path that `prefetch.provider: true` stands for does not work on nodes with Flatcar.
+#
 # Artifact Streaming (overlaybd) downloads layers by itself, so they bypass the mirror.
 # https://github.com/Azure/AgentBaker/blob/dev/aks-node-controller/parser/templates/containerd_no_GPU.toml.gtpl
 

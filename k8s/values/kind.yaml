@@ -7,6 +7,12 @@
 #         [plugins."io.containerd.grpc.v1.cri".registry]
 #           config_path = "/etc/containerd/certs.d"
 #
+# A local registry such as localhost:5001 is mirrored only if a rule names it. Add this to your values:
+#
+#     config: |
+#       [registries."localhost:5001"]
+#       url = "http://kind-registry:5000"
+#
 # https://kind.sigs.k8s.io/docs/user/local-registry/
 containerd:
   # Each node can use this share of the host's disk.
