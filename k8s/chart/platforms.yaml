@@ -9,6 +9,8 @@ aks:
         containerd:
           contentDir: /mnt/aks/containers/io.containerd.content.v1.content
 
+    The path that `prefetch.provider: true` stands for does not work on nodes with Flatcar.
+
     Artifact Streaming (overlaybd) downloads layers by itself, so they bypass the mirror.
     https://github.com/Azure/AgentBaker/blob/dev/aks-node-controller/parser/templates/containerd_no_GPU.toml.gtpl
   values:
@@ -157,6 +159,12 @@ kind:
           - |-
             [plugins."io.containerd.grpc.v1.cri".registry]
               config_path = "/etc/containerd/certs.d"
+
+    A local registry such as localhost:5001 is mirrored only if a rule names it. Add this to your values:
+
+        config: |
+          [registries."localhost:5001"]
+          url = "http://kind-registry:5000"
 
     https://kind.sigs.k8s.io/docs/user/local-registry/
   values:
