@@ -18,6 +18,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.options import IMAGES_MAX
+from mirror.stores.spare_copies import Need
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,6 +39,8 @@ class Source(Enum):
     """What requested a job, from the highest priority to the lowest."""
 
     COMMAND = "command"
+    RESTORE = "restore"
+    """The command `prefetch --restore`, which needs only the image's blobs."""
     ROLLOUT = "rollout"
     """A rollout of the image has begun on other nodes."""
     JOIN = "join"
@@ -49,7 +52,8 @@ class Source(Enum):
 
 
 _ORDER: Final = tuple(Source)
-WITH_CREDENTIALS: Final = frozenset({Source.COMMAND, Source.CONFIGURED})
+COMMANDS: Final = frozenset({Source.COMMAND, Source.RESTORE})
+WITH_CREDENTIALS: Final = COMMANDS | {Source.CONFIGURED}
 """The sources whose jobs may use credentials. Other jobs can pull only a public image, and otherwise stage it."""
 
 
@@ -86,6 +90,7 @@ class JobRequest:
     source: Source
     digest: Digest | None = None
     copy_logins: CopyLogins = CopyLogins.NONE
+    need: Need = Need.RUNNING
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +121,8 @@ class Status:
     """How often the job was moved back in the queue for being too slow."""
     copy_logins: CopyLogins = CopyLogins.NONE
     """From the latest request of `Source.COPIES`."""
+    need: Need = Need.NONE
+    """How much the spare copy is needed, from the same request."""
 
     @property
     def ended(self) -> bool:
@@ -130,7 +137,7 @@ class Status:
     @property
     def needs_layers(self) -> bool:
         """Whether this node should be able to serve the image to other nodes afterwards, and not only to run it."""
-        return not self.sources.isdisjoint({Source.COMMAND, Source.COPIES})
+        return not self.sources.isdisjoint({*COMMANDS, Source.COPIES})
 
 
 class JobQueue:
@@ -155,9 +162,9 @@ class JobQueue:
         if not (old and wish.source in old.sources and not old.ended) and not self._has_capacity(wish):
             return False
         # A command's request ends with its job. The requests of other sources last until they are withdrawn.
-        earlier_sources = old.sources - ({Source.COMMAND} if old.ended else set()) if old else frozenset()
+        earlier_sources = old.sources - (COMMANDS if old.ended else set()) if old else frozenset()
         sources = earlier_sources | {wish.source}
-        joins_old = old and (not old.ended or (old.state is State.FAILED and wish.source is not Source.COMMAND))
+        joins_old = old and (not old.ended or (old.state is State.FAILED and wish.source not in COMMANDS))
         if old and joins_old:
             again_at = old.again_at
             # Only a command had requested the failed job, so it has no retry time yet.
@@ -169,7 +176,7 @@ class JobQueue:
             now = self._clock()
             self._all[wish.image] = Status(wish.image, sources, wanted_at=now, since=now, digest=wish.digest)
         if wish.source is Source.COPIES:
-            self._all[wish.image] = replace(self._all[wish.image], copy_logins=wish.copy_logins)
+            self._all[wish.image] = replace(self._all[wish.image], copy_logins=wish.copy_logins, need=wish.need)
         self._forget()
         self.woken()
         return True
@@ -208,8 +215,8 @@ class JobQueue:
     def next(self) -> Status | None:
         """Return the job to run now, or None.
 
-        Jobs that were moved back for being slow come last. Among the others, the source's priority decides, and then
-        the age.
+        Jobs that were moved back for being slow come last. Among the others, the source's priority decides, then the
+        need for a spare copy, and then the age.
         """
         now = self._clock()
         due = [each for each in self._all.values() if _is_due(each, now)]
@@ -261,7 +268,7 @@ class JobQueue:
             return
         failures = old.failures + 1
         again_at = None
-        if old.sources - {Source.COMMAND}:
+        if old.sources - COMMANDS:
             again_at = self._clock() + (again_s or RETRIES_S[min(failures, len(RETRIES_S)) - 1])
         self._change(image, State.FAILED, reason=reason, failures=failures, again_at=again_at)
 
@@ -290,5 +297,5 @@ def _is_due(each: Status, now: float) -> bool:
     return each.state is State.WAITING if each.again_at is None else each.again_at <= now
 
 
-def _rank(each: Status) -> tuple[int, int, float]:
-    return each.turns, min(map(_ORDER.index, each.sources), default=len(_ORDER)), each.wanted_at
+def _rank(each: Status) -> tuple[int, int, int, float]:
+    return each.turns, min(map(_ORDER.index, each.sources), default=len(_ORDER)), -each.need, each.wanted_at

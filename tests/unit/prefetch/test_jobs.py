@@ -77,7 +77,7 @@ def test_a_failed_command_is_not_retried_but_can_be_repeated_at_once(wishes):
 def test_credentials_are_used_only_for_commands_and_the_configuration(wishes):
     for source in Source:
         wishes.add(JobRequest(source.value, source))
-    assert [each.image for each in wishes.all() if each.with_credentials] == ["command", "configured"]
+    assert [each.image for each in wishes.all() if each.with_credentials] == ["command", "restore", "configured"]
     wishes.ends("command")
     wishes.add(JobRequest("command", Source.JOIN))
     assert not wishes.get("command").with_credentials, "the command's permission ended with it"
