@@ -105,10 +105,10 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def _prefetch_one(options: argparse.Namespace, image: str, nodes: str, until: float) -> Iterator[dict[str, Any]]:
-    """Start a rollout of one image, and yield its current state until it has ended."""
+    """Start to restore one image, and yield its current state until it has ended."""
     timeout = max(1, math.ceil(until - time.monotonic()))
     options = argparse.Namespace(**vars(options) | {"images": [image], "nodes": nodes, "timeout": timeout})
-    yield (rollout := control_agent(options.agent, "prefetch", _proof(options), **_query(options)))
+    yield (rollout := control_agent(options.agent, "prefetch", _proof(options), **_query(options), restore="true"))
     while not rollout["ended"]:
         yield (rollout := _follow(options, rollout, until))
 

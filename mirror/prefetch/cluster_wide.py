@@ -88,6 +88,7 @@ class Rollout:
     - `pushed` returns the digest of a pushed tag on this node.
     - `alive` returns the names of the current members. Other nodes are skipped until they return, so that a dead node
       does not count towards `at_once`. By default, no node is skipped.
+    - `restore` says that the nodes need only be able to serve the images, and not to run them.
     """
 
     def __init__(
@@ -100,12 +101,14 @@ class Rollout:
         timeout_s: float,
         pushed: PushedDigest = nothing_pushed,
         alive: Callable[[], Collection[str]] | None = None,
+        restore: bool = False,
     ) -> None:
         assert images
         assert at_once > 0
         self.number = 0
         self._ask = ask
         self._pushed = pushed
+        self._restore = restore
         self._alive = alive or (lambda: {each.name for each in members})
         self._images = tuple(images)
         self._at_once = at_once
@@ -152,7 +155,9 @@ class Rollout:
         unreported = [image for image in self._images if image not in node.reports]
         async with self._slots:
             try:
-                request = write_question(unreported or self._images, wish=bool(unreported), pushed=self._pushed)
+                request = write_question(
+                    unreported or self._images, wish=bool(unreported), pushed=self._pushed, restore=self._restore
+                )
                 response = await self._ask(node.name, request, ANSWER_S_MAX)
                 reports = {each.image: self._checked(each) for each in read_reports(response)}
             except UnansweredError:

@@ -162,9 +162,12 @@ async def put_blobs(
     blobs: Collection[Described],
     *,
     control: JobControl,
+    manifests: Collection[Manifest] = (),
 ) -> None:
-    """Fetch those `blobs` that containerd lacks, even if they are unpacked. See `put_layers` for the rest."""
+    """Store `manifests`, and fetch those `blobs` that containerd lacks, even if they are unpacked. See `put_layers`."""
     writer = _Writer(containerd, namespace, lease, agent, control, awaits_others=True)
+    for manifest in manifests:
+        await writer.put_all(manifest.role, manifest.digest, len(manifest.data), partial(_from, manifest.data))
     for each in blobs:
         await writer.download(each.role, each)
 

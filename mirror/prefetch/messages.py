@@ -4,6 +4,8 @@ A request lists images. With `"wish": true` it adds jobs for them, and otherwise
 list queries the node's latest jobs. The response is a list of reports, and a query gets none for an image without a
 job. Neither message contains credentials, and only a node with the cluster secret can send a request.
 
+With `"restore": true`, the jobs need only the images' blobs. Agents of 0.7.0 and earlier ignore that, and pull them.
+
 A request to prefetch a pushed tag includes the digest that the tag has on the sender. The receiver may not know that
 push yet, or may still be pulling an earlier build. In both cases it adds no job and leaves the tag out of its response,
 and the sender repeats the request.
@@ -71,12 +73,16 @@ def nothing_pushed(_image: str) -> None:
     """The `PushedDigest` of an agent that accepts no pushes."""
 
 
-def write_question(images: Sequence[str], *, wish: bool, pushed: PushedDigest = nothing_pushed) -> bytes:
+def write_question(
+    images: Sequence[str], *, wish: bool, pushed: PushedDigest = nothing_pushed, restore: bool = False
+) -> bytes:
     """Encode a request about at most `JOBS_MAX` images. If `wish` is true, the receiver adds jobs for them."""
     assert len(images) <= JOBS_MAX
     digests = [pushed(image) for image in images] if wish else []
     return REQUEST_PREFIX + orjson.dumps(
-        {"images": list(images), "wish": wish} | ({"digests": digests} if any(digests) else {})
+        {"images": list(images), "wish": wish}
+        | ({"digests": digests} if any(digests) else {})
+        | ({"restore": True} if restore else {})
     )
 
 
@@ -141,7 +147,9 @@ def answer_members(
         elif document.get("wish") is True:
             digests = document.get("digests")
             expected = dict(zip(images, digests, strict=False)) if isinstance(digests, list) else {}
-            reports = [_add_job(wishes, image, member) for image in images if is_ready(image, expected.get(image))]
+            source = Source.RESTORE if document.get("restore") is True else Source.COMMAND
+            ready = (image for image in images if is_ready(image, expected.get(image)))
+            reports = [_add_job(wishes, image, member, source) for image in ready]
         else:
             reports = [Report.of(status) for image in images if (status := wishes.get(image))]
         return orjson.dumps([asdict(each) for each in reports])
@@ -149,9 +157,9 @@ def answer_members(
     return answer
 
 
-def _add_job(wishes: JobQueue, image: str, member: str) -> Report:
+def _add_job(wishes: JobQueue, image: str, member: str, source: Source) -> Report:
     log.info("%s requests a prefetch of %s", member, image)
-    if not wishes.add(JobRequest(image, Source.COMMAND)):
+    if not wishes.add(JobRequest(image, source)):
         return Report(image, State.FAILED, f"{JOBS_MAX} images are waiting on this node already")
     status = wishes.get(image)
     assert status is not None

@@ -8,7 +8,9 @@ if TYPE_CHECKING:
     from collections.abc import Collection
     from pathlib import Path
 
+    from mirror.core.disk import Disk
     from mirror.prefetch.credentials import Login
+    from mirror.stores.spare_copies import Need
 
 
 class PullFailedError(Exception):
@@ -46,6 +48,24 @@ class Puller(Protocol):
 
     async def drop_leftovers(self, wanted: Collection[str]) -> None:
         """Free the data of unfinished pulls, including those of an earlier agent, except for the `wanted` images."""
+        ...
+
+
+class Copier(Puller, Protocol):
+    """A puller that pins spare copies. `has` and `pull` raise `NoSpaceError` if a copy does not fit."""
+
+    need: Need
+    """How much the next image is needed."""
+    is_writing: bool
+    """Whether `pull` has freed the space for its image, and is downloading it."""
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this node pins anything."""
+        ...
+
+    async def make_way(self, disk: Disk, size: int) -> bool:
+        """Release `size` bytes of unneeded pins on a disk for any job. Returns False if there are too few."""
         ...
 
 

@@ -3,17 +3,20 @@
 A job whose image is already here pulls nothing. The exception is a command that prefetches the tag of a pushed image,
 because that tag may have been pushed again.
 
-A job for a command or for a spare copy has a second step, whether its image was present or was pulled: it *restores*
-the layers that containerd lacks (`mirror.prefetch.restoring`). If only that step fails, a command's job still succeeds,
-because pods can start, and it reports the reason. Pushed images need no such step, because the agents store them.
+On containerd, a job for a spare copy or for `--restore` only pins the image's blobs (`mirror.prefetch.pinned_copies`).
+If a node cannot pin them, `--restore` pulls the image as any other command does.
+
+A job for a command has a second step, whether its image was present or was pulled: it *restores* the layers that
+containerd lacks (`mirror.prefetch.restoring`). If only that step fails, the job still succeeds, because pods can start,
+and it reports the reason. Pushed images need no such step, because the agents store them.
 
 A job starts when no pod is pulling. If a pod starts to pull another image, the job's downloads stop immediately and
 resume afterwards. A layer that is being unpacked is finished first (`mirror.prefetch.job_control`).
 
 A job fails if it would use too many of the disk's bytes or inodes. The space that it needs is estimated when the
-manifest arrives, and the disk is checked while it fills.
+manifest arrives, and the disk is checked while it fills. Unneeded pins make way for every job.
 
-A job either *pulls* its image or only *stages* it. A staged image has its content on the node but no name in the
+Other jobs *pull* their image or only *stage* it. A staged image has its content on the node but no name in the
 runtime, so a pod still needs its own credentials to use it (`mirror.prefetch.pullers.Stager`). The choice depends on
 who requested the image:
 
@@ -43,14 +46,14 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from mirror.compat import released
-from mirror.core.disk import Disk, DiskGuard, NoSpaceError
+from mirror.core.disk import Disk, DiskGuard, NoSpaceError, Share
 from mirror.core.errors import SourceError, UnavailableError
 from mirror.core.oci import Digest, parse_image_name
 from mirror.core.threads import in_thread
 from mirror.prefetch.credentials import find_login
 from mirror.prefetch.disk_usage import percent_used
 from mirror.prefetch.job_control import JobControl, Resumable
-from mirror.prefetch.jobs import Source
+from mirror.prefetch.jobs import COMMANDS, CopyLogins, Source
 from mirror.prefetch.pullers import PullFailedError
 
 if TYPE_CHECKING:
@@ -63,7 +66,7 @@ if TYPE_CHECKING:
     from mirror.prefetch.job_logins import JobLogins
     from mirror.prefetch.jobs import JobQueue, Status
     from mirror.prefetch.pods import PodPulls
-    from mirror.prefetch.pullers import Puller, Stager
+    from mirror.prefetch.pullers import Copier, Puller, Stager
 else:
     __getattr__ = released.names_of(__name__)
 
@@ -77,6 +80,8 @@ DISK_S: Final = 0.1
 """How often the disk is checked during a pull. The checks are needed because the unpacked size of a layer is not known
 beforehand.
 """
+MAKE_WAY_S_MAX: Final = 10.0
+"""How long a job waits for containerd to delete unneeded pins. A running download goes on meanwhile."""
 AGAIN_S: Final = 5.0
 """The pause before a retry when the runtime or the image's source is unavailable."""
 TRIES_MAX: Final = 12
@@ -108,6 +113,8 @@ PAUSED_POLL_S: Final = 0.05
 """How often a paused job checks whether the pods' pulls are over."""
 DELETED_S: Final = 12 * 3600.0
 """How long after its pull a deleted image is not fetched again for the settings' list or as a copy."""
+
+_FOR_COPIES: Final = frozenset({Source.COPIES, Source.RESTORE})
 
 log = logging.getLogger("mirror.prefetch")
 
@@ -163,6 +170,7 @@ class WorkerDependencies:
     - `is_pushed` returns whether an image's name is a pushed tag.
     - `open_restorer` creates the puller that restores layers. Only containerd needs one.
     - `logins` limits each login to its host. Without it, the puller gets the auth file's login for the registry.
+    - `open_copier` creates the puller that pins spare copies. Without it, they are pulled or staged.
     """
 
     pods: PodPulls
@@ -178,6 +186,7 @@ class WorkerDependencies:
     is_pushed: Callable[[str], bool] = lambda _image: False
     open_restorer: Callable[[], Awaitable[Puller]] | None = None
     logins: JobLogins | None = None
+    open_copier: Callable[[], Awaitable[Copier]] | None = None
 
 
 class _Fetched(NamedTuple):
@@ -219,6 +228,8 @@ class Worker:
         self._tries = Counter[str]()
         self._stager: Stager | None = None
         self._restorer: Puller | None = None
+        self._copier: Copier | None = None
+        self._making_way = asyncio.Lock()
         self._expire_at = 0.0
         self._skipped_until: dict[str, float] = {}  # by registry (`REGISTRY_BACKOFF_S`)
         self._fetched_at: dict[str, float] = {}  # when each image was pulled (`DELETED_S`)
@@ -248,6 +259,7 @@ class Worker:
             try:
                 self._stager = await self._dependencies.open_stager() if self._dependencies.open_stager else None
                 self._restorer = await self._dependencies.open_restorer() if self._dependencies.open_restorer else None
+                self._copier = await self._dependencies.open_copier() if self._dependencies.open_copier else None
                 return await self._open_puller()
             except (ImportError, OSError) as error:  # for example, no file descriptor is left for the import
                 log.warning("nothing can be prefetched now: %s", error)
@@ -278,7 +290,7 @@ class Worker:
         with suppress(UnavailableError):
             if not await self._stager.expire(disk_full=False):
                 return
-            disk = await _measure(self._stager)
+            disk = await self._make_way(self._stager, await _measure(self._stager), percent_max)
             left = self._dependencies.guard.available(disk)
             if percent_used(disk) >= percent_max or min(left.bytes, left.inodes) < 0:
                 await self._stager.expire(disk_full=True)
@@ -332,13 +344,15 @@ class Worker:
     async def _run_job(self, puller: Puller, status: Status) -> None:
         """End a job whose image is present, make it wait for pods, or fetch its image. Raises what `_try` handles."""
         image, pods = status.image, self._dependencies.pods
+        if await self._run_as_copy(puller, status):
+            return
         if not self._may_have_moved(status) and await puller.has(image):
             await self._finish(status, None)
             return
         if not self._dependencies.mirroring():
             raise UnavailableError("mirroring is switched off")
         self._check_deleted(status)
-        self._check_space(puller, await _measure(puller))
+        await self._check_space(puller, await _measure(puller))
         if pause := pods.quiet_in_s(resumable=True):
             await self._wait_for_pods(image, pause)
             return
@@ -361,6 +375,48 @@ class Worker:
                 log.info("%s was prefetched in %.1f s", image, fetched.seconds)
                 await self._finish(self._jobs.get(image) or status, fetched)  # a command may have joined the job
 
+    async def _run_as_copy(self, puller: Puller, status: Status) -> bool:
+        """Run a job that needs only pinned blobs. Returns False if the job must pull or stage its image instead."""
+        if self._copier is None or not status.sources <= _FOR_COPIES:
+            return False
+        is_restore = Source.RESTORE in status.sources
+        if is_restore and (not self._copier.is_on or self._dependencies.is_pushed(status.image)):
+            return False
+        try:
+            await self._copy(self._copier, puller, status)
+        except (NoSpaceError, PullFailedError, UnavailableError):
+            if not is_restore:
+                raise
+            return False  # an image may fit where pins do not, and containerd may have a login of its own
+        return True
+
+    async def _copy(self, copier: Copier, puller: Puller, status: Status) -> None:
+        image, pods, fetched = status.image, self._dependencies.pods, None
+        copier.need = status.need
+        if not await copier.has(image):
+            if not self._dependencies.mirroring():
+                raise UnavailableError("mirroring is switched off")
+            try:
+                if not status.with_credentials:
+                    self._dependencies.check_rules(*parse_image_name(image))
+            except SourceError as error:
+                raise PullFailedError(str(error)) from error
+            is_present = await puller.has(image)
+            if pause := pods.taken_over_s(*parse_image_name(image)):
+                self._jobs.waits(image, "a pod pulls this image", pause)
+                return
+            if pause := pods.quiet_in_s(resumable=True):
+                await self._wait_for_pods(image, pause)
+                return
+            if not self._jobs.get(image):  # it was withdrawn meanwhile
+                return
+            fetched = await self._fetch(copier, status, image, is_present=is_present)
+            log.info("%s was prefetched as a spare copy in %.1f s", image, fetched.seconds)
+        if (self._jobs.get(image) or status).sources <= _FOR_COPIES:
+            self._end(image, fetched)
+        else:  # a request that needs more than the blobs has joined the job
+            self._jobs.waits(image, "")
+
     async def _finish(self, status: Status, fetched: _Fetched | None) -> None:
         """End a job whose image the runtime has. Before that, restore its layers if the job needs them."""
         image, reason = status.image, ""
@@ -370,8 +426,8 @@ class Worker:
                 if pause := self._dependencies.pods.quiet_in_s(resumable=True):
                     await self._wait_for_pods(image, pause)
                     return
-                self._check_space(restorer, await _measure(restorer))
-                seconds, size = await self._fetch(restorer, status, image)
+                await self._check_space(restorer, await _measure(restorer))
+                seconds, size = await self._fetch(restorer, status, image, is_present=True)
                 log.info("the layers of %s were restored in %.1f s", image, seconds)
                 fetched = _Fetched(seconds + (fetched.seconds if fetched else 0), size)
         except (NoSpaceError, PullFailedError, UnavailableError) as error:
@@ -386,7 +442,7 @@ class Worker:
 
         Builds often push to the same tag again, and pulling an unchanged tag downloads no layer.
         """
-        return Source.COMMAND in status.sources and self._dependencies.is_pushed(status.image)
+        return not COMMANDS.isdisjoint(status.sources) and self._dependencies.is_pushed(status.image)
 
     async def _wait_for_pods(self, image: str, seconds: float) -> None:
         self._jobs.waits(image, "a pod pulls an image")
@@ -434,7 +490,7 @@ class Worker:
             return False
         return True
 
-    async def _fetch(self, puller: Puller, status: Status, name: str) -> _Fetched:
+    async def _fetch(self, puller: Puller, status: Status, name: str, *, is_present: bool = False) -> _Fetched:
         """Fetch the image `name`, while two guards watch the pods and the disk. Either can stop the job."""
         image, pods = status.image, self._dependencies.pods
         repository, reference = parse_image_name(name)
@@ -449,11 +505,14 @@ class Worker:
 
         async def pull() -> None:
             limits = self._dependencies.limits()
-            file = (limits.prefetch_auth_file or limits.registry_auth_file) if status.with_credentials else None
+            # The logins for a spare copy must not give the runtime an image that every pod could then use.
+            for_copy = status.copy_logins if puller in (self._copier, self._stager) else CopyLogins.NONE
+            has_file = status.with_credentials or for_copy is CopyLogins.OPERATOR
+            file = (limits.prefetch_auth_file or limits.registry_auth_file) if has_file else None
             setting = "prefetch_auth_file" if limits.prefetch_auth_file else "registry_auth_file"
             logins = self._dependencies.logins
-            # An automatic job uses the node's identity only to complete an image that this node already has.
-            if logins and (status.with_credentials or puller is self._restorer):
+            # An automatic job uses the node's identity only for a listed image, or for one that this node already has.
+            if logins and (has_file or is_present or for_copy is CopyLogins.NODE):
                 async with logins.open(repository, file, setting) as login:
                     await puller.pull(name, login)
             else:
@@ -503,7 +562,7 @@ class Worker:
                 # Check the space once, when the image's size becomes known. Skip that if a pod wants the image anyway.
                 if not size and not pull.done() and not control.awaited.is_set():
                     needed = int((arrived.total - arrived.done) * puller.disk_factor)
-                    self._check_space(puller, await _measure(puller), needed)
+                    await self._check_space(puller, await _measure(puller), needed)
                 size = arrived.total
             # A slow download makes way for the next job, but not while it is unpacking a layer.
             # `turns` counts how often a job has made way, and jobs with fewer turns go first. If this job has 0 turns
@@ -554,7 +613,7 @@ class Worker:
             if not control.awaited.is_set():  # if a pod wants the image, stopping would save no space
                 size, inodes = before.free.bytes - disk.free.bytes, before.free.inodes - disk.free.inodes
                 # Assume that the next two intervals each use as much space as the last one.
-                self._check_space(puller, disk, 2 * max(0, size), 2 * max(0, inodes))
+                await self._check_space(puller, disk, 2 * max(0, size), 2 * max(0, inodes))
 
     def _check_deleted(self, status: Status) -> None:
         """Raise `_DeletedError` for a configured image or a copy that was already pulled within `DELETED_S`."""
@@ -563,14 +622,32 @@ class Worker:
         if status.image in self._fetched_at and status.sources <= {Source.CONFIGURED, Source.COPIES}:
             raise _DeletedError(now - self._fetched_at[status.image])
 
-    def _check_space(self, puller: Puller, disk: Disk, more_bytes: int = 0, more_inodes: int = 0) -> None:
-        """Raise `NoSpaceError` if the additional bytes and inodes would exceed a limit of the disk."""
-        percent_max, used = (
-            self._dependencies.limits().prefetch_disk_percent_max,
-            percent_used(disk, more_bytes, more_inodes),
-        )
+    async def _make_way(self, puller: Puller, disk: Disk, percent_max: int, more_bytes: int = 0) -> Disk:
+        """Release unneeded pins if that lets `more_bytes` fit. Returns the disk as it is afterwards."""
+
+        def shortage() -> int:
+            below_percent = disk.free.bytes - disk.bytes_of(Share(100 - percent_max)) - 1
+            return more_bytes - min(below_percent, self._dependencies.guard.available(disk).bytes)
+
+        if self._copier and shortage() > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(MAKE_WAY_S_MAX), self._making_way:
+                    disk = await _measure(puller)
+                    # This repeats, because releasing a pin frees nothing if an image has the object too.
+                    while shortage() > 0 and await self._copier.make_way(disk, shortage()):
+                        disk = await _measure(puller)
+        return disk
+
+    async def _check_space(self, puller: Puller, disk: Disk, more_bytes: int = 0, more_inodes: int = 0) -> None:
+        """Raise `NoSpaceError` if the additional bytes and inodes exceed a limit, even without the unneeded pins."""
+        if puller is self._copier:  # it has freed the exact space, so only other writers can fill the disk
+            if self._copier.is_writing:
+                self._dependencies.guard.check(await self._make_way(puller, disk, 100), 0)
+            return
         # Long-lived nodes are above this limit. They may restore layers, because pins give way when the disk fills up.
-        if used >= percent_max and puller is not self._restorer:
+        percent_max = 100 if puller is self._restorer else self._dependencies.limits().prefetch_disk_percent_max
+        disk = await self._make_way(puller, disk, percent_max, more_bytes)
+        if (used := percent_used(disk, more_bytes, more_inodes)) >= percent_max and puller is not self._restorer:
             verb = "would be" if more_bytes or more_inodes else "is"
             raise NoSpaceError(f"the disk {verb} {used:.0f} % full, and prefetch_disk_percent_max is {percent_max}")
         self._dependencies.guard.check(disk, more_bytes, more_inodes)

@@ -9,6 +9,7 @@ this agent's record of one request to prefetch, with the progress of each node.
     POST /-/prefetch?images=nginx:1.27,redis:7   make all nodes fetch these images
          &nodes=a,b | zone=eu-1                  only these nodes, or those of a zone
          &parallelism=10%                        how many nodes fetch at a time: a number or a percentage
+         &restore=true                           only pin the blobs, on nodes that can
          &timeout_s=900                          the time after which a node counts as late
 
 If the cluster has a secret, POST requires proof of it (`mirror.admin.api.command_auth`). Without that rule, any local
@@ -152,6 +153,7 @@ class Prefetching:
             at_once=read_parallelism(query.get("parallelism", "100%"), len(members)),
             timeout_s=_read_timeout(query.get("timeout_s")),
             pushed=self._pushed,
+            restore=query.get("restore") == "true",
             alive=lambda: {member.name for member in (self._node.me, *self._node.members())},
         )
         self._rollouts.start(rollout)

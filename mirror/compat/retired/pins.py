@@ -1,4 +1,4 @@
-"""Methods of earlier releases about pinned and discarded layers. The agent no longer calls them.
+"""Code of earlier releases about pinned and discarded layers. The agent no longer calls it.
 
 A *pin* keeps containerd from deleting a layer. `mirror.compat.released.Method` attaches each function here to the class
 of its `self`.
@@ -10,19 +10,51 @@ from typing import TYPE_CHECKING
 
 from mirror.core.disk import DiskGuard
 from mirror.core.threads import in_thread
+from mirror.stores.containerd.pin_order import Limits, Pin, PinOrder, size_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from mirror.core.oci import Digest
     from mirror.prefetch.copies import Copies
     from mirror.stores.containerd.content import ContentDirectory
-    from mirror.stores.containerd.pins import Newest
 
 
-def discard_oldest(self: Newest, size: int) -> int:
-    """Remove the oldest pins until the removed ones total `size` bytes or no pin is left. Return that total."""
-    return sum(pin.size for pin in self.pop_oldest(size))
+class Newest:
+    """The newest objects that fit into `bytes_max`. An object that exceeds the limit by itself is left out."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self._pins: dict[Digest, Pin] = {}
+
+    def digests(self) -> set[Digest]:
+        """The pinned objects."""
+        return set(self._pins)
+
+    def size(self) -> int:
+        """The total size of the pinned objects in bytes."""
+        return size_of(self._pins.values())
+
+    def add(self, pins: Iterable[Pin]) -> list[Pin]:
+        """Add objects, in any order. Returns those that are too large, and the pins that no longer fit."""
+        self._pins.update({pin.digest: pin for pin in pins})
+        return self._release(0)
+
+    def discard_oldest(self, size: int) -> int:
+        """Remove the oldest pins until the removed ones total `size` bytes or no pin is left. Return that total."""
+        return size_of(self._release(size))
+
+    def discard(self, digest: Digest) -> None:
+        """Remove an object, if it is pinned."""
+        self._pins.pop(digest, None)
+
+    def check(self) -> None:
+        """Raise `AssertionError` if the limit is exceeded."""
+        assert self.size() <= self.bytes_max
+
+    def _release(self, size: int) -> list[Pin]:
+        limits = Limits(layers_max=self.bytes_max, total_max=self.bytes_max, over_eviction=size)
+        return [self._pins.pop(pin.digest) for pin in PinOrder(self._pins.values()).to_release(limits)]
 
 
 async def missing_bytes(self: ContentDirectory, free_share: float) -> int:

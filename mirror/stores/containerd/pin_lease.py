@@ -20,7 +20,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from mirror.core.oci import Digest
     from mirror.stores.containerd.client import Containerd
@@ -38,6 +38,8 @@ LIFETIME_S: Final = 30 * 3600.0
 It is 24 hours longer than `RENEWAL_INTERVAL_S`, so pins survive at least a day without an agent, which covers a node's
 maintenance. With a longer lifetime, the kubelet would have to wait longer for the disk space after an uninstall.
 """
+COPIES_LIFETIME_S: Final = (7 * 24 + 6) * 3600.0
+"""`LIFETIME_S` while spare copies are on. They survive a week, for a cluster that is switched off over holidays."""
 RENEWAL_INTERVAL_S: Final = 6 * 3600.0
 """How often the lease is renewed. A renewal takes two calls to containerd for each pin."""
 
@@ -56,13 +58,16 @@ class PinLease:
     new `PinLease`.
     """
 
-    def __init__(self, containerd: Containerd, namespace: str) -> None:
+    def __init__(self, containerd: Containerd, namespace: str, keeps_copies: Callable[[], bool] = bool) -> None:
+        self._keeps_copies = keeps_copies
         self._containerd = containerd
         self._namespace = namespace
         self._name = LEASE
         self._held: set[Digest] = set()
+        self._settled: Sequence[Digest] | None = None  # what the last step wanted, if the lease holds just that
         self._expires_at = 0.0
         self._previous = ""  # the lease to delete once the current one is complete
+        self._previously_held: set[Digest] = set()
 
     async def open(self) -> set[Digest]:
         """Create the lease if it is missing, and return what earlier runs pinned."""
@@ -74,37 +79,44 @@ class PinLease:
         else:
             await self._create(LEASE)
         if RENEWING in expiries:  # a renewal was interrupted
-            self._previous = RENEWING
-            return self._held | await self._containerd.leased(self._namespace, RENEWING)
-        return set(self._held)
+            self._previous, self._previously_held = RENEWING, await self._containerd.leased(self._namespace, RENEWING)
+        return self._held | self._previously_held
 
     async def hold(self, digest: Digest) -> None:
         """Add one pin, unless the lease has it."""
         if digest not in self._held:
             await self._containerd.hold(self._namespace, self._name, digest)
             self._held.add(digest)
+            self._settled = None
 
     async def step(self, wanted: Sequence[Digest]) -> bool:
         """Bring the lease closer to holding exactly `wanted`, and renew the lease if that is due.
 
-        One call adds up to `CALLS_MAX` pins, starting at the end of `wanted`. Once none is missing, it releases all
-        unwanted pins at once. Returns True if nothing is left to do; otherwise call this again.
+        One call adds up to `CALLS_MAX` pins, starting at the end of `wanted`, and releases all unwanted pins.
+        Returns True if nothing is left to do; otherwise call this again.
         """
+        if wanted == self._settled and not self._is_due():
+            return True
+        self._settled = None
         missing = [digest for digest in reversed(wanted) if digest not in self._held]
         for digest in missing[:CALLS_MAX]:
             await self.hold(digest)
+        # Releases do not wait for the end of a renewal, because pods may need the space.
+        kept = set(wanted)
+        for lease, held in ((self._name, self._held), (self._previous, self._previously_held)):
+            for digest in sorted(held - kept):
+                await self._containerd.release(self._namespace, lease, digest)
+                held.remove(digest)
         if len(missing) > CALLS_MAX:
             return False
-        for digest in sorted(self._held.difference(wanted)):
-            await self._containerd.release(self._namespace, self._name, digest)
-            self._held.remove(digest)
         if self._previous:
             await self._containerd.delete_lease(self._namespace, self._previous)
-            self._previous = ""
+            self._previous, self._previously_held = "", set()
         if self._name == LEASE and not self._is_due():
+            self._settled = list(wanted)
             return True
         # Switch to the other lease. The next steps fill it, and only then delete the lease that was in use.
-        self._previous = self._name
+        self._previous, self._previously_held = self._name, self._held
         await self._create(RENEWING if self._name == LEASE else LEASE)
         return False
 
@@ -114,7 +126,7 @@ class PinLease:
         await self._containerd.delete_lease(self._namespace, COLLECTING, collect=True)
 
     async def _create(self, name: str) -> None:
-        self._name, self._held, self._expires_at = name, set(), time.time() + LIFETIME_S
+        self._name, self._held, self._expires_at = name, set(), time.time() + self._lifetime_s()
         await self._containerd.create_lease(self._namespace, name, self._expires_at)
 
     def _is_due(self) -> bool:
@@ -123,4 +135,13 @@ class PinLease:
         Its age is derived from its expiry. If the clock was set back by more than that interval, the lease would expire
         too late, and is renewed too.
         """
-        return abs(self._expires_at - time.time() - LIFETIME_S) > RENEWAL_INTERVAL_S
+        return abs(self._expires_at - time.time() - self._lifetime_s()) > RENEWAL_INTERVAL_S
+
+    def _lifetime_s(self) -> float:
+        return COPIES_LIFETIME_S if self._keeps_copies() else LIFETIME_S
+
+
+async def delete_leases(containerd: Containerd, namespace: str) -> None:
+    """Release all pins of a namespace, and wait until their space is free. Raises `UnavailableError`."""
+    for lease in (COLLECTING, RENEWING, LEASE):
+        await containerd.delete_lease(namespace, lease, collect=True)

@@ -1,4 +1,4 @@
-"""Pins the layers that containerd would delete after unpacking them, so that this node can still serve them.
+"""Pins spare copies, and the layers that containerd would delete after unpacking them.
 
 With `discard_unpacked_layers`, containerd deletes a layer about 200 ms after the pull, unless a containerd *lease*
 holds it. To *pin* an object is to add it to the agent's lease (`mirror.stores.containerd.pin_lease`). The agent pins
@@ -6,33 +6,18 @@ each new object in all configured namespaces, and releases pins when their total
 effect in a namespace that does not have the object. A layer that comes through the agent is pinned before containerd
 gets it (`mirror.stores.containerd.pin_first`). Any other object is pinned when its file appears.
 
+A *spare copy* is an image whose manifests and blobs are all pinned. It needs no image record and no snapshots, so no
+kubelet or image cleaner deletes it. A node keeps spare copies even if it pins no other layers.
+
 Pins keep an image pullable after the kubelet has deleted it. That is wrong for a *recalled* image, whose tag an
-operator has invalidated. Its manifests are released, so containerd deletes them together with the image.
+operator has invalidated. Its manifests are released, so containerd deletes them together with the image. That waits
+while the image is a needed copy, because the registry may confirm the tag.
 
-Unused pins are released first, from oldest to newest. The pins of images *in use* go last, from newest to oldest,
-because the oldest are the base layers, without which several images would be incomplete.
+A kubelet cannot free what a lease holds, so the agent also releases pins as the disk fills up.
+`mirror.stores.containerd.pin_order` decides which, from the ranks in `mirror.stores.containerd.pin_ranks`.
 
-A kubelet cannot free what a lease holds, so the agent also releases pins as the disk fills up. It watches two
-thresholds:
-
-- The *image threshold* is just below the disk usage at which the kubelet deletes unused images.
-- `disk_free_min` is the free space that keeps the kubelet from evicting pods.
-
-Pins are released in that order, and only until enough space is free. Three rules can release pins. Each applies
-whenever its condition holds, so a pin that one rule spares may be released by another:
-
-1. The disk is within `HEADROOM` of either threshold, or past it. This rule spares the pins in use, and the newest
-   unused ones: it stops before those would take less than `NEWEST` (5 %) of the disk. The layers of a running pull
-   are among them, because their container does not exist yet.
-2. The disk is past the image threshold. This rule spares the *fresh* pins, which are those younger than `FRESH_S`. It
-   releases no other pins in their place.
-3. The disk has less free space than `disk_free_min`. This rule spares none.
-
-So fresh pins may push the disk past the image threshold, on purpose. Unused images keep a busy node's disk close to
-that threshold, so such a node could otherwise share no layer of a rollout.
-
-The class `Newest` is the set of wanted pins, and does no I/O. `Pins` makes the leases equal to that set, and reads them
-from containerd again whenever a call fails. The leases survive a restart of the agent and of containerd.
+`Pins` measures the disk, makes the leases equal to the set of wanted pins, and reads them from containerd again
+whenever a call fails. The leases survive a restart of the agent and of containerd.
 """
 
 from __future__ import annotations
@@ -43,12 +28,12 @@ import math
 import time
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from mirror.compat import released
 from mirror.core.content.manifest import listed
-from mirror.core.disk import UNLIMITED, Disk, DiskGuard, Share
+from mirror.core.disk import UNLIMITED, Disk, DiskGuard, NoSpaceError, Share
 from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import MANIFEST_BYTES_MAX, Kind
 from mirror.core.threads import in_thread
@@ -56,8 +41,10 @@ from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.discards import VANISHED_MAX, Discards
 from mirror.stores.containerd.pin_first import ExpectedBlobs, PendingPin
-from mirror.stores.containerd.pin_lease import PinLease
-from mirror.stores.inventory import take_inventory
+from mirror.stores.containerd.pin_lease import CALLS_MAX, PinLease, delete_leases
+from mirror.stores.containerd.pin_order import Limits, Pin, PinOrder, Rule, size_of
+from mirror.stores.containerd.pin_ranks import ImageRanks
+from mirror.stores.spare_copies import Need
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -87,6 +74,13 @@ By default, this much can be pulled between two of the kubelet's image garbage c
 
 HEADROOM: Final = Share(2)
 """The share of the disk that older pins must leave free for pushed images and the spool."""
+COPIES_HEADROOM: Final = Share(8)
+"""`HEADROOM` on a node that pins only spare copies. Its operator has set no space aside for what is not needed."""
+
+COPIES_SHARE: Final = Share(25)
+"""The share of the disk that all pins may use if spare copies are on, unless the limit for layers is higher."""
+COPIES_MARGIN: Final = Share(2)
+"""How far a new copy must stay from the disk usage at which it would be released, so that no node fetches in a loop."""
 
 IMAGE_GC_PERCENT: Final = 85
 """The kubelet's default imageGCHighThresholdPercent."""
@@ -98,6 +92,9 @@ The kubelet rounds the disk's usage up, so with a threshold of 85 % it acts just
 
 SPACE_INTERVAL_S: Final = 1.0
 """How often the agent measures the free space. A kubelet measures every ten seconds, and the agent must react first."""
+FILLING_INTERVAL_S: Final = 0.1
+"""The same for a node with spare copies, while its disk fills so fast that it reaches the limit within `FILLING_S`."""
+FILLING_S: Final = 5.0
 
 FRESH_S: Final = 600.0
 """How long after its pull a layer counts as fresh. The loss of a fresh layer is reported as a problem.
@@ -105,14 +102,24 @@ FRESH_S: Final = 600.0
 This is long enough for a rollout. It also lets the kubelet delete unused images, which it does every five minutes.
 """
 
-LISTING_S: Final = 30.0
-"""How long rule 1 waits for the images in use after pins were adopted. Until then, every pin looks unused."""
+GRACE_S: Final = 1800.0
+"""How long a copy that is no longer needed gives way only to pods and prefetch jobs.
 
+An image has no container between the loss of its node and the start of the next, which is when its copy matters most.
+"""
+
+LISTING_S: Final = 30.0
+"""How long `Rule.HEADROOM` waits for the images in use if no ranks were saved. Until then, every pin looks unused."""
+
+_OFF: Final = "containerd_pin_bytes_max is 0"
 _log = logging.getLogger(__name__)
 
 
 class Pins:
-    """Pins new objects in the lease of each namespace. Pass the store's events to `note`, and run `keep` as a task."""
+    """Pins new objects in the lease of each namespace. Pass the store's events to `note`, and run `keep` as a task.
+
+    `bytes_max` limits the layers that belong to no spare copy. If it is 0 and copies are off, the leases are deleted.
+    """
 
     def __init__(
         self,
@@ -125,6 +132,7 @@ class Pins:
         guard: DiskGuard | None = None,
         image_gc_percent: int = IMAGE_GC_PERCENT,
         expected: ExpectedBlobs | None = None,
+        keeps_copies: bool = False,
     ) -> None:
         self._socket = socket
         self._namespaces = tuple(namespaces)
@@ -133,18 +141,30 @@ class Pins:
         self._bytes_max = bytes_max
         self._guard = guard or DiskGuard()
         self._image_gc_percent = image_gc_percent
-        self._pinned = Newest(UNLIMITED if isinstance(bytes_max, Share) else bytes_max)  # until the disk is measured
+        self._pinned: dict[Digest, Pin] = {}
+        self._sorted: PinOrder | None = None  # None after a change
+        self._ranks = ImageRanks(self._namespaces, content.file, keeps_copies=keeps_copies)
+        self._disk: Disk | None = None
+        self._measured_at = self._filling_until = -math.inf
         self._disk_full_reason = ""
         self._dropped: dict[Digest, str] = {}  # fresh objects that are not pinned, with the reason
-        self._discards = Discards(socket, namespaces, content, lambda digest: self._dropped.get(digest, ""))
+        self._discards = Discards(
+            socket, namespaces, content, lambda digest: self._dropped.get(digest, "") if bytes_max else _OFF
+        )
         self._events: deque[StoreEvent] = deque()
         self._expected = expected or ExpectedBlobs()
         self._woken = asyncio.Event()
-        self._images_in_use: frozenset[Digest] = frozenset()
-        self._parts: dict[Digest, frozenset[Digest]] = {}  # the objects of each image in use
-        self._listing_until = -math.inf  # see `LISTING_S`
+        self._listing_until: float | None = None  # see `LISTING_S`; None unless pins without ranks were taken over
+        self._adopted: set[Digest] = set()  # the needed copies whose objects were pinned
+        self._to_adopt: set[Digest] = set()
         self._recalled: set[Digest] = set()  # until the leases have released their manifests
+        self._uncollected = 0  # how many releases wait for a garbage collection
         self._waiting: list[asyncio.Event] = []  # one for each running call of `pin`
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this node pins anything."""
+        return bool(self._bytes_max) or self._ranks.keeps_copies
 
     @property
     def layers_not_kept(self) -> str:
@@ -154,24 +174,45 @@ class Pins:
     def note(self, batch: Sequence[StoreEvent]) -> None:
         """Queue the objects that arrived or vanished. Do not pass the initial listing, whose objects are not new."""
         self._discards.note(batch)
-        self._events.extend(event for event in batch if isinstance(event, ContentAdded | ContentRemoved))
+        if self.is_on:
+            self._events.extend(event for event in batch if isinstance(event, ContentAdded | ContentRemoved))
         if self._events:
             self._woken.set()
 
     def use(self, images: Collection[Digest]) -> None:
-        """Set the root digests of the images whose layers are released last. The store must have their manifests."""
-        self._images_in_use = frozenset(images)
+        """Set the root digests of the images of this node's containers. The store must have their manifests."""
+        self._ranks.use(images)
+
+    def keep_copies(self, needs: Mapping[Digest, Need] | None) -> None:
+        """Set the needed spare copies, as `mirror.stores.spare_copies.CopyStore` specifies."""
+        self._ranks.keep_copies(needs)
+        self._adopted.intersection_update(needs or ())
+        self._to_adopt = set(needs or ()) - self._adopted
+        self._woken.set()
 
     def recall(self, images: Iterable[Digest]) -> None:
         """Release the manifests of the images with these root digests."""
-        self._recalled.update(images)
+        if self.is_on:
+            self._recalled.update(images)
 
     def refusal(self, sizes: Mapping[Digest, int]) -> str:
-        """Why blobs of these sizes do not fit beside the pins in use; empty if they do."""
-        needed = sum(sizes.values()) + _size(pin for pin in self._pinned.used() if pin.digest not in sizes)
-        if needed <= self._pinned.bytes_max:
-            return ""
-        return f"containerd_pin_bytes_max would have to be at least {math.ceil(needed / 1e6):,} MB"
+        """Why layers of these sizes do not fit beside the layers in use; empty if they do."""
+        if not self._bytes_max:
+            return _OFF
+        used = (pin for pin in self._pinned.values() if pin.need and not pin.is_copy and pin.digest not in sizes)
+        needed = sum(sizes.values()) + size_of(used)
+        return _limit_reason(needed) if needed > self._bytes_of(self._bytes_max) else ""
+
+    def copy_refusal(self, sizes: Mapping[Digest, int], need: Need, download: int | None = None) -> str:
+        """Why a spare copy does not fit, even in place of all that is needed less; empty if it does.
+
+        `download` is the number of bytes that are not on the disk yet, by default all that are not pinned.
+        """
+        over_limit, over_disk = self._shortage(sizes, download)
+        displaceable = self._order.displaceable(need, sizes)
+        if self._disk and over_disk > displaceable:
+            return self._full_reason(self._disk)
+        return _limit_reason(self._total_max + over_limit - displaceable) if over_limit > displaceable else ""
 
     def holds(self, digests: Iterable[Digest]) -> bool:
         """Whether all these blobs are among the wanted pins."""
@@ -185,11 +226,43 @@ class Pins:
         return self._expected.add(digest)
 
     async def pin(self, digests: Iterable[Digest]) -> None:
-        """Pin blobs within the usual limits, and wait until the leases are up to date."""
-        self._events.extend(map(ContentAdded, digests))
-        self._waiting.append(done := asyncio.Event())
-        self._woken.set()
-        await done.wait()
+        """Pin blobs within the usual limits, and wait until the leases are up to date and released space is free."""
+        if self.is_on:
+            self._events.extend(map(ContentAdded, digests))
+            self._waiting.append(done := asyncio.Event())
+            self._woken.set()
+            await done.wait()
+
+    async def pin_copy(self, root: Digest, sizes: Mapping[Digest, int], need: Need, download: int = 0) -> None:
+        """Pin the objects of a spare copy, and free the space for the `download` bytes that are still to come.
+
+        Raises `NoSpaceError` if the copy does not fit.
+        """
+        # This repeats, because releasing a pin frees nothing if an image has the object too.
+        while True:
+            await self.pin(())
+            await self._measure()
+            if (size := max(self._shortage(sizes, download))) <= 0:
+                break
+            if reason := self.copy_refusal(sizes, need, download):
+                raise NoSpaceError(reason)
+            if not self._is_ranked:
+                raise UnavailableError("the agent does not know yet which pins are needed")
+            self._release(self._order.make_way(size, need, sizes), "a spare copy needs the space")
+        self._ranks.add_copy(root, sizes, need)
+        await self.pin(sizes)
+
+    async def make_way(self, disk: Disk, size: int) -> bool:
+        """Release `size` bytes of unneeded pins on a disk for a prefetch job. Returns False if there are too few."""
+        await self.pin(())
+        if not (self._disk and self._disk.device == disk.device and self._is_ranked):
+            return False
+        limits = self._limits()
+        fresh = {pin.digest for pin in self._pinned.values() if not pin.is_copy and limits.is_recent(pin)}
+        if pins := self._order.make_way(size, Need.NONE, fresh):  # the job's own layers are fresh
+            self._release(pins, "a prefetch job needs the space")
+            await self.pin(())
+        return bool(pins)
 
     async def keep(self) -> NoReturn:
         """Keep the leases up to date until cancelled. Retries while containerd is down."""
@@ -198,135 +271,230 @@ class Pins:
             await self._stay_connected()
 
     async def _stay_connected(self) -> NoReturn:
-        await self._make_space()
         while True:
-            await self._apply_events()
             try:
                 async with connect(self._socket) as containerd:
-                    await self._hold(containerd)
+                    if self.is_on:
+                        await self._hold(containerd)
+                    await self._release_all(containerd)
             except UnavailableError as reason:
                 await self._absence.wait(reason)
-
-    async def _hold(self, containerd: Containerd) -> NoReturn:
-        """Adopt what the leases already hold, and then keep them equal to the wanted pins.
-
-        An earlier run or a failed call may have left pins of objects that are gone or no longer fit. Those are
-        released. Raises `UnavailableError` if containerd fails; the caller then reconnects and calls this again.
-        """
-        leases = [PinLease(containerd, namespace) for namespace in self._namespaces]
-        held = {digest for lease in leases for digest in await lease.open()}
-        if held:
-            self._listing_until = time.monotonic() + LISTING_S
-        pins = [await self._pin(digest) for digest in held]
-        await self._read_images_in_use()
-        self._pinned.add(pin for pin in pins if pin is not None)
-        self._absence.over()
-        awaits_collection = False
-        while True:
-            self._woken.clear()
-            waiting, recalled = len(self._waiting), set(self._recalled)  # later calls belong to the next round
-            await self._expected.hold_in(leases)
-            await self._apply_events()
-            # Dropped pins free no space until containerd has collected its garbage. Do not measure the disk before
-            # that, or further pins would be dropped.
-            awaits_collection = awaits_collection or await self._make_space()
-            if recalled:
-                for digest in await in_thread(_manifests, recalled, self._content.file):
-                    self._pinned.discard(digest)
-                awaits_collection = True
-            wanted = self._pinned.in_order() + self._expected.digests()
-            if not all([await lease.step(wanted) for lease in leases]):
                 continue
+            while not self.is_on:
+                self._woken.clear()
+                await self._woken.wait()
+
+    async def _release_all(self, containerd: Containerd) -> None:
+        self._pinned, self._sorted = {}, None
+        self._wake_callers(len(self._waiting))
+        for namespace in self._namespaces:
+            await delete_leases(containerd, namespace)
+        self._absence.over()
+
+    async def _take_over(self, containerd: Containerd, leases: Sequence[PinLease]) -> None:
+        """Add what the leases already hold to the wanted pins, except for objects that are gone."""
+        held = {digest for lease in leases for digest in await lease.open()}
+        try:
+            await self._ranks.load(containerd)
+        except UnavailableError:
+            if self._ranks.keeps_copies:  # only its rank tells a copy from a layer beyond the limit
+                raise
+        if held and not self._ranks.were_saved:
+            self._listing_until = time.monotonic() + LISTING_S
+        for digest in held:
+            await self._add(digest)
+        self._absence.over()
+
+    async def _hold(self, containerd: Containerd) -> None:
+        """Keep the leases equal to the wanted pins, until pins are turned off.
+
+        Raises `UnavailableError` if containerd fails; the caller then reconnects and calls this again.
+        """
+        leases = [PinLease(containerd, each, lambda: self._ranks.keeps_copies) for each in self._namespaces]
+        await self._take_over(containerd, leases)
+        while self.is_on:
+            self._woken.clear()
+            waiting = len(self._waiting)  # later calls belong to the next round
+            await self._expected.hold_in(leases)
+            recalled = await self._drop_recalled()
+            await self._measure()
+            await self._apply_changes()
+            self._apply_rules()
+            wanted, uncollected = [*self._pinned, *self._expected.digests()], self._uncollected
+            is_done = all([await lease.step(wanted) for lease in leases])
             self._recalled -= recalled
-            for _ in range(waiting):
-                self._waiting.pop(0).set()
-            if awaits_collection:
+            if uncollected:
                 for lease in leases:
                     await lease.collect_garbage()
-                awaits_collection = False
+                self._uncollected -= uncollected
+                await self._measure()
+            if await self._ranks.save(containerd) or self._to_adopt or not is_done:
+                continue
+            self._wake_callers(waiting)
+            is_filling = self._ranks.keeps_copies and time.monotonic() < self._filling_until
             with suppress(TimeoutError):
-                async with asyncio.timeout(SPACE_INTERVAL_S):
+                async with asyncio.timeout(FILLING_INTERVAL_S if is_filling else SPACE_INTERVAL_S):
                     await self._woken.wait()
 
-    async def _make_space(self) -> bool:
-        """Drop the pins for which the disk has no space, and return whether any were dropped.
+    def _wake_callers(self, count: int) -> None:
+        for _ in range(count):
+            self._waiting.pop(0).set()
 
-        The module's docstring gives the three rules.
-        """
+    async def _drop_recalled(self) -> set[Digest]:
+        """Drop the manifests of the recalled images that are not needed as copies, and return those images."""
+        needs = self._ranks.needs or {}
+        recalled = {root for root in self._recalled if not (needs.get(root) or self._ranks.of_image(root).copy_need)}
+        if recalled:
+            self._drop(await in_thread(_manifests, recalled, self._content.file))
+            self._uncollected += 1
+            for root in recalled:
+                self._ranks.forget(root)
+        return recalled
+
+    async def _apply_changes(self) -> None:
+        """Apply the changed ranks and the queued events to the wanted pins, and pin the objects of needed copies."""
+        if await self._ranks.update(self._pinned, time.time() - GRACE_S):
+            self._pinned, self._sorted = {digest: self._ranks.ranked(pin) for digest, pin in self._pinned.items()}, None
+        if self._disk and self._over_eviction(self._disk) > 0:
+            self._to_adopt.clear()  # until the next count
+        # Only a few at a time, because the layers of a running pull wait for the next round.
+        while self._to_adopt and len(self._events) < CALLS_MAX:
+            self._adopted.add(root := self._to_adopt.pop())
+            self._events.extend(ContentAdded(each) for each in self._ranks.parts(root) if each not in self._pinned)
+        for _ in range(len(self._events)):  # later events may depend on later ranks
+            match self._events.popleft():
+                case ContentAdded(digest) if self._bytes_max or self._ranks.of_object(digest).is_copy:
+                    with suppress(UnavailableError):  # an unreadable file cannot be served either
+                        await self._add(digest)
+                    self._expected.discard(digest)
+                case ContentRemoved(digest):
+                    self._drop([digest])
+
+    def _apply_rules(self) -> None:
+        """Drop the pins for which the limits or the disk have no space."""
+        limits = self._limits()
+        dropped = self._order.to_release(limits)
+        for pin in [pin for pin, rule in dropped.items() if rule in {Rule.LAYER_LIMIT, Rule.TOTAL_LIMIT}]:
+            is_large = pin.size > limits.layers_max
+            subject = f"a layer of {pin.size / 1e6:,.0f} MB exceeds" if is_large else "new layers exceed"
+            self._drop([pin.digest], f"{subject} containerd_pin_bytes_max ({limits.layers_max / 1e6:,.0f} MB)")
+        if self._disk is None or self._uncollected:
+            return
+        reason, over_eviction = self._full_reason(self._disk), self._over_eviction(self._disk)
+        # Name the image threshold instead if it is the tighter limit, unless the disk is below `disk_free_min`.
+        if self._over_image_gc(self._disk) > -self._guard.available(self._disk).bytes and over_eviction <= 0:
+            reason = f"containerd's disk is close to kubelet_image_gc_percent ({self._image_gc_percent} %)"
+        self._disk_full_reason = reason if self._bytes_max and over_eviction > size_of(dropped) else ""
+        if pins := [pin for pin in dropped if pin.digest in self._pinned]:
+            self._release(pins, reason)
+
+    def _limits(self) -> Limits:
+        disk, keeps_copies = self._disk, self._ranks.keeps_copies
+        limits = Limits(
+            layers_max=self._bytes_of(self._bytes_max),
+            total_max=self._total_max,
+            newest=self._bytes_of(NEWEST),
+            keeps_copies=keeps_copies,
+            pulled_since=time.time() - FRESH_S,
+            needed_since=time.time() - GRACE_S,
+        )
+        # Dropped pins free no space until containerd has collected its garbage, so further pins would be dropped.
+        if disk is None or self._uncollected:
+            return limits
+        over_eviction, over_gc = self._over_eviction(disk), self._over_image_gc(disk)
+        if over_eviction > 0 and keeps_copies:  # no earlier rule has released needed pins, so get ahead of the pods
+            over_eviction += disk.bytes_of(COPIES_MARGIN)
+        headroom = disk.bytes_of(HEADROOM if self._bytes_max else COPIES_HEADROOM)
+        return replace(
+            limits,
+            over_eviction=over_eviction,
+            into_headroom=headroom + max(-self._guard.available(disk).bytes, over_gc) if self._is_ranked else 0,
+            over_image_gc=over_gc if self._is_ranked or not keeps_copies else 0,
+        )
+
+    def _shortage(self, sizes: Mapping[Digest, int], download: int | None) -> tuple[int, int]:
+        """Return how many bytes must be released for a copy: because of the limit, and because of the disk."""
+        new = sum(size for digest, size in sizes.items() if digest not in self._pinned)
+        download = new if download is None else download
+        over_limit = self._order.size + new - self._total_max if new else 0
+        if not (self._disk and download):
+            return over_limit, 0
+        return over_limit, self._over_eviction(self._disk) + self._bytes_of(COPIES_MARGIN) + download
+
+    @property
+    def _is_ranked(self) -> bool:
+        """Whether a pin without a need is really unneeded. Earlier releases saved no ranks."""
+        if self._listing_until is None:
+            return True
+        if self._ranks.keeps_copies and self._ranks.needs is None:
+            return False
+        return self._ranks.running is not None or time.monotonic() >= self._listing_until
+
+    @property
+    def _order(self) -> PinOrder:
+        self._sorted = self._sorted or PinOrder(self._pinned.values())
+        return self._sorted
+
+    @property
+    def _total_max(self) -> int:
+        return max(self._bytes_of(self._bytes_max), self._bytes_of(COPIES_SHARE) if self._ranks.keeps_copies else 0)
+
+    def _bytes_of(self, amount: int | Share) -> int:
+        if isinstance(amount, Share):
+            return self._disk.bytes_of(amount) if self._disk else UNLIMITED
+        return amount
+
+    async def _measure(self) -> None:
         try:
             disk = await in_thread(Disk.of, self._content.path)
         except OSError:
-            return False
-        self._pinned.bytes_max = disk.bytes_of(self._bytes_max)  # a disk can grow
-        # Each of these is the number of bytes that one rule has to free. A negative number means none.
-        below_free_min = -self._guard.available(disk, FREE_SHARE_MIN).bytes  # rule 3
-        over_gc = self._bytes_over_image_gc(disk)  # rule 2
-        into_headroom = disk.bytes_of(HEADROOM) + max(-self._guard.available(disk).bytes, over_gc)  # rule 1
-        # The bytes that one rule frees count towards the next.
-        dropped = self._pinned.pop_oldest(below_free_min)
-        if self._parts or time.monotonic() >= self._listing_until:
-            dropped += self._pinned.pop_unused(into_headroom - _size(dropped), spare=disk.bytes_of(NEWEST))
-        dropped += self._pinned.pop_oldest(over_gc - _size(dropped), before=time.time() - FRESH_S)
-        reason = f"containerd's disk is nearly full ({self._guard.describe(disk, FREE_SHARE_MIN)})"
-        # Name the image threshold instead if it is the tighter limit, unless the disk is below `disk_free_min`.
-        if over_gc > -self._guard.available(disk).bytes and below_free_min <= 0:
-            reason = f"containerd's disk is close to kubelet_image_gc_percent ({self._image_gc_percent} %)"
-        self._disk_full_reason = reason if below_free_min > _size(dropped) else ""
-        if dropped:
-            _log.info("released %d MB of pinned layers: %s", _size(dropped) // 1_000_000, reason)
-            self._note_dropped(dropped, reason)
-        return bool(dropped)
+            self._disk = None
+            return
+        now, written = time.monotonic(), (self._disk or disk).free.bytes - disk.free.bytes
+        if 0 < -self._over_eviction(disk) * (now - self._measured_at) < written * FILLING_S:
+            self._filling_until = now + FILLING_S
+        self._disk, self._measured_at = disk, now
 
-    def _bytes_over_image_gc(self, disk: Disk) -> int:
+    def _over_eviction(self, disk: Disk) -> int:
+        """Return how many bytes must be freed so that the kubelet evicts no pods. Negative means spare space."""
+        return -self._guard.available(disk, FREE_SHARE_MIN).bytes
+
+    def _over_image_gc(self, disk: Disk) -> int:
         """Return how many bytes must be freed so that the kubelet deletes no images. Negative means spare space."""
         if self._image_gc_percent >= 100 or not self._guard.has_kubelet:
             return -UNLIMITED
         return disk.bytes_of(Share(100 - self._image_gc_percent + IMAGE_GC_MARGIN_PERCENT)) - disk.free.bytes
 
-    def _add(self, pin: Pin) -> None:
-        self._dropped.pop(pin.digest, None)
-        subject = (
-            f"a layer of {pin.size / 1e6:,.0f} MB exceeds" if pin.size > self._pinned.bytes_max else "new layers exceed"
-        )
-        reason = f"{subject} containerd_pin_bytes_max ({self._pinned.bytes_max / 1e6:,.0f} MB)"
-        self._note_dropped(self._pinned.add([pin]), reason)
+    def _full_reason(self, disk: Disk) -> str:
+        return f"containerd's disk is nearly full ({self._guard.describe(disk, FREE_SHARE_MIN)})"
 
-    def _note_dropped(self, pins: Iterable[Pin], reason: str) -> None:
-        self._dropped.update({pin.digest: reason for pin in pins if time.time() - pin.committed_at < FRESH_S})
-        for digest in list(self._dropped)[:-VANISHED_MAX]:
-            del self._dropped[digest]
-
-    async def _apply_events(self) -> None:
-        """Apply the queued events to the wanted pins. This does not need containerd."""
-        await self._read_images_in_use()
-        while self._events:
-            match self._events.popleft():
-                case ContentAdded(digest):
-                    with suppress(UnavailableError):  # an unreadable file cannot be served either
-                        if pin := await self._pin(digest):
-                            self._add(pin)
-                    self._expected.discard(digest)
-                case ContentRemoved(digest):
-                    self._pinned.discard(digest)
-
-    async def _read_images_in_use(self) -> None:
-        """Find the objects of the images in use. Each image's manifests are read once."""
-        images, known = self._images_in_use, self._parts
-        if images == known.keys():
-            return
-        with suppress(OSError):  # the process lacks resources, and the next round tries again
-            self._parts = await in_thread(
-                lambda: {root: known.get(root) or take_inventory(root, self._content.file).parts for root in images}
-            )
-            self._pinned.in_use = frozenset().union(*self._parts.values())
-
-    async def _pin(self, digest: Digest) -> Pin | None:
-        """Return a `Pin` for an object, or None if its file is gone. Raises `UnavailableError`."""
-        try:
+    async def _add(self, digest: Digest) -> None:
+        """Want a pin for an object, unless its file is gone. Raises `UnavailableError`."""
+        with suppress(NotFoundError):
             status = await self._content.status(digest)
-        except NotFoundError:
-            return None
-        return Pin(digest, status.st_size, status.st_mtime)
+            self._pinned[digest], self._sorted = self._ranks.ranked(Pin(digest, status.st_size, status.st_mtime)), None
+            self._dropped.pop(digest, None)
+
+    def _release(self, pins: Collection[Pin], reason: str) -> None:
+        """Drop pins whose space is needed, and have containerd delete their objects."""
+        _log.info("released %d MB of pinned layers: %s", size_of(pins) // 1_000_000, reason)
+        self._drop([pin.digest for pin in pins], reason)
+        self._uncollected += 1
+
+    def _drop(self, digests: Iterable[Digest], reason: str = "") -> None:
+        """Stop wanting pins. `reason` is reported if containerd then discards a fresh layer."""
+        for pin in filter(None, [self._pinned.pop(digest, None) for digest in digests]):
+            self._sorted = None
+            if pin.is_copy and pin.need:
+                self._adopted.clear()  # an image may still have the object, so the next count pins it again
+            if reason and not pin.is_copy and time.time() - pin.committed_at < FRESH_S:
+                self._dropped[pin.digest] = reason
+        while len(self._dropped) > VANISHED_MAX:
+            del self._dropped[next(iter(self._dropped))]
+
+
+def _limit_reason(needed: int) -> str:
+    return f"containerd_pin_bytes_max would have to be at least {math.ceil(needed / 1e6):,} MB"
 
 
 def _manifests(roots: Iterable[Digest], file_of: Callable[[Digest], Path]) -> set[Digest]:
@@ -338,88 +506,3 @@ def _manifests(roots: Iterable[Digest], file_of: Callable[[Digest], Path]) -> se
             with suppress(OSError), file_of(digest).open("rb") as file:
                 unread += [each.digest for each in listed(file.read(MANIFEST_BYTES_MAX)) if each.kind is Kind.MANIFEST]
     return found
-
-
-@dataclass(frozen=True, slots=True)
-class Pin:
-    """An object to pin, with its size in bytes and the time of its commit in seconds of Unix time."""
-
-    digest: Digest
-    size: int
-    committed_at: float
-
-
-class Newest:
-    """The objects `in_use` and the newest others, as far as they fit into `bytes_max`.
-
-    An object that exceeds the limit by itself is left out.
-    """
-
-    def __init__(self, bytes_max: int) -> None:
-        self.bytes_max = bytes_max
-        self.in_use: frozenset[Digest] = frozenset()
-        self._pins: dict[Digest, Pin] = {}
-
-    def __contains__(self, digest: Digest) -> bool:
-        return digest in self._pins
-
-    def digests(self) -> set[Digest]:
-        """The pinned objects."""
-        return set(self._pins)
-
-    def in_order(self) -> list[Digest]:
-        """The pinned objects, in the order in which they were added."""
-        return list(self._pins)
-
-    def size(self) -> int:
-        """The total size of the pinned objects in bytes."""
-        return _size(self._pins.values())
-
-    def add(self, pins: Iterable[Pin]) -> list[Pin]:
-        """Add objects, in any order. Returns those that are too large, and the pins that no longer fit."""
-        pins = list(pins)
-        self._pins.update({pin.digest: pin for pin in pins if pin.size <= self.bytes_max})
-        return [pin for pin in pins if pin.size > self.bytes_max] + self.pop_oldest(self.size() - self.bytes_max)
-
-    def used(self) -> list[Pin]:
-        """The pins that are in use."""
-        return [pin for pin in self._pins.values() if pin.digest in self.in_use]
-
-    def pop_unused(self, size: int, spare: int) -> list[Pin]:
-        """Call `pop_oldest`, but leave the pins in use and `spare` bytes of the others."""
-        return self.pop_oldest(size, spare + _size(self.used())) if size > 0 else []
-
-    def pop_oldest(self, size: int, spare: int = 0, before: float = math.inf) -> list[Pin]:
-        """Remove and return pins, starting with the oldest unused one, until they add up to at least `size` bytes.
-
-        Stops earlier if fewer than `spare` bytes of pins would remain. A pin whose object was committed later than the
-        Unix time `before` counts towards `size`, but stays.
-        """
-        if size <= 0:
-            return []
-        popped, left = [], self.size()
-        for pin in sorted(self._pins.values(), key=self._release_order):
-            if size <= 0 or left - pin.size < spare:
-                break
-            if pin.committed_at <= before:
-                popped.append(self._pins.pop(pin.digest))
-            size, left = size - pin.size, left - pin.size
-        return popped
-
-    def _release_order(self, pin: Pin) -> tuple[bool, float, Digest]:
-        is_used = pin.digest in self.in_use
-        return is_used, -pin.committed_at if is_used else pin.committed_at, pin.digest
-
-    discard_oldest = released.Method("pins.discard_oldest")
-
-    def discard(self, digest: Digest) -> None:
-        """Remove an object, if it is pinned."""
-        self._pins.pop(digest, None)
-
-    def check(self) -> None:
-        """Raise `AssertionError` if the limit is exceeded."""
-        assert self.size() <= self.bytes_max
-
-
-def _size(pins: Iterable[Pin]) -> int:
-    return sum(pin.size for pin in pins)

@@ -27,7 +27,6 @@ from mirror.stores.containerd.moved_root import RootWatch, ask_directory
 from mirror.stores.containerd.names import ImageNames, read_sources
 from mirror.stores.containerd.pin_first import ExpectedBlobs, PendingPin, PinFirst
 from mirror.stores.containerd.pins import IMAGE_GC_PERCENT, Pins
-from mirror.stores.containerd.unpinned import Unpinned
 from mirror.stores.notes import has_invalidation
 
 if TYPE_CHECKING:
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
     from mirror.stores import Ingest, StoreEvent, TagSet
     from mirror.stores.notes import Arrival
+    from mirror.stores.spare_copies import Need
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class ContainerdSettings:
     """The maximum total size of the *pinned* layers: those that the agent makes containerd keep for other nodes.
 
     containerd would otherwise discard these layers (`mirror.stores.containerd.pins`). A pinned layer stays on the disk
-    even after its image is removed. 0 pins nothing, and releases earlier pins.
+    even after its image is removed. 0 pins nothing but spare copies, and releases the other pins.
     """
 
     image_gc_percent: int = IMAGE_GC_PERCENT
@@ -75,6 +75,9 @@ class ContainerdSettings:
     Pins are released to keep the disk below that usage, but the newest may exceed it (`mirror.stores.containerd.pins`).
     100 turns this limit off.
     """
+
+    keeps_copies: bool = False
+    """Whether spare copies are on at the start. `ContainerdStore.keep_copies` changes that."""
 
 
 class ContainerdStore:
@@ -90,9 +93,9 @@ class ContainerdStore:
         self._names = ImageNames(settings.socket, settings.namespaces, settings.reconcile_interval_s, self._absence)
         self._directory: ContentDirectory | None = None
         self._root: RootWatch | None = None
-        self._pins: Pins | Unpinned | None = None
+        self._pins: Pins | None = None
         self._expected = ExpectedBlobs()  # a busy agent serves layers before `watch` has created the pins
-        self._images_in_use: Collection[Digest] = ()
+        self._images_in_use: Collection[Digest] | None = None
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object.
@@ -135,7 +138,8 @@ class ContainerdStore:
         )
         self._directory = directory
         pinning = self._pins = self._pinning(directory)
-        pinning.use(self._images_in_use)
+        if self._images_in_use is not None:
+            pinning.use(self._images_in_use)
         root = self._root = RootWatch(
             self._settings.socket, directory, self._absence, follow=self._settings.content_dir is None
         )
@@ -167,7 +171,7 @@ class ContainerdStore:
         return self._pins.layers_not_kept if self._pins else ""
 
     @property
-    def pins(self) -> Pins | Unpinned:
+    def pins(self) -> Pins:
         """The pinned layers. Raises `UnavailableError` before `watch` has found the content."""
         if self._pins is None:
             raise UnavailableError("containerd has not reported its content directory yet")
@@ -178,13 +182,22 @@ class ContainerdStore:
         return PinFirst(source, self._expect) if self._settings.pin_bytes_max else source
 
     def _expect(self, digest: Digest) -> PendingPin | None:
-        return self._pins.expect(digest) if isinstance(self._pins, Pins) else self._expected.add(digest)
+        return self._pins.expect(digest) if self._pins else self._expected.add(digest)
 
     def use(self, images: Collection[Digest]) -> None:
         """Set the root digests of the images whose pinned layers are released last."""
         self._images_in_use = images
         if self._pins:
             self._pins.use(images)
+
+    def keep_copies(self, needs: Mapping[Digest, Need] | None) -> None:
+        """Set the needed spare copies (`mirror.stores.spare_copies.CopyStore`). This has no effect before `watch`."""
+        if self._pins:
+            self._pins.keep_copies(needs)
+
+    def copy_refusal(self, sizes: Mapping[Digest, int], need: Need) -> str:
+        """Return why a spare copy with objects of these sizes does not fit, or an empty string if it does."""
+        return self._pins.copy_refusal(sizes, need) if self._pins else ""
 
     @property
     def keeps(self) -> bool:
@@ -230,15 +243,21 @@ class ContainerdStore:
         if self.answering_since is None:
             raise UnavailableError("containerd does not answer")
         async with connect(self._settings.socket) as containerd:
-            return await labels.read_notes(containerd, self._settings.namespaces)
+            notes = await labels.read_notes(containerd, self._settings.namespaces)
+        if self._settings.keeps_copies:  # an earlier run may have kept a recalled image as a needed copy
+            self._recall_invalidated(notes)
+        return notes
+
+    def _recall_invalidated(self, notes: Mapping[Digest, Sequence[str]]) -> None:
+        if self._pins:
+            self._pins.recall(each for each in notes if has_invalidation(notes[each]))
 
     async def write_notes(self, notes: Mapping[Digest, Sequence[str]]) -> Collection[Digest]:
         """Replace the notes of some manifests, and return the digests that containerd has.
 
         An image whose tag is invalidated also loses the pins of its manifests. Raises `UnavailableError`.
         """
-        if isinstance(self._pins, Pins):
-            self._pins.recall(each for each in notes if has_invalidation(notes[each]))
+        self._recall_invalidated(notes)
         async with connect(self._settings.socket) as containerd:
             namespaces = self._settings.namespaces
             return [each for each in notes if await labels.write_notes(containerd, namespaces, each, notes[each])]
@@ -309,20 +328,18 @@ class ContainerdStore:
             raise NotFoundError(f"{digest} is not a manifest")
         return Descriptor(media_type, digest, len(data)), data
 
-    def _pinning(self, directory: ContentDirectory) -> Pins | Unpinned:
-        socket, namespaces = self._settings.socket, self._settings.namespaces
-        if self._settings.pin_bytes_max:
-            return Pins(
-                socket,
-                namespaces,
-                self._settings.pin_bytes_max,
-                directory,
-                self._absence,
-                guard=self._guard,
-                image_gc_percent=self._settings.image_gc_percent,
-                expected=self._expected,
-            )
-        return Unpinned(socket, namespaces, directory, self._absence)
+    def _pinning(self, directory: ContentDirectory) -> Pins:
+        return Pins(
+            self._settings.socket,
+            self._settings.namespaces,
+            self._settings.pin_bytes_max,
+            directory,
+            self._absence,
+            guard=self._guard,
+            image_gc_percent=self._settings.image_gc_percent,
+            expected=self._expected,
+            keeps_copies=self._settings.keeps_copies,
+        )
 
 
 async def _eventless(work: Callable[[], Awaitable[Never]]) -> AsyncGenerator[list[StoreEvent], None]:

@@ -42,7 +42,6 @@ from mirror.stores.containerd.client import EXPIRES_LABEL, Absence
 from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.pin_lease import LEASE
 from mirror.stores.containerd.pins import Newest, Pin, Pins
-from mirror.stores.containerd.unpinned import Unpinned
 from tests.waiting import HANG_S, until
 
 if TYPE_CHECKING:
@@ -178,7 +177,7 @@ def remove(root: Path, digest: Digest) -> None:
 
 
 @asynccontextmanager
-async def kept(keeper: Pins | Unpinned) -> AsyncIterator[None]:
+async def kept(keeper: Pins) -> AsyncIterator[None]:
     """Run `keep` during this block. If it fails, so does the test."""
     keeping = asyncio.create_task(keeper.keep())
     yield
@@ -193,10 +192,9 @@ def pins_on(root: Path, bytes_max: int = 1000) -> Pins:
     return Pins(socket, NAMESPACES, bytes_max, ContentDirectory(root, 60), Absence(socket))
 
 
-def unpinned_on(root: Path) -> Unpinned:
+def unpinned_on(root: Path) -> Pins:
     """No pins of the content in `root`."""
-    socket = root / "sock"
-    return Unpinned(socket, NAMESPACES, ContentDirectory(root, 60), Absence(socket))
+    return pins_on(root, 0)
 
 
 def in_both(*digests: Digest) -> dict[str, set[str]]:
@@ -248,16 +246,6 @@ def test_an_older_object_that_is_added_late_is_released_first() -> None:
     newest.add([Pin(Digest.of(b"new"), 6, 2)])
     newest.add([Pin(Digest.of(b"old"), 6, 1)])
     assert newest.digests() == {Digest.of(b"new")}
-
-
-def test_pins_in_use_are_released_last_and_their_base_layers_last_of_all() -> None:
-    base, top, old, new = pins = [Pin(Digest.of(bytes([age])), 10, age) for age in range(4)]
-    newest = Newest(40)
-    newest.add(pins)
-    newest.in_use = frozenset({base.digest, top.digest})
-    assert newest.pop_unused(40, spare=10) == [old], "the newest unused pin may belong to a running pull"
-    assert newest.pop_oldest(10, before=2) == [], "no pin in use goes in place of a fresh one"
-    assert newest.pop_oldest(40) == [new, top, base]
 
 
 # The lease.
@@ -452,7 +440,6 @@ async def test_a_bug_in_the_pinning_task_ends_the_watch(
         raise RuntimeError("a mistake")
 
     monkeypatch.setattr(Pins, "keep", fail)
-    monkeypatch.setattr(Unpinned, "keep", fail)
     settings = ContainerdSettings(tmp_path / "sock", content_dir=tmp_path, pin_bytes_max=pin_bytes_max)
     async with aclosing(ContainerdStore(settings).watch()) as batches:
         await anext(batches)
