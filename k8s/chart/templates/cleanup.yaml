@@ -92,19 +92,8 @@ spec:
         {{- $podLabels | nindent 8 }}
     spec:
       {{- include "skvaller.hostPod" . | nindent 6 }}
-      # Helm waits for this pod, so it must not go to a dead node. It cannot tolerate all taints as the agents do, and in
-      # return it is not limited to their nodes.
-      nodeSelector:
-        {{- merge (pick (.Values.nodeSelector | default dict) "kubernetes.io/arch") (dict "kubernetes.io/os" "linux") | toYaml | nindent 8 }}
-      tolerations:
-        {{- range list "node-role.kubernetes.io/control-plane" "node-role.kubernetes.io/master" "CriticalAddonsOnly" .Values.startupTaint | compact }}
-        - {key: {{ quote . }}, operator: Exists}
-        {{- end }}
-        {{- range .Values.tolerations }}
-        {{- if and .key (not (has .key (list "node.kubernetes.io/unreachable" "node.kubernetes.io/not-ready"))) }}
-        - {{ toJson . }}
-        {{- end }}
-        {{- end }}
+      # Helm waits for this pod, so it must not go to a dead node.
+      {{- include "skvaller.anyLiveNode" . | nindent 6 }}
       restartPolicy: Never
       containers:
         - name: wait
