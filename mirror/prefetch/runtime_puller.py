@@ -198,7 +198,7 @@ class RuntimePuller:
         if not isinstance(login, JobLogin):
             yield "", login
             return
-        login.ticket.is_with_runtime = has_login = login.described != WITHOUT_LOGIN
+        login.ticket.is_with_runtime = has_login = login.has_password
         if has_login and is_fetched:
             yield self._client.url, login
         real = None
