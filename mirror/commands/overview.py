@@ -13,7 +13,7 @@ GROUPS: Final = {
     "Troubleshooting": ("members", "find", "transfers", "herd", "invalidate", "mirroring"),
     "Setting up a machine": ("install", "uninstall", "configure", "cleanup"),
     "Other commands": ("demo", "simulate", "schema", "completion", "version", "help"),
-    "Run by the service or the chart's pods": ("serve", "secret", "untaint"),
+    "Run by the service or the chart's pods": ("serve", "secret", "untaint", "workloads"),
 }
 """The title of each group in the list of commands, and the commands in that group."""
 
