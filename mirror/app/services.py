@@ -74,8 +74,7 @@ async def create_services(stack: AsyncExitStack, agent: Agent) -> Services:
 def _unpin(store: Store, images: Collection[Digest]) -> None:
     """Release the pins of the images' manifests, so that containerd deletes those together with the images."""
     from mirror.stores.containerd import ContainerdStore  # noqa: PLC0415 (not every agent loads this store)
-    from mirror.stores.containerd.pins import Pins  # noqa: PLC0415
 
     with suppress(UnavailableError):
-        if isinstance(store, ContainerdStore) and isinstance(store.pins, Pins):
+        if isinstance(store, ContainerdStore):
             store.pins.recall(images)

@@ -202,6 +202,7 @@ _EARLIER_MODULES: Final = {
     "mirror.suspicion": "mirror.peers.quarantine",
     "mirror.swarm.giving": "mirror.swarm.uploading",
     "mirror.swarm.taking": "mirror.swarm.downloading",
+    "mirror.stores.containerd.unpinned": "mirror.retired.unpinned",
     "mirror.tags": "mirror.access.tags",
     "mirror.takeover": "mirror.runtimes.existing_hosts",
     "mirror.toml_lines": "mirror.settings.toml_lines",
@@ -504,10 +505,7 @@ NAMES: Final[Mapping[str, str]] = {
         f"mirror.stores.containerd.client.{name}": f"mirror.stores.containerd.connection.{name}"
         for name in ("Absence", "RETRY_S_MAX", "RETRY_S_MIN")
     },
-    **{
-        f"mirror.stores.containerd.unpinned.{name}": f"mirror.stores.containerd.discards.{name}"
-        for name in ("MANIFEST_BYTES_MAX", "RECENT_S", "SETTLE_S", "VANISHED_MAX")
-    },
+    "mirror.stores.containerd.pins.Newest": "mirror.retired.pins.Newest",
     "mirror.stores.containerd.names.Meaning": "mirror.stores.tags.TagRecord",
     "mirror.stores.containerd.names.difference": "mirror.stores.tags.changes",
     "mirror.suspicion.Index": "mirror.cluster.members.Index",
