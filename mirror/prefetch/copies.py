@@ -12,9 +12,9 @@ No node acts before the shortage has lasted `PATIENCE_S`.
 
 Each node decides on its own, from the shared index. The nodes that can store a copy are ranked: first the lasting
 ones, then those whose zone has the fewest copies, then those that run the image and so lack only its layers, and then
-by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N nodes fetch the image. Those
-nodes may fail, for example with full disks. So after each *round* (a *turn* in the code) of `TURN_S` without a new
-copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
+by rendezvous hash (`mirror.p2p.cluster.rendezvous`). If N copies are missing, the first N nodes fetch the image. A node
+without space says so, and the others then skip it. Nodes may also fail. So after each *round* (a *turn* in the code) of
+`TURN_S` without a new copy, the next N nodes fetch it too, for up to `TURNS_MAX` rounds.
 
 If no node has a copy, because containerd has discarded the layers, the nodes that run the image get the first round to
 themselves. Only they can restore a private image, and the others then copy it from them.
@@ -27,17 +27,19 @@ This module does no I/O: time is an argument, and the index is in memory.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mirror.compat import released
+from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX, PLATFORM
 from mirror.p2p.cluster.index import JOBS
 from mirror.p2p.cluster.keys import UseFlag, content_key
 from mirror.p2p.cluster.rendezvous import LiveMember, by_weight
+from mirror.prefetch.copy_jobs import pause_s
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Generator, Iterable, Mapping
+    from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 
     from gossip import Member, Node
     from mirror.core.oci import Digest
@@ -50,6 +52,10 @@ MANY_HOLDERS: Final = 64
 
 If every object of an image has plenty of holders, their holder lists are not intersected to find the complete copies.
 """
+COMMON_OBJECTS_MAX: Final = 128
+"""The maximum number of objects with plenty of holders whose holders are cached during one count."""
+FULL_NODES_MAX: Final = 64
+"""The number of nodes without space for an image at which no further node tries. It bounds their keys in the index."""
 PATIENCE_S: Final = 120.0
 """How long a shortage of copies must last before a node acts on it. A holder that only restarts is back by then."""
 TURN_S: Final = 900.0
@@ -65,24 +71,29 @@ AGAIN_S: Final = 12 * 3600.0
 
 
 class Copies:
-    """Chooses the images of which this node should make a copy."""
+    """Chooses the images of which this node should make or keep a copy. `pinned` says that its copies are pins."""
 
-    def __init__(self, node: Node, uses: ClusterUses) -> None:
+    def __init__(self, node: Node, uses: ClusterUses, *, pinned: bool = False) -> None:
         self._node = node
         self._uses = uses
+        self._pinned = pinned
         self._shortages = Shortages()
         self._here: set[Digest] = set()
-        self._not_before: dict[Digest, float] = {}
+        self._pauses: dict[Digest, _Pause] = {}
         self.needed: set[Digest] = set()
-        """The images on this node that it should keep, as of the last `look`. An image is needed in three cases:
+        """The images on this node that it should keep, as of the last `look`.
+
+        Pins take space from other copies, so only the holders that rank first keep theirs (`Spread.keepers`). A copy
+        that is an image is needed in three cases:
 
         - The other nodes have too few copies of it.
         - Several copies are wanted, and those of the other nodes are all in one zone.
         - This is a lasting node.
-
-        In a cluster with a single zone, the second case keeps surplus copies for as long as the image is in use. That
-        costs disk space, but the holders cannot all give up an image at the same moment.
         """
+        self.unheld: set[Digest] = set()
+        """The images of which no node has a copy."""
+        self.lost: set[Digest] = set()
+        """The images that lack a copy which this node has lost, and does not make again yet."""
 
     def look(
         self,
@@ -92,79 +103,125 @@ class Copies:
         *,
         lasting: Collection[str] = (),
         users: Mapping[Digest, Collection[str]] | None = None,
+        arrived: Collection[Digest] = (),
     ) -> Generator[Digest | None, None, None]:
         """Yield the images to fetch now.
 
-        `images` maps each image in use to the objects of a complete copy, and `copies` is the wanted number of copies.
-        `lasting` has the names of the lasting nodes, and `users` those of the nodes that run each image.
+        - `images` maps each wanted image to the objects of a complete copy, and `copies` is the wanted number.
+        - `lasting` has the names of the lasting nodes.
+        - `users` has those of the nodes that run each image. An image without an entry is only listed, and
+          `mirror.prefetch.first_copies` makes its first copy.
+        - `arrived` are the images that this node has fetched since the last call.
 
         The generator yields None for each image that need not be fetched, so that the caller can let other tasks run:
         checking an image that has many holders can take a millisecond.
         """
-        self._record_deletions(images, now)
-        self._shortages.keep({content_key(image) for image in images})
-        members = (self._node.me, *self._uses.who(UseFlag.COPIES))
-        candidates = [LiveMember(each.name, each.zone) for each in members if self._has_same_platform(each)]
-        self.needed = set()
-        me, many = self._node.me.name, max(MANY_HOLDERS, 2 * copies)
+        expected = {*(self.needed if self._pinned else self._here), *arrived}
+        self._here, self.needed, self.unheld, self.lost = set(), set(), set(), set()
+        self._pauses = {image: each for image, each in self._pauses.items() if now < each.until + AGAIN_S}
+        candidates = {each.name: each for each in self.candidates()}
+        me, index, short = self._node.me.name, _Holders(self._node, max(MANY_HOLDERS, 2 * copies)), set()
         for image, objects in images.items():
-            is_turn = False
-            if image in self._here:
-                if me in lasting or self._is_short(self._holders(objects, many), copies):
+            if not objects:
+                continue
+            keys = [content_key(each) for each in (image, *objects)]
+            holders, running, is_turn = index.of_all(keys), users.get(image, ()) if users else (), False
+            if all(map(self._node.holds, keys)):
+                self._here.add(image)
+                able = [candidates[name] for name in (me, *holders) if name in candidates]
+                if self._is_needed(Spread(keys[0], copies, able, (), lasting, running), holders):
                     self.needed.add(image)
-            elif objects and now >= self._not_before.get(image, now):
-                holders = self._holders(objects, many)
-                may_lack = self._is_short(holders, copies) or (lasting and holders.keys().isdisjoint(lasting))
-                others = [each for each in candidates if each.name not in holders] if may_lack else []
-                running = users.get(image, ()) if users else ()
-                spread = Spread(content_key(image), copies, list(holders.values()), others, lasting, running)
-                is_turn = self._shortages.is_turn(me, spread, now)
+                yield None
+                continue
+            if image in expected:
+                self.leave(image, now)
+            if not holders:
+                self.unheld.add(image)
+            # Ranking all nodes is slow, and is needless unless this node could improve on the copies.
+            could_help = Spread(keys[0], copies, holders.values(), [candidates[me]], lasting).lacking()
+            if could_help and (holders or running or users is None):
+                full = set(Obstacle.NO_SPACE.nodes(self._node, image))
+                others = [
+                    each for name, each in candidates.items() if name == me or not (name in holders or name in full)
+                ]
+                spread = Spread(keys[0], copies, list(holders.values()), others, lasting, running)
+                if self.is_paused(image, now):
+                    self.lost.add(image)
+                elif me in full or len(full) < FULL_NODES_MAX:
+                    short.add(keys[0])
+                    is_turn = self._shortages.is_turn(me, spread, now)
             yield image if is_turn else None
+        self._shortages.keep(short)
 
     keeps_layers = released.Method("pins.keeps_layers")
 
-    def leave(self, image: Digest, now: float) -> None:
-        """Do not fetch an image again for `AGAIN_S`, because it was deleted or is incomplete after it was fetched."""
-        self._not_before[image] = now + AGAIN_S
+    def candidates(self) -> list[LiveMember]:
+        """Return this node, and the members of its platform that make copies."""
+        members = (self._node.me, *self._uses.who(UseFlag.COPIES))
+        return [LiveMember(each.name, each.zone) for each in members if self._has_same_platform(each)]
 
-    def _record_deletions(self, images: Mapping[Digest, Collection[Digest]], now: float) -> None:
-        """Note which images are complete on this node, and `leave` those that are in use but have disappeared."""
-        here = {image for image, objects in images.items() if objects and self._has([image, *objects])}
-        self._not_before = {image: at for image, at in self._not_before.items() if at > now}
-        for image in self._here - here:
-            if image in images:
-                self.leave(image, now)
-        self._here = here
+    def leave(self, image: Digest, now: float) -> None:
+        """Pause the fetching of an image, because it was deleted or is incomplete after it was fetched.
+
+        A kubelet would delete an image again, so that pause is long. The store releases pins only for lack of space,
+        which may soon be over, so their pause grows with each loss.
+        """
+        losses = self._pauses[image].losses + 1 if image in self._pauses else 1
+        self._pauses[image] = _Pause(losses, now + (pause_s(losses) if self._pinned else AGAIN_S))
+
+    def is_paused(self, image: Digest, now: float) -> bool:
+        """Whether the pause after `leave` still lasts."""
+        return image in self._pauses and now < self._pauses[image].until
 
     def _has(self, objects: Iterable[Digest]) -> bool:
         return all(self._node.holds(content_key(each)) for each in objects)
+
+    def _is_needed(self, spread: Spread, holders: Mapping[str, LiveMember]) -> bool:
+        me = self._node.me.name
+        if self._pinned:
+            return me in spread.keepers()
+        return me in spread.lasting or self._is_short(holders, spread.wanted)
 
     def _is_short(self, holders: Mapping[str, LiveMember], copies: int) -> bool:
         """Whether there are too few copies, or several are wanted and all are in one zone."""
         return len(holders) < copies or (copies > 1 and len({each.zone for each in holders.values()}) == 1)
 
-    def _holders(self, objects: Collection[Digest], many: int) -> dict[str, LiveMember]:
-        """Return the other members that hold all `objects`, except for the agents of CI jobs.
-
-        If every object has at least `many` holders, this returns the holders of one object as an approximation.
-        """
-        first_holders = {each: self._node.holders(content_key(each), many) for each in objects}
-        # Start with the holders of the rarest object, and remove those that lack another object.
-        rarest = min(objects, key=lambda each: len(first_holders[each]))
-        complete = {each.name: LiveMember(each.name, each.zone) for each in self._all_holders(rarest)}
-        if len(first_holders[rarest]) < many:
-            for each in first_holders.keys() - {rarest}:
-                complete = {
-                    name: complete[name] for name in complete.keys() & {one.name for one in self._all_holders(each)}
-                }
-        return complete
-
-    def _all_holders(self, digest: Digest) -> list[Member]:
-        holders = self._node.holders(content_key(digest), MEMBERS_MAX)
-        return [each for each in holders if JOBS not in each.attributes]  # a job agent's store goes with its pod
-
     def _has_same_platform(self, member: Member) -> bool:
         return member.attributes.get(PLATFORM) == self._node.me.attributes.get(PLATFORM)
+
+
+class _Pause(NamedTuple):
+    losses: int
+    until: float
+
+
+class _Holders:
+    """Finds complete copies during one `Copies.look`. `many` is the number of holders that counts as plenty."""
+
+    def __init__(self, node: Node, many: int) -> None:
+        self._node = node
+        self._many = many
+        self._common: dict[bytes, set[str]] = {}  # the holders of base layers, which many images ask for
+
+    def of_all(self, keys: Sequence[bytes]) -> dict[str, LiveMember]:
+        """Return the other members that hold all `keys`, except for the agents of CI jobs, whose stores do not last.
+
+        If every key has plenty of holders, this returns the holders of the first as an approximation.
+        """
+        node, many = self._node, self._many
+        members = [each for each in node.holders(keys[0], MEMBERS_MAX) if JOBS not in each.attributes]
+        if len(members) < many or any(len(node.holders(key, many)) < many for key in keys):
+            for key in keys[1:]:
+                names = self._names(key) if members else ()
+                members = [each for each in members if each.name in names]
+        return {each.name: LiveMember(each.name, each.zone) for each in members}
+
+    def _names(self, key: bytes) -> set[str]:
+        if (names := self._common.get(key)) is None:
+            names = {each.name for each in self._node.holders(key, MEMBERS_MAX)}
+            if len(names) >= self._many and len(self._common) < COMMON_OBJECTS_MAX:
+                self._common[key] = names
+        return names
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +258,15 @@ class Spread:
             for each in self.others
             if (needs_zone and each.zone not in zones) or (needs_lasting and each.name in self.lasting)
         ]
+
+    def keepers(self) -> list[str]:
+        """Return the names of the `holders` whose copies are enough. All nodes agree, so they never all give up."""
+        zones = {each.name: each.zone for each in self.holders}
+        if len(zones) <= self.wanted:
+            return list(zones)
+        order = replace(self, holders=(), others=self.holders).in_turn()
+        second_zone = [name for name in order if zones[name] != zones[order[0]]] if self.wanted > 1 else []
+        return list(dict.fromkeys(order[: self.wanted] + second_zone[:1]))
 
     def in_turn(self) -> list[str]:
         """Return the names of `others`, in the order in which they should make a copy.
@@ -243,7 +309,7 @@ class Shortages:
         return me in order[: lacking * turns]
 
     def keep(self, images: Collection[bytes]) -> None:
-        """Forget every image except `images`, the ones that are still in use."""
+        """Forget every image except `images`, the ones that still lack a copy."""
         self._known = {image: known for image, known in self._known.items() if image in images}
 
 

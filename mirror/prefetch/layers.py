@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from cachetools import FIFOCache
+from cachetools import TTLCache
 
 from mirror.core.content.image_objects import read_manifest, walk_to_image
-from mirror.core.errors import SourceError
+from mirror.core.content.manifest import descriptors
+from mirror.core.errors import NotFoundError, SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection, Mapping
 
     from mirror.core.content.source import Source
     from mirror.core.oci import Digest, Repository
 
-IMAGES_MAX: Final = 1024
-"""The maximum number of images whose objects are cached."""
+IMAGES_MAX: Final = 12_000
+"""The maximum number of images whose objects are cached. It is above the running and listed images together."""
+UNUSED_S: Final = 3600.0
+"""How long an image stays cached after its last use."""
 ANSWER_S_MAX: Final = 20.0
 """The time limit for reading the manifests of one image."""
 AGAIN_S: Final = 600.0
@@ -31,8 +33,9 @@ class Layers:
     def __init__(self, source: Source, clock: Callable[[], float]) -> None:
         self._source = source
         self._clock = clock
-        self._missed: dict[Digest, float] = {}
-        self._known: FIFOCache[Digest, frozenset[Digest]] = FIFOCache(IMAGES_MAX)
+        self._missed: TTLCache[Digest, float] = TTLCache(IMAGES_MAX, UNUSED_S, clock)
+        self._awaited: TTLCache[Digest, Digest] = TTLCache(IMAGES_MAX, UNUSED_S, clock)  # a manifest without a holder
+        self._known: TTLCache[Digest, dict[Digest, int]] = TTLCache(IMAGES_MAX, UNUSED_S, clock)
 
     async def of(self, repository: Repository, root: Digest) -> frozenset[Digest]:
         """Return the digests of this platform's manifest, its configuration and its layers.
@@ -41,19 +44,52 @@ class Layers:
         image does not exist for this platform, or if its manifests cannot be read. A failure is remembered for
         `AGAIN_S`.
         """
-        if root in self._known:
-            return self._known[root]
-        self._missed = {each: at for each, at in self._missed.items() if at > self._clock() - AGAIN_S}
-        if root in self._missed:
-            return frozenset()
+        return frozenset(await self.of_held(repository, root, lambda _digest: True) or ())
+
+    async def of_held(
+        self, repository: Repository, root: Digest, is_held: Callable[[Digest], bool]
+    ) -> Collection[Digest] | None:
+        """Return what `of` returns, or None if the manifests cannot be read.
+
+        Only manifests that the cluster holds are read, because every node would ask the registry for the others.
+        """
+        if (known := self._cached(root)) is not None:
+            return known
+        if self._clock() < self._missed.get(root, 0) or not is_held(self._awaited.get(root, root)):
+            return None
+        self._awaited.pop(root, None)
+
+        async def read(digest: Digest) -> bytes:
+            if not is_held(digest):
+                self._awaited[root] = digest
+                raise NotFoundError(f"no node has {digest}")
+            return await read_manifest(self._source, repository, digest)
+
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
-                found = self._known[root] = await self._find(repository, root)
+                steps = await walk_to_image(read, root)
         except (SourceError, TimeoutError, ValueError):
-            self._missed[root] = self._clock()
-            return frozenset()
+            if root not in self._awaited:
+                self._missed[root] = self._clock() + AGAIN_S
+            return None
+        found = self._known[root] = _sizes(steps[-1].digest, steps[-1].data) if steps else {}
         return found
 
-    async def _find(self, repository: Repository, root: Digest) -> frozenset[Digest]:
-        steps = await walk_to_image(partial(read_manifest, self._source, repository), root)
-        return frozenset([steps[-1].digest, *(each.digest for each in steps[-1].objects)] if steps else [])
+    def learn(self, root: Digest, manifest: Digest, data: bytes) -> None:
+        """Cache an image whose manifest for this platform was read elsewhere."""
+        self._known[root] = _sizes(manifest, data)
+
+    def sizes(self, root: Digest) -> Mapping[Digest, int]:
+        """Return the sizes of a cached image's objects."""
+        return self._cached(root) or {}
+
+    def _cached(self, root: Digest) -> dict[Digest, int] | None:
+        if (known := self._known.get(root)) is not None:
+            self._known[root] = known  # renews the entry
+        return known
+
+
+def _sizes(manifest: Digest, data: bytes) -> dict[Digest, int]:
+    # Clients download a layer that has `urls` from there, so it is no part of a copy.
+    blobs = (each for each in descriptors(data) if not each.descriptor.get("urls"))
+    return {manifest: len(data)} | {each.digest: each.size or 0 for each in blobs}

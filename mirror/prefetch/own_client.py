@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 SILENCE_S_MAX: Final = 30.0
 """The timeout for a response, and between two reads of its body."""
+NOT_FOUND: Final = "the registry does not have it"
+OTHER_PLATFORM: Final = "it does not exist for this node's platform"
 
 
 class Manifest(NamedTuple):
@@ -103,7 +105,7 @@ class OwnConnection:
             raise UnavailableError("the agent could not resolve the image's name")
         steps = await walk_to_image(self._manifest, root.digest)
         if not steps:
-            raise PullFailedError("it does not exist for this node's platform")
+            raise PullFailedError(OTHER_PLATFORM)
         return [Manifest("index" if each.children else "manifest", each.digest, each.data) for each in steps]
 
     async def _manifest(self, digest: Digest) -> bytes:
@@ -142,7 +144,7 @@ class OwnConnection:
             login_text = self._login.described if self._login else WITHOUT_LOGIN
             raise PullFailedError(f"the registry refuses it {login_text}")
         if response.status == 404:
-            raise PullFailedError("the registry does not have it")
+            raise PullFailedError(NOT_FOUND)
         raise UnavailableError(f"no source is available now ({response.status})")
 
     async def _send(self, method: str, request: Request) -> Response:

@@ -147,8 +147,7 @@ async def test_a_copy_that_is_incomplete_after_its_fetch_is_not_fetched_again():
 
 
 async def test_a_lost_copy_is_made_again_after_the_pause(monkeypatch):
-    for module in (automatic, copies):
-        monkeypatch.setattr(module, "AGAIN_S", 0.05)
+    monkeypatch.setattr(copies, "AGAIN_S", 0.05)
     stage = Stage(1, prefetch_copies=2)
     async with stage.running():
         await until(stage.wishes.all)

@@ -1,0 +1,197 @@
+"""Keeps this node's share of the cluster's spare copies.
+
+Each *count* starts from the wanted images (`mirror.prefetch.wanted_images`). `mirror.prefetch.copies` and
+`mirror.prefetch.first_copies` decide which of them this node fetches and keeps. This module passes the result to the
+jobs and to the store, and advertises why a copy cannot be made (`mirror.p2p.cluster.copy_obstacles`).
+
+Three rules keep a node from fetching in a loop. A copy that does not fit gets no job. A failed job is repeated after
+growing pauses. So is a job whose copy was lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from mirror.core.errors import SourceError
+from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle, OwnObstacles
+from mirror.prefetch.copy_jobs import CopyJobs
+from mirror.prefetch.first_copies import FirstCopies
+from mirror.prefetch.jobs import CopyLogins
+from mirror.prefetch.own_client import NOT_FOUND, OTHER_PLATFORM
+from mirror.prefetch.pullers import PullFailedError
+from mirror.prefetch.wanted_images import STEP_IMAGES
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
+
+    from gossip import Node
+    from mirror.core.oci import Digest
+    from mirror.p2p.cluster.keys import Use
+    from mirror.prefetch.copies import Copies
+    from mirror.prefetch.first_copies import FirstCopy
+    from mirror.prefetch.jobs import JobQueue, JobRequest
+    from mirror.prefetch.layers import Layers
+    from mirror.prefetch.listed import ListOrigin
+    from mirror.prefetch.own_client import Manifest
+    from mirror.prefetch.wanted_images import WantedImage, WantedImages
+    from mirror.stores.spare_copies import CopyStore, Need
+
+    LookUp = Callable[[str, CopyLogins], Awaitable[list[Manifest]]]
+
+T = TypeVar("T")
+log = logging.getLogger("mirror.prefetch")
+
+REGISTRY_PAUSE_S: Final = 60.0
+"""How long no name is looked up at a registry that was unavailable. Other registries' images go first meanwhile."""
+
+
+class Copying:
+    """Counts the copies, and makes the missing ones. `store` is None where a spare copy is an image."""
+
+    def __init__(
+        self,
+        node: Node,
+        queue: JobQueue,
+        *,
+        wanted: WantedImages,
+        copies: Copies,
+        layers: Layers,
+        store: CopyStore | None,
+        clock: Callable[[], float],
+    ) -> None:
+        self._wanted = wanted
+        self._copies = copies
+        self._layers = layers
+        self._store = store
+        self._clock = clock
+        self._jobs = CopyJobs(queue)
+        self._first_copies = FirstCopies(node)
+        self._obstacles = OwnObstacles(node)
+        self._lookups: deque[FirstCopy] = deque()
+        self._unavailable_until: dict[str, float] = {}
+        self.needed: dict[str, Digest] = {}
+        """The images that this node should keep, by the names of their jobs."""
+        self.spare: dict[Digest, Need] = {}
+        """The images that the store should pin as spare copies."""
+
+    async def count(
+        self,
+        copies: int,
+        in_use: Collection[Use],
+        names: Mapping[str, ListOrigin],
+        lasting: Collection[str],
+        *,
+        may_fetch: bool,
+    ) -> None:
+        """Update the jobs, `needed` and `spare`. `in_use` are this node's running images, and `names` the listed."""
+        arrived = [each.digest for each in self._jobs.take_arrived() if each.digest]
+        running = await self._wanted.running(in_use) if copies else {}
+        listed = await self._wanted.listed(names) if copies else []
+        images, now = _by_digest(running, listed), self._clock()
+        objects = {digest: image.objects or () for digest, image in images.items()}
+        users = {digest: set(image.users) for digest, image in running.items()}
+        requests: dict[str, JobRequest] = {}
+        obstacles: list[tuple[Obstacle, str | Digest]] = []
+
+        def plan(image: WantedImage, digest: Digest, *, is_first: bool) -> Obstacle | None:
+            request = image.request(digest, is_first=is_first)
+            if not self._has_space(digest, image.need):
+                return Obstacle.NO_SPACE
+            requests.setdefault(request.image, request)
+            return _obstacle(reason) if (reason := self._jobs.failure(request)) else None
+
+        turns = self._copies.look(objects, copies, now, lasting=lasting, users=users, arrived=arrived)
+        async for digest in _in_steps(turns):
+            obstacle = plan(images[digest], digest, is_first=digest in self._copies.unheld) if may_fetch else None
+            if obstacle:
+                obstacles.append((obstacle, digest))
+        obstacles += [(Obstacle.NO_SPACE, digest) for digest in self._copies.lost]
+
+        idle = (each for each in listed if each.digest not in running)
+        unheld = [each for each in idle if each.objects is None or each.digest in self._copies.unheld] * may_fetch
+        candidates, lookups = {each.name for each in self._copies.candidates()}, deque["FirstCopy"]()
+        async for first in _in_steps(self._first_copies.choose(unheld, candidates, lasting, now)):
+            obstacle = first.obstacle
+            if first.digest and not self._wanted.is_exempt(first.digest):
+                obstacle = plan(first.image, first.digest, is_first=True)
+            if obstacle:
+                obstacles += [(obstacle, each) for each in (first.image.name, first.digest) if each]
+            if obstacle is not Obstacle.NO_SPACE:
+                lookups.append(first)
+
+        if any(obstacle is Obstacle.NO_SPACE for obstacle, _ in obstacles):
+            obstacles.append((Obstacle.NO_SPACE, ANY_IMAGE))
+        self._obstacles.advertise(obstacles)
+        self._lookups = lookups
+        self._jobs.replace(requests.values(), self._clock())
+        self._keep(images)
+
+    async def advance(self, look_up: LookUp | None) -> None:
+        """Start the next jobs of the last count, with the lookups that they need."""
+        self._jobs.feed(self._clock())
+        while look_up and self._lookups and self._jobs.takes_first_copy:
+            first = self._lookups.popleft()
+            image = first.image
+            if self._clock() < max(first.again_at, self._unavailable_until.get(image.repository.registry, 0)):
+                continue
+            first.looked_up(await self._look_up(look_up, image), self._clock())
+            self._jobs.feed(self._clock())
+            if first.digest and not self._wanted.is_exempt(first.digest) and self._has_space(first.digest, image.need):
+                self._jobs.add(image.request(first.digest, is_first=True), self._clock())
+
+    async def _look_up(self, look_up: LookUp, image: WantedImage) -> Digest | Obstacle:
+        try:
+            manifests = await look_up(image.name, image.login)
+            self._layers.learn(manifests[0].digest, manifests[-1].digest, manifests[-1].data)
+        except (PullFailedError, SourceError) as error:
+            log.info("the listed image %s gets no spare copy: %s", image.name, error)
+            if not isinstance(error, PullFailedError):
+                now = self._clock()
+                self._unavailable_until = {name: at for name, at in self._unavailable_until.items() if at > now}
+                self._unavailable_until[image.repository.registry] = now + REGISTRY_PAUSE_S
+            return _obstacle(str(error))
+        except Exception:
+            # Anyone can list an image, which would otherwise crash one agent after the other.
+            log.exception("the listed image %s cannot be looked up", image.name)
+            return Obstacle.FAILED
+        return manifests[0].digest
+
+    def _has_space(self, digest: Digest, need: Need) -> bool:
+        if self._copies.is_paused(digest, self._clock()):
+            return False
+        return not (self._store and self._store.copy_refusal(self._layers.sizes(digest), need))
+
+    def _keep(self, images: Mapping[Digest, WantedImage]) -> None:
+        needed = {digest: image for digest, image in images.items() if digest in self._copies.needed}
+        self.needed = {f"{image.repository}@{digest}": digest for digest, image in needed.items()}
+        self.spare = {each.digest: each.need for each in self._jobs.arriving() if each.digest}
+        self.spare |= {digest: image.need for digest, image in needed.items()}
+
+
+def _by_digest(running: Mapping[Digest, WantedImage], listed: Iterable[WantedImage]) -> dict[Digest, WantedImage]:
+    """Merge the names of each image. The first name applies, and a listed one lends its login to its repository."""
+    images = dict(running)
+    for each in listed:
+        if each.digest:
+            image = images.setdefault(each.digest, each)
+            if image.login is CopyLogins.NONE and image.repository == each.repository:
+                image.login = each.login
+    return images
+
+
+def _obstacle(reason: str) -> Obstacle:
+    if reason.startswith(NOT_FOUND):
+        return Obstacle.DELETED
+    return Obstacle.OTHER_PLATFORM if reason.startswith(OTHER_PLATFORM) else Obstacle.FAILED
+
+
+async def _in_steps(results: Iterable[T | None]) -> AsyncIterator[T]:
+    """Yield the results that are not None, and let other tasks run in between."""
+    for number, result in enumerate(results):
+        if result is not None:
+            yield result
+        if number % STEP_IMAGES == 0:
+            await asyncio.sleep(0)

@@ -1,0 +1,42 @@
+"""Looks up a listed image at its registry, through the agent's own client listener (`mirror.prefetch.first_copies`)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import parse_image_name
+from mirror.prefetch.jobs import CopyLogins
+from mirror.prefetch.pullers import PullFailedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.config.settings.settings import Settings
+    from mirror.prefetch.job_logins import JobLogins
+    from mirror.prefetch.own_client import Manifest, OwnClient
+
+LOOKUP_S_MAX: Final = 90.0
+"""The time limit for one lookup, including the credential provider."""
+
+
+async def look_up(
+    client: OwnClient, logins: JobLogins, settings: Callable[[], Settings], name: str, allowed: CopyLogins
+) -> list[Manifest]:
+    """Return an image's manifests for this platform, from its root on. Raises `PullFailedError` and `SourceError`."""
+    repository, reference = parse_image_name(name)
+    setting = "prefetch_auth_file" if settings().prefetch_auth_file else "registry_auth_file"
+    is_requested = allowed is CopyLogins.OPERATOR
+    file = (settings().prefetch_auth_file or settings().registry_auth_file) if is_requested else None
+    try:
+        async with (
+            asyncio.timeout(LOOKUP_S_MAX),
+            logins.open(repository, file, setting, is_requested=is_requested) as login,
+            client.connect(repository, login) as agent,
+        ):
+            return await agent.manifests(reference)
+    except TimeoutError as error:
+        raise UnavailableError(f"the registry did not answer within {LOOKUP_S_MAX:.0f} s") from error
+    except ValueError as error:
+        raise PullFailedError(f"its manifest is invalid: {error}") from error

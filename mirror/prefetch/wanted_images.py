@@ -1,0 +1,117 @@
+"""Collects the images that should have spare copies on this node's platform: the running and the listed ones.
+
+A listed tag stands for its last known image, which is the one that a pull would get in an outage.
+
+No copies are wanted of an image that the operator's rules exclude or that is recalled. Nor are any of the agent's own
+image, because a node pulls that image before it has an agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.oci import Digest, parse_image_name
+from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.p2p.cluster.keys import agent_image_key, content_key
+from mirror.p2p.cluster.recalls import is_recalled
+from mirror.p2p.cluster.tags import ClusterTags
+from mirror.prefetch.jobs import CopyLogins, JobRequest, Source
+from mirror.prefetch.listed import ListOrigin
+from mirror.stores.spare_copies import Need
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+    from gossip import Node
+    from mirror.core.oci import Repository
+    from mirror.p2p.cluster.images_in_use import ClusterUses
+    from mirror.p2p.cluster.keys import Use
+    from mirror.prefetch.layers import Layers
+
+STEP_IMAGES: Final = 8
+"""The number of images that are handled before other tasks may run."""
+
+_TERMS: Final = {
+    ListOrigin.SETTING: (Need.LISTED, CopyLogins.OPERATOR),
+    ListOrigin.CURRENT: (Need.LISTED, CopyLogins.NODE),
+    ListOrigin.EARLIER: (Need.EARLIER, CopyLogins.NODE),
+}
+
+
+@dataclass(slots=True)
+class WantedImage:
+    """An image that should have copies.
+
+    - `digest` is None if the cluster cannot resolve the tag.
+    - `objects` make up a complete copy. They are None if no node has the manifests.
+    - `users` are the names of the nodes that run the image.
+    - `login` applies while no node has a copy.
+    """
+
+    name: str
+    repository: Repository
+    digest: Digest | None
+    objects: Collection[Digest] | None
+    need: Need
+    login: CopyLogins = CopyLogins.NONE
+    users: list[str] = field(default_factory=list)
+
+    def request(self, digest: Digest, *, is_first: bool) -> JobRequest:
+        """Return the request for a copy. It names the digest, because the tag may move."""
+        login = self.login if is_first else CopyLogins.NONE
+        return JobRequest(f"{self.repository}@{digest}", Source.COPIES, digest, need=self.need, copy_logins=login)
+
+
+class WantedImages:
+    """Reads the wanted images from the index. `is_allowed` applies the operator's rules to a name."""
+
+    def __init__(self, node: Node, uses: ClusterUses, layers: Layers, is_allowed: Callable[[str], bool]) -> None:
+        self._node = node
+        self._uses = uses
+        self._layers = layers
+        self._is_allowed = is_allowed
+        self._tags = ClusterTags(node)
+
+    async def running(self, here: Collection[Use]) -> dict[Digest, WantedImage]:
+        """Return the images that nodes of this platform run. `here` are those of this node."""
+        me, found = self._node.me, dict[Digest, WantedImage]()
+        for use, members in [*self._uses.used().items(), *((use, [me]) for use in sorted(here))]:
+            names = [each.name for each in members if each.attributes.get(PLATFORM) == me.attributes.get(PLATFORM)]
+            if names and self._is_allowed(use.image) and not self.is_exempt(use.digest):
+                repository = parse_image_name(use.image)[0]
+                objects = await self._layers.of(repository, use.digest)
+                image = WantedImage(use.image, repository, use.digest, objects, Need.RUNNING)
+                found.setdefault(use.digest, image).users.extend(names)
+        return found
+
+    async def listed(self, names: Mapping[str, ListOrigin]) -> list[WantedImage]:
+        """Return the images with these names, in their order. No registry is asked for what the cluster lacks."""
+        found = []
+        for number, (name, origin) in enumerate(names.items()):
+            if number % STEP_IMAGES == 0:
+                await asyncio.sleep(0)
+            if not self._is_allowed(name):
+                continue
+            repository, reference = parse_image_name(name)
+            if isinstance(reference, Digest):
+                digest: Digest | None = reference
+            else:
+                known = self._tags.known(repository, reference, time.time())
+                digest = None if known.is_withheld else known.last
+            if digest is None or not self.is_exempt(digest):
+                objects = await self._layers.of_held(repository, digest, self._has_holder) if digest else None
+                found.append(WantedImage(name, repository, digest, objects, *_TERMS[origin]))
+        return found
+
+    def is_exempt(self, digest: Digest) -> bool:
+        """Whether an image gets no copies, because it is recalled or an agent runs in it."""
+        return self._is_advertised(agent_image_key(digest)) or is_recalled(self._node, digest, time.time())
+
+    def _has_holder(self, digest: Digest) -> bool:
+        return self._is_advertised(content_key(digest))
+
+    def _is_advertised(self, key: bytes) -> bool:
+        return self._node.holds(key) or bool(self._node.holders(key, 1))
