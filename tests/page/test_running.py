@@ -1,5 +1,7 @@
 """Running images on the live page."""
 
+from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
+from mirror.p2p.cluster.keys import UseFlag
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.page.browser import visiting
 from tests.page.thousand import simulated_agent
@@ -26,3 +28,25 @@ async def test_running_images_at_risk_come_first_with_their_remedies(tmp_path, s
         await visit.look(screenshots, "running")
         await visit.page.fill("#image-text", "cilium")
         await visit.until("document.querySelectorAll('#running tbody tr').length === 2")
+
+
+async def test_listed_images_and_gaps_in_the_spare_copies_are_shown(tmp_path, screenshots):
+    scene = Scene()
+    scene.configure(prefetch_copies=2, prefetch_copies_nodes=("*system*",), prefetch_workloads_file=tmp_path / "list")
+    shop = scene.build("registry.test/team/shop:1.4")
+    scene.list_workloads(["registry.test/backup:1", "<b>${IMAGE}</b>"], age_s=5 * 3600)
+    scene.add("worker", shop.running())
+    scene.add("<i>system</i>", [UseFlag.COPIES.value, *map(Obstacle.NO_SPACE.key, (ANY_IMAGE, shop.use.digest))])
+    async with serving(simulated_agent(tmp_path, 3, running=scene)) as url, visiting(url) as visit:
+        await visit.until("document.querySelector('#tiles .bad')")
+        assert "Spare copies do not fit on <i>system</i>" in await visit.text("#problems")
+        assert "it was written 5 hours ago" in await visit.text("#problems")
+        await visit.page.click("#tab-images")
+        await visit.until("document.querySelectorAll('#running tbody tr').length === 2")
+        listed, running = await visit.page.locator("#running tbody tr").all_inner_texts()
+        assert "listed for a workload" in listed
+        assert "No lasting node has a copy" in running
+        assert "<b>${IMAGE}</b>" in await visit.text("#running")
+        await visit.look(screenshots, "spare-copies")
+        await visit.page.fill("#image-text", "shop")
+        await visit.until("document.querySelectorAll('#running tbody tr').length === 1")

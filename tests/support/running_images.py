@@ -1,6 +1,8 @@
 """A gossip node with simulated members that run and hold images, and the report on them."""
 
 import json
+import time
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -17,6 +19,7 @@ from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest
 from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.keys import TagFact, TagKey, Use, UseFlag, content_key, group_of
 from mirror.prefetch.listed import ListedImages
+from mirror.prefetch.workload_list import WorkloadList
 from mirror.pull.policy import Policy
 
 AMD, ARM = "linux/amd64", "linux/arm64"
@@ -101,6 +104,13 @@ class Scene:
             is_allowed=lambda _: True,
             is_alone=lambda: self.is_alone,
         )
+
+    def configure(self, **settings):
+        self.settings = replace(self.settings, **settings)
+
+    def list_workloads(self, current=(), earlier=(), age_s=0, cut=0):
+        listed = replace(WorkloadList.of(current, earlier, int(time.time() - age_s)), cut=cut)
+        self.settings.prefetch_workloads_file.write_text(listed.text())
 
     async def report(self):
         return await self.coverage.answer(QueryParams())

@@ -1,7 +1,6 @@
 """`images --at-risk` with names, images without a container, the agent's own image, and `prefetch --restore`."""
 
 import asyncio
-import io
 import json
 import os
 import shlex
@@ -9,58 +8,16 @@ import time
 from functools import reduce
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount, Route
 
 from mirror.admin.api.client import AgentError, ask_agent
-from mirror.admin.api.routes import PREFIX, as_json, create_local_api
 from mirror.admin.coverage.chart_values import CHART_VALUES, with_chart_values
-from mirror.cli import make_parser
 from mirror.commands.restore import AT_ONCE
 from mirror.p2p.cluster.keys import agent_image_key, incomplete_key
 from mirror.p2p.cluster.tags import ClusterTags
-from mirror.prefetch.cluster_wide import RUNNING_MAX
 from tests.k8s.tools import CHART
-from tests.support.running_images import AMD, ARM, Scene
-from tests.support.serving import serving
+from tests.support.running_images import AMD, ARM
 
 APP = "r.test/app:1"
-
-
-@pytest.fixture
-async def scene(capsys, monkeypatch):
-    """A scene behind the local API. Its `fetch(image, node)` stands for a node's prefetch, and returns the problem."""
-    scene = Scene()
-    scene.rollouts, scene.answer = [], scene.coverage.answer
-    monkeypatch.setattr("mirror.commands.restore.INTERVAL_S", 0)
-    monkeypatch.setattr("mirror.commands.restore.GOSSIP_S_MAX", 0)
-    monkeypatch.setattr("mirror.commands.prefetch.make_proof", lambda *_: None)
-
-    async def start(request):
-        assert sum(not each["ended"] for each in scene.rollouts) < RUNNING_MAX
-        image, name = request.query_params["images"], request.query_params["nodes"]
-        node = {"name": name, "state": "done", "reason": scene.fetch(image, name) or ""}
-        scene.rollouts.append({"started_at": len(scene.rollouts), "ended": False, "nodes": [node]})
-        return as_json(scene.rollouts[-1])
-
-    async def progress(_):
-        scene.rollouts = [each | {"ended": True} for each in scene.rollouts]
-        return {"rollouts": scene.rollouts}
-
-    async def running(query):
-        return await scene.answer(query)
-
-    async def run(*arguments, stdin=None):
-        if stdin is not None:
-            monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin)))
-        options = make_parser().parse_args([*arguments, "--agent", scene.url])
-        return await asyncio.to_thread(options.run, options), *capsys.readouterr()
-
-    scene.run = run
-    api = create_local_api({"running": running, "prefetch": progress})
-    async with serving(Starlette(routes=[Route("/-/prefetch", start, methods=["POST"]), Mount(PREFIX, api)])) as url:
-        scene.url = url
-        yield scene
 
 
 def stored(image):
@@ -101,10 +58,15 @@ async def test_empty_input_and_malformed_names_are_errors(scene, command):
 
 
 async def test_names_are_never_ignored_silently(scene, monkeypatch):
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     assert (await scene.run("images", APP))[0] == 2
     reader, writer = os.pipe()
     with os.fdopen(reader) as pipe, os.fdopen(writer, "w"):
         monkeypatch.setattr("sys.stdin", pipe)
+        assert "add the argument -" in (await scene.run("images", "--at-risk"))[2]
+        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")  # `kubectl exec --stdin` always connects a pipe
+        assert not (await scene.run("images", "--at-risk"))[2]
+        os.write(writer, APP.encode())
         assert "add the argument -" in (await scene.run("images", "--at-risk"))[2]
     scene.answer = lambda _: asyncio.sleep(0, {"unchecked": 0, "images": []})
     code, _, error = await scene.run("images", "--at-risk", APP)

@@ -1,0 +1,207 @@
+"""The check, `doctor` and the alert's metric say when the cover by spare copies is incomplete or lost."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from mirror.admin.api.client import NoAgentError
+from mirror.admin.coverage.alerting import REPORTS_MIN
+from mirror.admin.doctor.findings import Level
+from mirror.admin.doctor.running_images import check_running_images
+from mirror.commands.await_cover import await_cover
+from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
+from mirror.p2p.cluster.keys import UseFlag, agent_image_key
+from tests.support.running_images import AMD, ARM
+
+APP, JOB, COPIES = "r.test/app:2", "r.test/job:1", UseFlag.COPIES.value
+
+
+@pytest.fixture
+def scene(scene, tmp_path, monkeypatch):
+    """This node is the lasting one, and a worker runs `scene.app`. No spare copy exists yet."""
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    monkeypatch.setattr("mirror.admin.coverage.report.CPU_SHARE_MAX", float("inf"))
+    monkeypatch.setattr("mirror.admin.coverage.report.JOINING_S", 0)
+    monkeypatch.setattr("mirror.commands.await_cover.INTERVAL_S", 0)
+    scene.configure(prefetch_copies=2, prefetch_copies_nodes=("me",), prefetch_workloads_file=tmp_path / "list")
+    scene.list_workloads([APP])
+    scene.app = scene.build(APP)
+    scene.node.add(COPIES)
+    scene.add("worker", [COPIES, *scene.app.running()])
+    scene.copy = lambda image: scene.node.add_all(stored(image))
+    return scene
+
+
+def stored(image):
+    return [image.tag(), *image.objects[AMD]]
+
+
+async def alerted(scene):
+    for _ in range(REPORTS_MIN):
+        await scene.coverage.watch()
+    return {reason for reason, count in scene.gaps.items() if count}
+
+
+async def doctor(scene):
+    findings = check_running_images(SimpleNamespace(running=await scene.coverage.answer({"summary": ""})))
+    return {each.level: f"{each.what} {each.why} {each.remedy}" for each in findings if each.level is not Level.OK}
+
+
+async def test_the_first_copies_are_announced_without_advice_to_turn_them_on(scene):
+    scene.list_workloads([APP, JOB])
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, "spare copies of 2 are being made" in out) == (1, True)
+    assert "prefetch" not in out
+    [(level, text)] = (await doctor(scene)).items()
+    assert (level, "--wait" in text) == (Level.HINT, True)
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "text"), [(Obstacle.NO_SPACE, "no space for a copy on me"), (Obstacle.FAILED, "has failed on me")]
+)
+async def test_an_image_that_the_lasting_node_cannot_copy_is_named_until_it_is_there(scene, obstacle, text):
+    scene.add("second-worker", [COPIES, *scene.app.running()])
+    scene.node.add(obstacle.key(scene.app.use.digest))
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, text in out, "being made" in out) == (1, True, False)
+    assert APP in (await doctor(scene))[Level.WARNING]
+    assert await alerted(scene) == {"no_lasting_copy"}
+    scene.copy(scene.app)
+    assert ((await scene.run("images", "--at-risk"))[0], await doctor(scene), await alerted(scene)) == (0, {}, set())
+
+
+@pytest.mark.parametrize(
+    ("cause", "gap", "code", "text"),
+    [
+        (lambda s: s.configure(prefetch_copies_nodes=("gone-*",)), "no_lasting_node", 1, "prefetch_copies_nodes"),
+        (lambda s: s.add("small", [Obstacle.NO_SPACE.key(ANY_IMAGE)]), "no_space", 0, "do not fit on small"),
+        (lambda s: s.list_workloads(age_s=3 * 3600), "list_stale", 3, "3 hours ago"),
+        (lambda s: s.list_workloads(cut=7), "list_cut", 3, "lacks 7"),
+        (lambda s: s.list_workloads(["${IMAGE}"]), "malformed_name", 0, "'${IMAGE}'"),
+        (lambda s: s.settings.prefetch_workloads_file.write_text("{"), "list_missing", 3, "not JSON"),
+        (lambda s: s.settings.prefetch_workloads_file.unlink(), "list_missing", 3, "has not arrived."),
+    ],
+)
+async def test_each_gap_reaches_the_check_doctor_and_the_metric(scene, monkeypatch, *, cause, gap, code, text):
+    monkeypatch.setattr("mirror.admin.coverage.gaps.FIRST_LIST_S_MAX", 0)
+    scene.copy(scene.app)
+    cause(scene)
+    result, out, _ = await scene.run("images", "--at-risk")
+    assert (result, text in out, await alerted(scene)) == (code, True, {gap})
+    assert text in (await doctor(scene))[Level.HINT if gap == "malformed_name" else Level.WARNING]
+
+
+async def test_endless_rollouts_are_no_gap_although_some_copy_is_always_missing(scene):
+    copying = [scene.app]
+    for number in range(3 * REPORTS_MIN):
+        copying.append(scene.build(f"r.test/app:build-{number}"))
+        scene.add(f"worker-{number}", copying[-1].running())
+        await scene.coverage.watch()
+        assert ((await scene.report())["no_lasting_copy"], sum(scene.gaps.values())) == (2, 0)
+        scene.copy(copying.pop(0))
+
+
+async def test_a_deleted_image_is_at_risk_only_if_a_current_workload_needs_it(scene):
+    scene.copy(scene.app)
+    scene.node.add(Obstacle.DELETED.key(JOB))
+    scene.list_workloads(earlier=[JOB])
+    code, out, _ = await scene.run("images", "--at-risk", "--wait")
+    assert (code, f"not counted: {JOB}" in out, await doctor(scene), await alerted(scene)) == (0, True, {}, set())
+    scene.list_workloads([JOB])
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, "registry does not have" in out, await alerted(scene)) == (1, True, {"unservable_listed_image"})
+
+
+async def test_pushed_images_the_agents_image_and_other_platforms_need_no_lasting_copy(scene):
+    pushed, agent, job = map(scene.build, ("push.test/a:1", "r.test/skvaller:1", JOB))
+    scene.pushed[pushed.use.image] = pushed.objects[AMD]
+    scene.add("a", [*pushed.running(), *stored(agent), agent_image_key(agent.use.digest), *stored(job)])
+    scene.add("arm", [COPIES, Obstacle.OTHER_PLATFORM.key(JOB)], ARM)
+    scene.list_workloads([agent.use.image, JOB])
+    scene.copy(scene.app)
+    scene.copy(job)
+    assert ((await scene.run("images", "--at-risk", "--wait"))[0], await alerted(scene)) == (0, set())
+
+
+@pytest.mark.parametrize("settings", [{"prefetch_copies": 0}, {"prefetch_copies_nodes": ("system-*",)}])
+async def test_only_watchers_of_a_cluster_with_spare_copies_read_other_nodes_manifests(scene, settings):
+    scene.configure(**settings)
+    for name in ("system-1", "system-2"):
+        scene.add(name, [COPIES])
+    assert (await alerted(scene), scene.manifests.reads) == (set(), 0)
+
+
+async def test_two_thousand_listed_images_cost_one_reading_of_their_manifests(scene, monkeypatch):
+    monkeypatch.setattr("mirror.admin.coverage.report.READ_S_MAX", 600)
+    images = [scene.build(f"r.test/job-{number}:1") for number in range(2000)]
+    scene.list_workloads([each.use.image for each in images])
+    scene.add("holder", [key for each in images for key in stored(each)])
+    await scene.coverage.watch()
+    reads = scene.manifests.reads
+    assert ((await scene.report())["covered"], scene.manifests.reads) == (2001, reads)
+
+
+async def test_waiting_after_an_installation_ends_only_with_the_last_copy(scene):
+    job, scene.is_alone = scene.build(JOB), True
+    scene.copy(scene.app)
+    scene.settings.prefetch_workloads_file.unlink()
+    steps = [
+        lambda: None,
+        lambda: setattr(scene, "is_alone", False),
+        lambda: scene.list_workloads([APP, JOB]),
+        lambda: scene.copy(job),
+        lambda: scene.add("second-worker", stored(job)),
+    ]
+
+    async def answer(query):
+        steps.pop(0)()
+        return await scene.coverage.answer(query)
+
+    scene.answer = answer
+    code, out, progress = await scene.run("images", "--at-risk", "--wait")
+    assert (code, steps, out) == (0, [], "2 of 2 running and listed images can be pulled without their registry.\n")
+    for line, text in zip(progress.splitlines(), ("joining", "not arrived yet", "1 of 2", "being made"), strict=True):
+        assert text in line
+
+
+async def test_a_single_holder_passes_the_check_but_not_a_wait_for_its_second_copy(scene):
+    scene.configure(prefetch_copies_nodes=())
+    assert (await scene.run("images", "--at-risk"))[0] == 0
+    code, _, error = await scene.run("images", "--at-risk", "--wait", "--timeout", "0.1")
+    assert (code, "within --timeout" in error) == (3, True)
+
+
+async def test_nothing_is_awaited_that_no_agent_will_copy(scene):
+    assert (await scene.run("images", "--at-risk", "--wait", JOB))[::2] == (1, "")
+    assert (await scene.run("images", "--wait"))[0] == 2
+
+
+async def test_an_agent_that_is_starting_is_awaited_until_the_time_is_up(scene):
+    scene.copy(scene.app)
+    answers = [None, None, report := await scene.report()]
+
+    def ask():
+        if answer := answers.pop(0):
+            return answer
+        raise NoAgentError("connection refused")
+
+    with pytest.raises(NoAgentError):
+        await_cover(ask, 0)
+    assert await_cover(ask, 60) == (report, False)
+
+
+async def test_restoring_uses_the_lasting_node_and_skips_names_that_only_a_workload_lists(scene):
+    job, fetched = scene.build(JOB), []
+    scene.list_workloads([APP, JOB])
+    scene.fetch = lambda name, node: fetched.append((name, node)) or scene.copy(job if name == JOB else scene.app)
+    code, out, _ = await scene.run("prefetch", "--restore")
+    assert (code, "pass its name" in out, fetched) == (1, True, [(f"r.test/app@{scene.app.use.digest}", "me")])
+    assert ((await scene.run("prefetch", "--restore", JOB))[0], fetched[1:]) == (0, [(JOB, "me")])
+
+
+@pytest.mark.parametrize(("nodes", "code"), [("all", 1), ("worker", 0)])
+async def test_a_restore_onto_a_worker_succeeds_only_if_the_operator_chose_it(scene, nodes, code):
+    job = scene.build(JOB)
+    scene.fetch = lambda _, node: "no space" if node == "me" else scene.add("holder", stored(job))
+    result, out, _ = await scene.run("prefetch", "--restore", JOB, "--nodes", nodes)
+    assert (result, "me: no space" in out, "No lasting node" in out) == (code, bool(code), bool(code))
