@@ -124,6 +124,20 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         action="store_true",
         help="only remove the mirror from the hosts.toml files, as when the agent stops",
     )
+    cleanup.add_argument(
+        "--release-pins",
+        action="append",
+        metavar="NAMESPACE",
+        help="also release the spare copies and pinned layers in this containerd namespace, such as k8s.io. Stop the "
+        "agent first. Can be repeated",
+    )
+    cleanup.add_argument(
+        "--containerd-socket",
+        type=Path,
+        default=SOCKET,
+        metavar="FILE",
+        help="containerd's socket, for --release-pins [default: %(default)s]",
+    )
     cleanup.set_defaults(run=_cleanup)
 
 
@@ -325,7 +339,13 @@ def _containerd_version(socket: Path) -> Version:
 
 
 def _cleanup(options: argparse.Namespace) -> int:
-    return _report(_undo(options))
+    code = _report(_undo(options))
+    if options.release_pins:
+        from mirror.commands.unpin import release_pins
+
+        if not release_pins(options.containerd_socket, options.release_pins):
+            return 1
+    return code
 
 
 def _undo(options: argparse.Namespace) -> list[Change]:

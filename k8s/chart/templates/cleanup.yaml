@@ -3,6 +3,13 @@
 {{- $name := printf "%s-cleanup" (include "skvaller.name" .) }}
 {{- $labels := merge (dict "app.kubernetes.io/name" $name) .Values.commonLabels | toYaml }}
 {{- $podLabels := merge (dict "app.kubernetes.io/name" $name) .Values.podLabels .Values.commonLabels | toYaml }}
+{{- $unpin := "" }}
+{{- if and .Values.containerd.enabled (or .Values.prefetch.copies (regexMatch `prefetch_copies\s*=` .Values.config)) }}
+{{- $unpin = printf " --containerd-socket /run/skvaller/containerd/%s" (base .Values.containerd.socket) }}
+{{- range .Values.containerd.namespaces }}
+{{- $unpin = printf "%s --release-pins %s" $unpin (squote .) }}
+{{- end }}
+{{- end }}
 # `helm template | kubectl apply` installs all hooks beside the agents, including this marker, which disables the cleanup.
 # Helm and Argo CD do not install a test hook, so the marker is absent after a real uninstall.
 apiVersion: v1
@@ -48,6 +55,12 @@ spec:
       containers:
         - name: cleanup
           {{- include "skvaller.hostsContainer" . | nindent 10 }}
+            {{- if $unpin }}
+            # Spare copies would otherwise stay for a week, and a kubelet cannot delete them.
+            - name: containerd
+              mountPath: /run/skvaller/containerd
+              readOnly: true
+            {{- end }}
           env:
             - name: DISABLED
               valueFrom:
@@ -60,7 +73,7 @@ spec:
               }
               # It repeats, because the agent's pod may stop later and then writes the files for pushed names again.
               while [ -z "$DISABLED" ]; do
-                agent_is_ready || skvaller cleanup --only-hosts{{ include "skvaller.certsFlag" . }}
+                agent_is_ready || skvaller cleanup --only-hosts{{ include "skvaller.certsFlag" . }}{{ $unpin }}
                 sleep 5 & wait $!
               done
               echo "This uninstall hook was applied with the release, so it does nothing. helm template --no-hooks omits it."
@@ -68,6 +81,12 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
+        {{- if $unpin }}
+        - name: containerd
+          hostPath:
+            path: {{ dir .Values.containerd.socket }}
+            type: Directory
+        {{- end }}
         {{- include "skvaller.certsVolumes" . | trim | nindent 8 }}
 ---
 # Helm does not wait for a hook's DaemonSet, so this Job gives it time.
