@@ -26,7 +26,7 @@ from mirror.stores.containerd.client import COLLECTION_TIMEOUT_S, connect
 from mirror.stores.spare_copies import Need
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
     from pathlib import Path
 
     from mirror.core.content.manifest import Described
@@ -56,9 +56,9 @@ class PinningCopier(RuntimePuller):
         """Whether this node pins anything."""
         return self._store.pins.is_on
 
-    async def make_way(self, disk: Disk, size: int) -> bool:
+    async def make_way(self, disk: Disk, size: int, blobs: Collection[Digest]) -> bool:
         """Release `size` bytes of unneeded pins on a disk. Returns False if there are too few."""
-        return await self._store.pins.make_way(disk, size)
+        return await self._store.pins.make_way(disk, size, blobs)
 
     async def directory(self) -> Path:
         """Return containerd's content directory. A copy has no snapshots, so their disk does not matter."""

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mirror.core.disk import Disk
+    from mirror.core.oci import Digest
     from mirror.prefetch.credentials import Login
     from mirror.stores.spare_copies import Need
 
@@ -64,8 +65,8 @@ class Copier(Puller, Protocol):
         """Whether this node pins anything."""
         ...
 
-    async def make_way(self, disk: Disk, size: int) -> bool:
-        """Release `size` bytes of unneeded pins on a disk for any job. Returns False if there are too few."""
+    async def make_way(self, disk: Disk, size: int, blobs: Collection[Digest]) -> bool:
+        """Release `size` bytes of unneeded pins on a disk, except for the image with these `blobs`, if possible."""
         ...
 
 

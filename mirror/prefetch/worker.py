@@ -229,6 +229,7 @@ class Worker:
         self._stager: Stager | None = None
         self._restorer: Puller | None = None
         self._copier: Copier | None = None
+        self._image = ""  # that of the latest job
         self._making_way = asyncio.Lock()
         self._expire_at = 0.0
         self._skipped_until: dict[str, float] = {}  # by registry (`REGISTRY_BACKOFF_S`)
@@ -298,7 +299,7 @@ class Worker:
 
     async def _try(self, puller: Puller, status: Status) -> None:
         """Make one attempt at a job, and record the result in the queue."""
-        image = status.image
+        image = self._image = status.image
         try:
             await self._run_job(puller, status)
         except _PreemptedError:
@@ -632,11 +633,16 @@ class Worker:
         if self._copier and shortage() > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(MAKE_WAY_S_MAX), self._making_way:
-                    disk = await _measure(puller)
+                    disk, blobs = await _measure(puller), await self._blobs_of_job()
                     # This repeats, because releasing a pin frees nothing if an image has the object too.
-                    while shortage() > 0 and await self._copier.make_way(disk, shortage()):
+                    while shortage() > 0 and await self._copier.make_way(disk, shortage(), blobs):
                         disk = await _measure(puller)
         return disk
+
+    async def _blobs_of_job(self) -> Collection[Digest]:
+        """Return the blobs of the latest job's image, or none if this node lacks its manifest."""
+        arrivals = self._dependencies.arrivals
+        return arrivals.objects if self._image and await arrivals.look(*parse_image_name(self._image)) else ()
 
     async def _check_space(self, puller: Puller, disk: Disk, more_bytes: int = 0, more_inodes: int = 0) -> None:
         """Raise `NoSpaceError` if the additional bytes and inodes exceed a limit, even without the unneeded pins."""

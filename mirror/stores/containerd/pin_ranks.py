@@ -118,6 +118,10 @@ class ImageRanks:
         """Return the objects of a ranked image. They include the manifests of other platforms."""
         return self._parts.get(root, frozenset())
 
+    def with_manifests(self, blobs: Collection[Digest]) -> set[Digest]:
+        """Return the blobs of an image, and its manifests too if the image is ranked."""
+        return set(blobs).union(*(parts for parts in self._parts.values() if blobs and parts.issuperset(blobs)))
+
     def ranked(self, pin: Pin) -> Pin:
         """Return the pin with its object's current rank."""
         rank = self.of_object(pin.digest)

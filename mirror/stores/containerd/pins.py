@@ -252,14 +252,17 @@ class Pins:
         self._ranks.add_copy(root, sizes, need)
         await self.pin(sizes)
 
-    async def make_way(self, disk: Disk, size: int) -> bool:
-        """Release `size` bytes of unneeded pins on a disk for a prefetch job. Returns False if there are too few."""
+    async def make_way(self, disk: Disk, size: int, blobs: Collection[Digest]) -> bool:
+        """Release `size` bytes of unneeded pins on a disk for a prefetch job. Returns False if there are too few.
+
+        The job's own image, which has these `blobs`, stays: its spare copy may be the only source.
+        """
         await self.pin(())
         if not (self._disk and self._disk.device == disk.device and self._is_ranked):
             return False
         limits = self._limits()
         fresh = {pin.digest for pin in self._pinned.values() if not pin.is_copy and limits.is_recent(pin)}
-        if pins := self._order.make_way(size, Need.NONE, fresh):  # the job's own layers are fresh
+        if pins := self._order.make_way(size, Need.NONE, fresh | self._ranks.with_manifests(blobs)):
             self._release(pins, "a prefetch job needs the space")
             await self.pin(())
         return bool(pins)
