@@ -28,7 +28,7 @@ from mirror.p2p.transfers.early import AHEAD
 from tests.benchmark.dead_ends import LAYERS, pull
 from tests.benchmark.figures import figure
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S, ROOT, ROUTER_PORT, Agent, all_met, start_agents
-from tests.integration.containerd.test_containerd_pins import add_discarding_node
+from tests.integration.containerd.pinning import add_discarding_node
 from tests.lab import Lab, Node, Registry
 
 AGENTS = 4

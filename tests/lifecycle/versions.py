@@ -30,6 +30,7 @@ V0_3: Final = "52e388c3797345fa966b71a5f3d1c98b44f4a106"
 V0_4: Final = "76fb52f5b0081eb829dc1327ba9bb5b7dfeecccb"
 V0_5: Final = "692ec007db8422fe09d27de2e706d5ebffc30817"
 V0_6: Final = "795272a34c15a60d5683d5152b819a282b07eeaf"
+V0_7: Final = "26302f9bc4b15e6e28870bdc54e3809ecb220d31"
 
 
 def before(work: Path) -> Path:

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from mirror.core.disk import Share
-from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
-from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, pin_lease, pins, unpinned
+from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards, pin_lease, pins
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.pin_lease import LEASE
+from tests.integration.containerd.pinning import add_discarding_node, leased, start_as_after_a_pull
 from tests.lab.process import run
 from tests.waiting import PATIENCE_S, until
 
@@ -62,39 +62,11 @@ async def running(node: Node, pin_bytes_max: int, *namespaces: str) -> AsyncIter
         following.cancel()
 
 
-async def add_discarding_node(lab: Lab) -> Node:
-    """A node whose containerd discards unpacked layers."""
-    (node,) = await lab.add_nodes(1)
-    node.configure(discard_unpacked_layers=True)
-    await node.containerd.stop()
-    await start_as_after_a_pull(node)
-    return node
-
-
-async def start_as_after_a_pull(node: Node) -> None:
-    """Start containerd, with the blobs' directory in place and its first garbage collection over.
-
-    Else a pull of under 0.1 s may lose its layer before the pin comes.
-    """
-    (node.content_dir / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
-    await node.start()
-    await node.collect_garbage()
-
-
 async def collected(node: Node, condition: Callable[[], bool]) -> None:
     """Have containerd collect its garbage until `condition` is true. Raises `TimeoutError`."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await node.collect_garbage()
-
-
-async def leased(node: Node, namespace: str = "k8s.io") -> set[Digest] | None:
-    """What the agent's lease holds; None when there is no lease."""
-    async with connect(node.socket) as containerd:
-        try:
-            return await containerd.leased(namespace, LEASE)
-        except UnavailableError:
-            return None
 
 
 async def until_leased(node: Node, wanted: set[Digest], namespace: str = "k8s.io") -> None:
@@ -356,7 +328,7 @@ async def test_every_namespace_pins_what_it_has(lab: Lab) -> None:
 async def test_lost_layers_cause_one_warning_that_names_the_setting(
     lab: Lab, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unpinned, "SETTLE_S", 0.5)
+    monkeypatch.setattr(discards, "SETTLE_S", 0.5)
     registry = await lab.add_registry()
     images = [await registry.publish(f"lib/app:v{number}") for number in range(2)]
     node = await add_discarding_node(lab)
@@ -375,7 +347,7 @@ async def test_lost_layers_cause_one_warning_that_names_the_setting(
 async def test_an_image_that_is_removed_right_after_its_pull_is_no_reason_to_warn(
     lab: Lab, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unpinned, "SETTLE_S", 0.5)
+    monkeypatch.setattr(discards, "SETTLE_S", 0.5)
     registry = await lab.add_registry()
     removed = await registry.publish("lib/removed:v1", layer_bytes=[100_000, 30_000_000])
     kept = await registry.publish("lib/kept:v1")

@@ -7,8 +7,8 @@ from mirror.core.content.source import Request
 from mirror.core.oci import Kind, parse_image_name
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore, pins
 from tests.integration.agents import CLIENT_PORT, start_agents
-from tests.integration.containerd.test_containerd_pins import add_discarding_node, leased, start_as_after_a_pull
-from tests.unit.stores.test_pin_first import EmptyFiles
+from tests.integration.containerd.pinning import add_discarding_node, leased, start_as_after_a_pull
+from tests.support.empty_files import EmptyFiles
 from tests.waiting import until
 
 PINS = "--containerd-pin-bytes-max", "1G"

@@ -10,6 +10,7 @@ import pytest
 
 from mirror.prefetch.in_use import LIST_INTERVAL_S_MIN
 from tests.integration.agents import ROUTER_PORT, Agent, start_agents
+from tests.integration.containerd.pinning import leased
 from tests.integration.prefetch.progress import staged
 from tests.lab import Lab
 from tests.lab.pods import create_container, pod, publish_pause
@@ -94,8 +95,8 @@ async def test_an_image_that_one_node_uses_gets_a_copy_in_another_zone(lab: Lab)
             await create_container(nodes[0], only, each.name)
 
         async def copied() -> bool:
-            public = any(set(image.layers()) <= node.content() for node in nodes[1:])
-            return public and any([await staged(node) for node in nodes[1:]])
+            pinned = [await leased(node) or set() for node in nodes[1:]]
+            return all(any(each.objects() <= held for held in pinned) for each in (image, secret))
 
         await until(copied, 60)
         assert [set(image.layers()) <= node.content() for node in nodes[:2]] == [True, False], (
@@ -103,5 +104,5 @@ async def test_an_image_that_one_node_uses_gets_a_copy_in_another_zone(lab: Lab)
         )
         assert sum(set(image.layers()) <= node.content() for node in nodes[2:]) == 1
         assert registry.bytes_sent() < 10_000
-        assert sorted([await staged(node) for node in nodes[2:]]) == [[], [secret.pinned]]
-        assert not any([secret.pinned in await node.images() for node in nodes[1:]]), "it is private"
+        assert sum(secret.objects() <= node.content() for node in nodes[2:]) == 1
+        assert not any([await node.images() or await staged(node) for node in nodes[1:]]), "a copy is only blobs"

@@ -1,27 +1,17 @@
 """A blob is pinned before its response starts, against a fake containerd."""
 
 import asyncio
-import os
 
 import pytest
 
-from mirror.core.content.source import Content, FileBody, Request
-from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, parse_image_name
+from mirror.core.content.source import Request
+from mirror.core.oci import Digest, Kind, parse_image_name
 from mirror.stores import ContentAdded
 from mirror.stores.containerd import pin_first
 from mirror.stores.containerd.pin_first import PinFirst
+from tests.support.empty_files import EmptyFiles
 from tests.unit.stores.test_containerd_pins import Leases, add, in_both, kept, pins_on
 from tests.waiting import HANG_S, until
-
-
-class EmptyFiles:
-    """A source that answers at once, and remembers its last body."""
-
-    body = None
-
-    async def open(self, request):
-        self.body = FileBody(os.open(os.devnull, os.O_RDONLY), range(0))
-        return Content(Descriptor(OCTET_STREAM, request.digest, 0), range(0), self.body, "peer")
 
 
 async def serve(pins, data, source=None):
