@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from mirror.ci.single_flight import SingleFlight
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.core.expiring_cache import ExpiringCache
+from mirror.upstream.accounts import Accounts, is_wrong_password
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import REDIRECTED_HEADER, OutageError
 
@@ -30,10 +31,7 @@ T = TypeVar("T")
 TOKEN_S_MAX: Final = 3600.0
 """How long a token is cached. A token is replaced earlier if the registry responds with 401."""
 LOGIN_PAUSE_S: Final = 300.0
-"""How long a password is not used after the token server issued no token for it.
-
-Registries lock an account that fails too often.
-"""
+"""How long downloads are anonymous after the token server issued no token for the account."""
 
 log = logging.getLogger("mirror.jobs.tokens")
 
@@ -80,6 +78,7 @@ class AuthenticatedRegistries:
     - `get_token` fetches a bearer token; it is `mirror.upstream.source.Upstream.token`.
     - `find_login` returns the account's Basic Authorization header for a repository, or None.
     - `choose_login` returns the header that may answer a challenge, which can also come from a cache.
+    - `accounts` is the agent's memory of refused passwords.
     """
 
     def __init__(
@@ -88,6 +87,7 @@ class AuthenticatedRegistries:
         get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
         find_login: Callable[[Repository], Awaitable[str | None]],
         choose_login: Callable[[Repository, Challenge], Awaitable[str | None]] | None = None,
+        accounts: Accounts | None = None,
     ) -> None:
         self.anonymous = Tokens(lambda repository, challenge, _: get_token(repository.registry, challenge, None))
         self._account = Tokens(self._log_in)
@@ -95,7 +95,8 @@ class AuthenticatedRegistries:
         self._get_token = get_token
         self._find_login = find_login
         self._choose_login = choose_login or (lambda repository, _challenge: find_login(repository))
-        self._failed: ExpiringCache[bool] = ExpiringCache(LOGIN_PAUSE_S)
+        self._accounts = accounts or Accounts()
+        self._advised: ExpiringCache[bool] = ExpiringCache(LOGIN_PAUSE_S)  # by registry
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object in the registry, with the agent's token if the object is confirmed as public."""
@@ -108,7 +109,11 @@ class AuthenticatedRegistries:
     async def has_login(self, repository: Repository) -> bool:
         """Whether downloads from this repository use the account now."""
         login = await self._find_login(repository)
-        return login is not None and not self._failed.get((repository.registry, login))
+        return login is not None and not self._is_paused(repository.registry, login)
+
+    def _is_paused(self, registry: str, login: str) -> bool:
+        account = self._accounts.of(registry, login)
+        return bool(account.refusal) or account.is_backed_off
 
     async def _ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
         if not request.confirmed_public:
@@ -121,10 +126,10 @@ class AuthenticatedRegistries:
     async def _log_in(self, repository: Repository, challenge: Challenge, from_registry: bool) -> str:
         registry, login = repository.registry, await self._choose_login(repository, challenge)
         # A host that the registry redirects to must not get the password.
-        if not from_registry or self._failed.get((registry, login)):
+        if not from_registry or (self._is_paused(registry, login) if login else self._advised.get(registry)):
             raise RefusedError(401)
         if login is None:
-            self._failed.put((registry, login), True)
+            self._advised.put(registry, True)
             advice = "downloads of %s with tokens from %s are anonymous. To log in, add that cache to job_auth_file"
             log.info(advice, registry, challenge.realm)
             raise RefusedError(401)
@@ -133,7 +138,10 @@ class AuthenticatedRegistries:
         except OutageError:  # an outage says nothing about the password
             raise
         except UnavailableError as error:
-            self._failed.put((registry, login), True)
+            if is_wrong_password(error):
+                self._accounts.of(registry, login).refuse(str(error))
+            else:
+                self._accounts.of(registry, login).back_off(LOGIN_PAUSE_S)
             log.warning(
                 "cannot log in to %s, so downloads are anonymous for %.0f s: %s. Check the login in job_auth_file",
                 *(registry, LOGIN_PAUSE_S, error),

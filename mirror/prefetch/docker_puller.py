@@ -76,7 +76,8 @@ class DockerPuller:
                 errors.append(str(error))
             else:
                 return
-        raise PullFailedError(reason(errors[-1], has_login=described != WITHOUT_LOGIN, described=described))
+        has_login = login.has_password if isinstance(login, JobLogin) else login is not None
+        raise PullFailedError(reason(errors[-1], has_login=has_login, described=described))
 
     async def _attempts(self, registry: str, login: JobLogin) -> list[Login | None]:
         """Return the logins for Docker to try.

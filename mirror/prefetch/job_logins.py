@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import UnavailableError
@@ -52,10 +51,11 @@ class JobLogin(Login):
 
     async def at(self, endpoint: Endpoint) -> Login | None:
         """Return the real login that a runtime may send to an endpoint and to its token server, if there is one."""
-        password = partial(self.upstream.prefetch_logins.password, self.ticket, endpoint)
-        if not await password(None):
+        logins = self.upstream.prefetch_logins
+        if not await logins.has_password(self.ticket, endpoint):
             return None
-        header = await password(await self.upstream.challenge_of(self.ticket.repository.registry, endpoint))
+        challenge = await self.upstream.challenge_of(self.ticket.repository.registry, endpoint)
+        header = await logins.password_for_runtime(self.ticket, endpoint, challenge)
         return Login.parse(header) if header else None
 
 

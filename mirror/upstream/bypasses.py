@@ -56,6 +56,10 @@ class Cause(Enum):
         "The agent cannot log in to {host}: {detail}.",
         "Check the login in registry_auth_file or cache_auth_file. The agent tries again within five minutes.",
     )
+    PREFETCH_LOGIN = (
+        "The agent cannot log in to {host} with {detail}.",
+        "Correct that login. The agent tries a changed password at once, and the same one within five minutes.",
+    )
     PROVIDER = (
         "The credential provider {host} {detail}.",
         (
@@ -72,7 +76,7 @@ class Cause(Enum):
         """Return `what` happens, and its `remedy`."""
         what, remedy = self.value
         described = {"what": what.format(host=host, detail=detail), "remedy": remedy}
-        if self is Cause.PROVIDER:  # it does not affect the pulls of pods
+        if self in {Cause.PROVIDER, Cause.PREFETCH_LOGIN}:  # they do not affect the pulls of pods
             described |= {"check": "prefetching", "why": "Images that need its login are not prefetched or restored."}
         elif self is Cause.PROVIDER_IMAGES:
             described |= {"check": "prefetching", "why": "Some providers return the node's login for any host."}

@@ -1,19 +1,19 @@
 """Decides which host gets which of the agent's logins, for every auth file and for the credential provider.
 
-A password goes to the host that its entry names, and never to a registry's other mirrors. That host's token server gets
-it too if it is on the same host, if it is Docker Hub's, or if it has an entry with the same login. A cache may relay
-the challenge of a public registry, so naming a token server is not enough. If the host has TLS, so must its token
-server.
+A password goes to the host that its entry names, and never to a registry's other mirrors. As with a runtime, the token
+server that a registry names gets it too. But a cache may relay the challenge of a public registry, also for an image
+that is named after the cache's own host. So a cache's token server must be on the same host, or have an entry with the
+same login. If a host has TLS, so must its token server.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
-from mirror.core.oci import DOCKER_HUB, Repository
+from mirror.core.oci import Repository
 from mirror.upstream.endpoints import read_host
 
 if TYPE_CHECKING:
@@ -25,14 +25,12 @@ if TYPE_CHECKING:
 FindLogin = Callable[[Repository], Awaitable[str | None]]
 """Returns the Basic header for a repository on a host, if there is an entry for it."""
 
-_HUB_TOKEN_SERVER: Final = "auth.docker.io"  # noqa: S105 (a host name)
-
 
 class Keyring(NamedTuple):
     """The logins of one setting.
 
     With `is_pull_secret`, the entries are written for a kubelet, which needs only the registry in an image's name. Such
-    an entry also covers that registry's configured address, and the token server that the registry itself names.
+    an entry also covers that registry's configured address, and the token server that is named there.
     """
 
     setting: str
@@ -45,6 +43,7 @@ class Choice:
     """An endpoint's login, as a Basic header. If there is an `objection`, the login must not be sent."""
 
     setting: str
+    host: str
     password: str = field(repr=False)
     objection: str = ""
 
@@ -67,14 +66,14 @@ async def choose_login(
         if not (password := by_image or await find(Repository(host, name))):
             continue
         if challenge is None:
-            return Choice(setting, password)
+            return Choice(setting, host, password)
         if endpoint.url.startswith("https:") and not challenge.realm.startswith("https:"):
-            return Choice(setting, password, "its token server has no TLS")
+            return Choice(setting, host, password, "its token server has no TLS")
         server = read_host(challenge.realm)
-        is_own = server == read_host(endpoint.url) or (host, server) == (DOCKER_HUB, _HUB_TOKEN_SERVER)
+        is_own = server == read_host(endpoint.url) or (host == registry and not registries.serves_others(host))
         if by_image or is_own or await find(Repository(server, name)) == password:
-            return Choice(setting, password)
+            return Choice(setting, host, password)
         return Choice(
-            setting, password, f'its token server is {server}, so add the same login for "{server}" to {setting}'
+            setting, host, password, f'its token server is {server}, so add the same login for "{server}" to {setting}'
         )
     return None

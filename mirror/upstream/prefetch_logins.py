@@ -11,11 +11,14 @@ from __future__ import annotations
 import secrets
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.content.http_response import OPENED
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.oci import Digest
+from mirror.upstream.bypasses import Cause
 from mirror.upstream.challenge import Challenge, basic_header
 from mirror.upstream.endpoints import read_host
 from mirror.upstream.login_hosts import choose_login
@@ -26,8 +29,10 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Request
     from mirror.core.http_client.response import Response
     from mirror.core.oci import Repository
+    from mirror.upstream.accounts import Account, Accounts, CheckLogin
+    from mirror.upstream.bypasses import Bypasses
     from mirror.upstream.endpoints import Endpoint, Registries
-    from mirror.upstream.login_hosts import Keyring
+    from mirror.upstream.login_hosts import Choice, Keyring
 
     Send = Callable[[str | None], Awaitable[Response]]
     """Sends a request with this Authorization header, or with none."""
@@ -50,7 +55,8 @@ class Ticket:
     """The logins of one job.
 
     - `accepted` has the Authorization header that each endpoint has accepted, by the endpoint's URL.
-    - `refused` has the URLs of the endpoints that have refused their password, and must not get it again.
+    - `denied` has the URLs of the endpoints whose token server has denied this job a token.
+    - `with_runtime` has the accounts whose passwords the runtime got.
     - `advice` says for each host why it got no login.
     - `is_with_runtime` is true while the runtime pulls with the ticket.
     """
@@ -59,7 +65,8 @@ class Ticket:
     keyrings: Sequence[Keyring]
     password: str = field(default_factory=secrets.token_hex)
     accepted: dict[str, str] = field(default_factory=dict)
-    refused: set[str] = field(default_factory=set)
+    denied: set[str] = field(default_factory=set)
+    with_runtime: set[Account] = field(default_factory=set)
     advice: dict[str, str] = field(default_factory=dict)
     is_with_runtime: bool = False
 
@@ -68,8 +75,17 @@ class PrefetchLogins:
     """Issues tickets. `get_token` takes a registry's name, a challenge and the Basic header, if any."""
 
     def __init__(
-        self, registries: Registries, get_token: Callable[[str, Challenge, str | None], Awaitable[str]]
+        self,
+        registries: Registries,
+        get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
+        *,
+        accounts: Accounts,
+        check_login: CheckLogin,
+        bypasses: Bypasses,
     ) -> None:
+        self._accounts = accounts
+        self._check_login = check_login
+        self._bypasses = bypasses
         self._registries = registries
         self._get_token = get_token
         self._running: dict[str | None, Ticket] = {}  # by Authorization header
@@ -83,6 +99,13 @@ class PrefetchLogins:
         self._running[header] = ticket
         try:
             yield ticket
+        except Exception:
+            for account in ticket.with_runtime:  # the agent has not seen what the host answered the runtime
+                account.suspect()
+            raise
+        else:
+            for account in ticket.with_runtime:
+                self._bypasses.clear(Cause.PREFETCH_LOGIN, account.host)
         finally:
             self._ended.put(header, self._running.pop(header))
 
@@ -91,13 +114,17 @@ class PrefetchLogins:
         pulled = (each.repository for each in self._running.values() if each.is_with_runtime)
         return any(each.registry == registry and (path == "/v2/" or f"/{each.name}/" in path) for each in pulled)
 
-    async def password(self, ticket: Ticket, endpoint: Endpoint, challenge: Challenge | None) -> str | None:
-        """Return the Basic header with which the job may answer an endpoint's challenge, if there is one."""
+    async def has_password(self, ticket: Ticket, endpoint: Endpoint) -> bool:
+        """Whether the job has a password for an endpoint, even a refused one."""
+        return await choose_login(self._registries, ticket.keyrings, ticket.repository, endpoint, None) is not None
+
+    async def password_for_runtime(self, ticket: Ticket, endpoint: Endpoint, challenge: Challenge | None) -> str | None:
+        """Return the Basic header with which the runtime may answer an endpoint's challenge, if there is one."""
         choice = await choose_login(self._registries, ticket.keyrings, ticket.repository, endpoint, challenge)
-        if choice and choice.objection:
-            host = read_host(endpoint.url)
-            ticket.advice[host] = f"The agent cannot log in to {host}: {choice.objection}"
-        return choice.password if choice and not choice.objection and endpoint.url not in ticket.refused else None
+        if not choice or not (account := await self._usable_account(ticket, endpoint, challenge, choice)):
+            return None
+        ticket.with_runtime.add(account)
+        return account.password
 
     async def send(self, request: Request, endpoint: Endpoint, send: Send) -> Response:
         """Send a request with its client's credentials, which are the job's logins if it has a valid ticket."""
@@ -123,25 +150,54 @@ class PrefetchLogins:
 
     async def _log_in(self, ticket: Ticket, endpoint: Endpoint, refusal: Response, send: Send) -> Response | None:
         """Answer a challenge, or return None if that is impossible. Raises `UnavailableError` for the token server."""
-        if endpoint.url in ticket.refused:
-            return None
-        challenge = Challenge.find(refusal.headers.items())
-        header = password = None if refusal.other_origin else await self.password(ticket, endpoint, challenge)
-        if challenge:
-            try:
-                header = f"Bearer {await self._get_token(ticket.repository.registry, challenge, password)}"
-            except UnavailableError as error:
-                if not isinstance(error.__cause__, RefusedError):
-                    if endpoint.url == self._registries.endpoints(ticket.repository.registry)[-1].url:
-                        raise
-                    return None  # an error would skip this cache, although the runtime may get a token for it
-                header = None
+        repository, challenge, choice = ticket.repository, Challenge.find(refusal.headers.items()), None
+        if not refusal.other_origin:
+            choice = await choose_login(self._registries, ticket.keyrings, repository, endpoint, challenge)
+        account = await self._usable_account(ticket, endpoint, challenge, choice) if choice else None
+        try:
+            header = await account.authorization(repository, challenge, self._get_token) if account else None
+            if account and not header:
+                ticket.denied.add(endpoint.url)
+                account = None
+            if challenge and not header:  # a public image needs no password
+                header = f"Bearer {await self._get_token(repository.registry, challenge, None)}"
+        except UnavailableError as error:
+            # At a cache, an error would skip it, although the runtime may get a token for it.
+            is_last = endpoint.url == self._registries.endpoints(repository.registry)[-1].url
+            if is_last and not isinstance(error.__cause__, RefusedError):
+                raise
+            header = None
         response = await send(header) if header else None
+        if choice and account and response and account.record(repository, challenge, response):
+            self._bypasses.clear(_cause(choice), account.host)
+        if choice:
+            self._explain(ticket, choice)
+        if choice and not (account or choice.objection) and response and response.status not in OPENED:
+            response.close()  # a 404 that hides the image from an anonymous token would look like a deletion
+            return None
         if header and response and response.status != 401:
             ticket.accepted[endpoint.url] = header
-        elif password and (response is None or not (challenge or response.other_origin)):
-            ticket.refused.add(endpoint.url)
         return response
+
+    async def _usable_account(
+        self, ticket: Ticket, endpoint: Endpoint, challenge: Challenge | None, choice: Choice
+    ) -> Account | None:
+        """Return the account of a login, unless its password must not be sent."""
+        account = self._accounts.of(choice.host, choice.password)
+        if is_allowed := not choice.objection and endpoint.url not in ticket.denied:
+            await account.check(partial(self._check_login, ticket.repository.registry, endpoint, challenge))
+        self._explain(ticket, choice)
+        return account if is_allowed and not account.refusal else None
+
+    def _explain(self, ticket: Ticket, choice: Choice) -> None:
+        """Report why a login cannot be used, if that is so."""
+        host, why = choice.host, choice.objection
+        if refusal := self._accounts.of(host, choice.password).refusal:
+            cause = _cause(choice)
+            self._bypasses.report(cause, host, f"{choice.setting}: " * (cause is Cause.PREFETCH_LOGIN) + refusal)
+            why = f"{refusal}. It tries a changed password at once, and the same one within five minutes"
+        if why:
+            ticket.advice[host] = f"The agent cannot log in to {host}: {why}"
 
     async def _check_cache(self, ticket: Ticket, request: Request, cache: Endpoint, status: int) -> None:
         """Record which entry a refusing cache needs. Raises `UnavailableError` if the next host should be asked."""
@@ -150,9 +206,14 @@ class PrefetchLogins:
         is_refused = status in {401, 403} or (
             status == 404 and cache.url == itself.url and cache.url in ticket.accepted
         )
-        if not is_refused or await choose_login(self._registries, ticket.keyrings, ticket.repository, cache, None):
+        if not is_refused or await self.has_password(ticket, cache):
             return
         ticket.advice[host] = f'{host} got no login. If it needs one, add an entry for "{host}" to the auth file'
         # A runtime with the registry's login would go on, and no runtime takes over when layers are restored.
-        if isinstance(request.reference, Digest) and await self.password(ticket, itself, None):
+        if isinstance(request.reference, Digest) and await self.has_password(ticket, itself):
             raise UnavailableError(f"the job has no login for {host}")
+
+
+def _cause(choice: Choice) -> Cause:
+    """Return the warning for a refused login. A login that pods' pulls use too shares their warning."""
+    return Cause.LOGIN_FAILED if choice.setting == "registry_auth_file" else Cause.PREFETCH_LOGIN

@@ -15,12 +15,14 @@ class Accounts:
     """Requires `password`, or only an anonymous token if that is "". Tests may change the attributes.
 
     `passwords` and `tokens` are those that it has received. A `token_status` makes its token server fail.
+    `issue(password, scope)` returns the status of a token request. `denied` has a status for some repositories.
     """
 
     def __init__(self, scheme: str, password: str, content: bytes | None) -> None:
         self.scheme, self.password, self.content = scheme, password, content
         self.passwords, self.tokens, self.downloads = [], set(), 0
         self.token_status, self.realm, self.redirect = 0, "", ""
+        self.issue, self.denied = lambda password, _scope: 200 if password == self.password else 401, {}
 
     async def answer(self, request: web.Request) -> web.Response:
         header, password = request.headers.get("Authorization", ""), (await request.post()).get("password", "")
@@ -30,16 +32,17 @@ class Accounts:
             self.tokens.add(header.removeprefix("Bearer "))
         self.passwords += [password] * bool(password)
         if request.path == "/token":
-            status = self.token_status or (200 if password == self.password else 401)
-            return web.json_response({"token": self.url, "expires_in": 77}, status=status)
+            status = self.token_status or self.issue(password, request.query.get("scope", ""))
+            token = self.url if password == self.password else "anonymous"
+            return web.json_response({"token": token, "expires_in": 77}, status=status)
         if self.redirect:
             return web.Response(status=307, headers={"Location": self.redirect + request.path})
-        realm = self.realm or self.url
+        realm, name = self.realm or self.url, request.path.removeprefix("/v2/").partition("/")[0] or "app"
         if password != self.password if self.scheme == "Basic" else header != f"Bearer {realm}":
-            challenge = f'{self.scheme} realm="{realm}/token",scope="repository:app:pull"'
+            challenge = f'{self.scheme} realm="{realm}/token",scope="repository:{name}:pull"'
             return web.Response(status=401, headers={"WWW-Authenticate": challenge})
-        if self.content is None:
-            return web.Response(status=404)
+        if self.content is None or name in self.denied:
+            return web.Response(status=self.denied.get(name, 404))
         self.downloads += request.method == "GET"
         headers = {"Docker-Content-Digest": str(Digest.of(self.content)), "Content-Type": OCI_MANIFEST}
         return web.Response(body=self.content, headers=headers)

@@ -80,3 +80,17 @@ async def halfway(node: Node, bytes_min: int = 4_000_000) -> bool:
 async def nothing_left(node: Node) -> bool:
     """Whether prefetching has no lease left on a node."""
     return await leases(node) == []
+
+
+async def prefetch(agent: Agent, *arguments: str) -> dict[str, Any]:
+    """Run `skvaller prefetch` with the cluster secret, and return its JSON output even if it fails."""
+    secret = str(agent.node.directory / "secret")
+    command = shlex.join([*COMMAND, "prefetch", "--json", "--secret-file", secret, *arguments])
+    said = await agent.node.run("sh", "-c", f"{command}; true", environment={"PYTHONPATH": str(ROOT)})
+    return json.loads(said)
+
+
+async def reasons(agent: Agent, *images: str) -> str:
+    """Prefetch images on the agent's own node. Returns the reasons for any failures."""
+    rollout = await prefetch(agent, "--wait", "--timeout", "60s", "--nodes", agent.node.name, *images)
+    return rollout["nodes"][0]["reason"]

@@ -13,7 +13,7 @@ from tests.integration.agents import all_see_image
 from tests.integration.diagnose.doctor import doctor
 from tests.integration.install.machines import SKVALLER, works
 from tests.integration.ordinary import ordinary_cluster
-from tests.integration.prefetch.test_prefetch import reasons
+from tests.integration.prefetch.progress import reasons
 from tests.lab import PullError
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.docker import CLASSIC, docker_host, docker_hub

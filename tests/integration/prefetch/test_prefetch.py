@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shlex
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
 from mirror.prefetch.cluster_wide import TOO_OLD
-from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, Agent, all_met, all_see, all_see_image, start_agents
+from tests.integration.agents import ROUTER_PORT, Agent, all_met, all_see, all_see_image, start_agents
 from tests.integration.prefetch.progress import (
     WITHIN_S,
     arrived,
@@ -18,6 +17,8 @@ from tests.integration.prefetch.progress import (
     has,
     leases,
     nothing_left,
+    prefetch,
+    reasons,
     slow_down,
     started,
     write,
@@ -60,14 +61,6 @@ async def all_pulled(agents: list[Agent]) -> bool:
     return {await agent.metric("skvaller_prefetches_total", result="pulled") for agent in agents} == {1}
 
 
-async def prefetch(agent: Agent, *arguments: str) -> dict[str, Any]:
-    """Run `skvaller prefetch` with the cluster secret, and return its JSON output even if it fails."""
-    secret = str(agent.node.directory / "secret")
-    command = shlex.join([*COMMAND, "prefetch", "--json", "--secret-file", secret, *arguments])
-    said = await agent.node.run("sh", "-c", f"{command}; true", environment={"PYTHONPATH": str(ROOT)})
-    return json.loads(said)
-
-
 async def test_the_command_prefetches_on_all_nodes_and_requires_the_cluster_secret(lab: Lab) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(3)
@@ -90,12 +83,6 @@ async def test_the_command_prefetches_on_all_nodes_and_requires_the_cluster_secr
     missing = "registry.test/lib/app:missing: the registry does not have it"
     assert [(each["name"], each["reason"]) for each in again["nodes"]] == [("n1", missing), ("n3", missing)]
     assert registry.bytes_sent() < 10_000, "what is there costs nothing"
-
-
-async def reasons(agent: Agent, *images: str) -> str:
-    """Prefetch images on the agent's own node. Returns the reasons for any failures."""
-    rollout = await prefetch(agent, "--wait", "--timeout", "60s", "--nodes", agent.node.name, *images)
-    return rollout["nodes"][0]["reason"]
 
 
 async def test_a_failed_prefetch_reports_its_reason_in_a_sentence(lab: Lab) -> None:

@@ -1,0 +1,174 @@
+"""Remembers which of the agent's passwords a host has refused, for pods' pulls, prefetches and job agents alike.
+
+Servers lock an account after a few failed logins, so a refused password is not sent to that host for `PAUSE_S`. A
+changed password is another account, and is tried at once.
+
+Only a 401 for the password itself is a clear refusal. Any other 401 or 403 is a *denial*, which can also mean a
+mistyped name or another team's repository. Harbor, for example, answers a wrong password with an anonymous token. So
+before a denied password is used again, it is *checked* as `docker login` does it, without naming a repository.
+
+Some servers let every password pass that check. There, a password counts as refused if it has never worked and was
+denied for `DENIALS_MAX` repositories.
+
+Source: Harbor's src/core/service/token/creator.go.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.http_response import OPENED
+from mirror.core.errors import RefusedError, UnavailableError
+from mirror.core.expiring_cache import ENTRIES_MAX
+from mirror.upstream.challenge import basic_header
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+
+    from mirror.core.http_client.response import Response
+    from mirror.core.oci import Repository
+    from mirror.upstream.challenge import Challenge
+    from mirror.upstream.endpoints import Endpoint
+
+    CheckLogin = Callable[[str, Endpoint, Challenge | None, str | None], Awaitable[int | None]]
+    """Logs in to a registry's endpoint with a Basic header or with none. Returns the status, if there is an answer."""
+
+PAUSE_S: Final = 300.0
+"""How long a refused password is not sent again, and the shortest interval between its checks."""
+DENIALS_MAX: Final = 4
+DENIED: Final = frozenset({401, 403})
+
+_UNKNOWN_LOGIN: Final = basic_header("skvaller-login-check", "none")
+
+
+class Accounts:
+    """The most recently used accounts. `of` takes a host as an auth file names it, and a Basic header."""
+
+    def __init__(self) -> None:
+        self.of: Callable[[str, str], Account] = lru_cache(ENTRIES_MAX)(Account)
+
+
+@dataclass(slots=True, eq=False)
+class Account:
+    """One password at one host. The times are those of the event loop."""
+
+    host: str
+    password: str = field(repr=False)
+    _has_worked: bool = False
+    _refusal: str = ""
+    _refused_until: float = -inf
+    _backoff_until: float = -inf
+    _checked_at: float = -inf
+    _needs_check: bool = False
+    _is_confirming: bool = False
+    _is_check_strict: bool = False
+    _denied: set[Repository] = field(default_factory=set)
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def refusal(self) -> str:
+        """Why the password must not be sent now, or ""."""
+        return self._refusal if _now() < self._refused_until else ""
+
+    @property
+    def is_backed_off(self) -> bool:
+        """Whether the token server has recently failed. A caller that cannot do without the login ignores this."""
+        return _now() < self._backoff_until
+
+    def back_off(self, seconds: float) -> None:
+        """Record a failure that says nothing about the password."""
+        self._backoff_until, self._has_worked = _now() + seconds, False
+
+    def refuse(self, why: str) -> None:
+        """Record that the password is wrong."""
+        self._refusal, self._refused_until, self._has_worked = why, _now() + PAUSE_S, False
+        self._denied.clear()
+
+    def suspect(self) -> None:
+        """Record a failure that a wrong password may have caused."""
+        self._needs_check = True
+
+    @asynccontextmanager
+    async def one_at_a_time(self, wait_s_max: float) -> AsyncGenerator[None]:
+        """Serialize logins until one has worked. All layers of an image would otherwise try a wrong password."""
+        async with AsyncExitStack() as stack:
+            if not self._has_worked:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s_max):
+                        await stack.enter_async_context(self._lock)
+            yield
+
+    async def check(self, log_in: Callable[[str | None], Awaitable[int | None]]) -> None:
+        """Decide whether earlier denials were due to the password. `log_in` is a `CheckLogin` for this host."""
+        if self._needs_check and not self.refusal and _now() - self._checked_at >= PAUSE_S:
+            self._checked_at = _now()
+            if (status := await log_in(self.password)) in DENIED:
+                self.refuse(f"it answered the password with {status}")
+            self._needs_check = status != 200
+        if len(self._denied) >= DENIALS_MAX:
+            self._denied.clear()
+            for control in (None, _UNKNOWN_LOGIN):  # the first is no failed login, which servers may count
+                if (status := await log_in(control)) != 200:
+                    self._is_check_strict = status in DENIED
+                    return
+            self.refuse(f"it denied the login all of the {DENIALS_MAX} repositories that were requested")
+
+    async def authorization(
+        self,
+        repository: Repository,
+        challenge: Challenge | None,
+        get_token: Callable[[str, Challenge, str], Awaitable[str]],
+    ) -> str | None:
+        """Return the header that answers a challenge, which is None for Basic.
+
+        Returns None if the token server refuses, and raises `UnavailableError` if it fails in another way.
+        """
+        if challenge is None:
+            return self.password
+        try:
+            return f"Bearer {await get_token(repository.registry, challenge, self.password)}"
+        except UnavailableError as error:
+            if not isinstance(error.__cause__, RefusedError):
+                raise
+            if not is_wrong_password(error):
+                self._deny(repository)
+            elif not (self._has_worked and challenge.scope):
+                self.refuse(str(error))
+            elif not self._is_confirming:  # some token servers answer 401 for a repository that is out of bounds
+                self._is_confirming = True
+                try:
+                    await self.authorization(repository, replace(challenge, scope=""), get_token)
+                finally:
+                    self._is_confirming = False
+            return None
+
+    def record(self, repository: Repository, challenge: Challenge | None, response: Response) -> bool:
+        """Record the host's response to a header from `authorization`, and return whether the login has worked."""
+        if response.status in OPENED or response.other_origin:
+            self._has_worked = True
+            self._denied.clear()
+            return True
+        if response.status == 401 and challenge is None:
+            self.refuse("it answered 401")
+        elif response.status in DENIED:
+            self._deny(repository)
+        return False
+
+    def _deny(self, repository: Repository) -> None:
+        self.suspect()
+        if not (self._has_worked or self._is_check_strict):
+            self._denied.add(repository)
+
+
+def is_wrong_password(error: UnavailableError) -> bool:
+    """Whether a token request failed because of its password."""
+    return isinstance(error.__cause__, RefusedError) and error.__cause__.status == 401
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
