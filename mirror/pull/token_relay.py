@@ -7,7 +7,8 @@ three cases, the agent replaces the realm with a URL on the agent, and fetches t
   host that sent the challenge, and it has none for the mirror.
 - The registry has the rule `refused = "keep"`. A runtime that cannot log in does not come back for the last known
   image. So it gets a token from the agent anyway, which stands for `NO_LOGIN`. A Basic challenge becomes a bearer
-  challenge for the same reason.
+  challenge for the same reason. But the kubelet tries a pod's next pull secret only after a failure, so a working
+  registry's refusal of a password is relayed first (`mirror.pull.next_secret`).
 - The runtime pulls for a prefetch job, with a ticket that only the agent knows (`mirror.upstream.prefetch_logins`).
 
 A token that the agent issues itself is just a Basic header in another form. It grants nothing, and is not stored.
@@ -29,6 +30,8 @@ import base64
 import hmac
 import re
 import secrets
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, quote, urlencode
 
@@ -39,8 +42,10 @@ from starlette.responses import JSONResponse, Response
 from mirror.core.errors import Code, SourceError, error_body
 from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.observability.repeats import OWN_CLIENT
-from mirror.core.oci import InvalidReferenceError, parse_registry
+from mirror.core.oci import InvalidReferenceError, parse_image_name, parse_registry
+from mirror.pull.next_secret import NextSecret
 from mirror.pull.oci_api.request import read_registry
+from mirror.pull.outages.probes import Probe
 from mirror.pull.policy import Policy, Refused
 from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header, is_basic
 from mirror.upstream.health import Server
@@ -63,6 +68,8 @@ REDIRECT_AFTER_S: Final = 2.0
 """How long the agent waits for a token server that the client can also ask itself."""
 REDIRECTED_S: Final = 3600.0
 """How long clients are sent straight to a token server that has not answered the agent since it failed."""
+PROBE_S_MAX: Final = 5.0
+"""How long the agent tests whether a registry that has refused a password still works."""
 
 _OWN_TOKEN: Final = "skvaller-basic."  # noqa: S105 (a prefix)
 _OWN_BEARER: Final = f"Bearer {_OWN_TOKEN}".encode()
@@ -81,6 +88,7 @@ class TokenRelay:
         self._policy = policy
         self._refused: ExpiringCache[int] = ExpiringCache(REFUSED_S)  # the status, by a MAC of the token request
         self._unusable: ExpiringCache[bool] = ExpiringCache(REDIRECTED_S)  # by realm
+        self._next_secret = NextSecret()
 
     def in_front_of(self, app: ASGIApp, itself: str = "") -> ASGIApp:
         """Return middleware that wraps `app`.
@@ -196,7 +204,8 @@ class TokenRelay:
         """Return the token server's answer. If the agent cannot use that server, return `redirect` if there is one."""
         if not realm:
             return _own_token(login)
-        key = _mac(self._keys[0], repr((realm, login, sorted(each for each in query if each[0] == "scope"))))
+        scopes = sorted({value for name, value in query if name == "scope"})
+        wanted, key = _mac(self._keys[0], repr((realm, scopes))), _mac(self._keys[0], repr((realm, login, scopes)))
         if not (status := self._refused.get(key)):
             try:
                 # With `keep`, even a slow refusal must reach the agent.
@@ -206,6 +215,8 @@ class TokenRelay:
                 self._unusable.put(realm, value=True)
                 return redirect or _refusal(503, str(error))
             if token:
+                if login:
+                    self._next_secret.accepted(wanted)
                 return JSONResponse(token)
             # The server may accept only a POST, or a firewall may forbid only the agent.
             if redirect and (status in {400, 404, 405} or (status == 403 and not self._keeps(registry))):
@@ -213,8 +224,24 @@ class TokenRelay:
             if login and status in {401, 403}:
                 self._refused.put(key, status)
         if status in {401, 403, 429} and self._keeps(registry):
-            return _own_token(None)
+            works = partial(self._works_anonymously, registry, token_url(realm, query), scopes, status)
+            if not (login and status != 429 and await self._next_secret.must_fail(wanted, key, works)):
+                return _own_token(None)
         return _refusal(status if 400 <= status < 600 else 502, f"the token server of {registry} answered {status}")
+
+    async def _works_anonymously(self, registry: str, url: str, scopes: list[str], refusal: int) -> bool:
+        """Whether the token server at `url` does not give everyone this `refusal`, and the registry answers a probe."""
+        name = next((each.split(":")[1] for each in scopes if each.startswith("repository:")), "")
+        with suppress(SourceError, TimeoutError, InvalidReferenceError):
+            probe = Probe(parse_image_name(f"{registry}/{name}")[0])
+            async with asyncio.timeout(PROBE_S_MAX):
+                status, _ = await self._upstream.relay_token(registry, url, None)
+                if status not in {200, 401, 403} - {refusal}:
+                    return False
+                # A cache that the operator has configured is not bypassed for a probe.
+                has_cache = self._upstream.has_mirrors(registry)
+                return has_cache or await self._upstream.probe(probe.repository, probe.tag) is None
+        return False
 
 
 def _own_token(login: str | None) -> Response:

@@ -53,6 +53,8 @@ _ANSWERED: Final = re.compile(
     r"|authorization failed|authentication required|no basic auth credentials"
 )
 """Matches a runtime's error that shows that the registry answered."""
+_LOGIN_REFUSED: Final = re.compile(r"failed to fetch oauth token.*\b40[13] ")
+"""Matches containerd's error for a token server that refuses the password in containerd's configuration."""
 _WEB_PAGE: Final = re.compile(r"media type|text/html")
 """Matches an error caused by a web page, such as a proxy's, which is not an answer from the registry."""
 _LISTENING: Final = re.compile(r"x509: (?!certificate has expired)|HTTP response to HTTPS client")
@@ -90,6 +92,7 @@ class Probe:
     - `mirror_status` is the status with which another mirror of the registry has just refused the agent, or 0.
     - `prefers_status` is whether the runtime reports a mirror's status rather than a failed connection to the registry
       (the last row of the module's table). The probe's error may then come from that other mirror.
+    - `is_login_refused` is whether the token server has refused the runtime's own password.
     """
 
     repository: Repository
@@ -98,6 +101,7 @@ class Probe:
     has_begun: bool = False
     mirror_status: int = 0
     prefers_status: bool = False
+    is_login_refused: bool = False
 
 
 class Probes:
@@ -124,6 +128,7 @@ class Probes:
         finally:
             del self._running[probe.tag.name]
         result = read_error(error)
+        probe.is_login_refused = bool(error and _LOGIN_REFUSED.search(error.message))
         if error and (result is Result.FAILED or (result is Result.LISTENING and not probe.redirect)):
             log.info("the runtime does not reach %s: %s", probe.repository.registry, without_credentials(error.message))
         # If the probe never reached the agent, this runtime does not use the mirror. So the real pull that waits for

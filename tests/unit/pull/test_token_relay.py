@@ -5,7 +5,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from mirror.pull import token_relay
+from mirror.core.errors import UnavailableError
+from mirror.pull import next_secret, token_relay
 from mirror.upstream.challenge import Challenge, basic_header
 from mirror.upstream.source import Upstream
 from tests.support.accounts import accounts
@@ -76,3 +77,27 @@ async def test_the_agents_own_token_grants_nothing_and_carries_no_push_token(tmp
             assert (answer.status, answer.headers.get("WWW-Authenticate")) == (expected, None)
     assert registry.passwords[:2] == ["wrong", "right"]
     assert registry.tokens <= {registry.url}
+
+
+@pytest.mark.parametrize("anonymous", [200, 403])
+async def test_with_keep_an_expired_secret_fails_unless_its_retry_shows_that_there_is_no_other(
+    tmp_path, monkeypatch, anonymous
+):
+    async def statuses(*passwords):
+        return [(await ask(agent, challenge, "POST", each))[0] for each in passwords]
+
+    monkeypatch.setattr(next_secret, "SAME_PULL_S", 60)
+    monkeypatch.setattr(token_relay, "PROBE_S_MAX", 60)
+    async with relaying(tmp_path, "Bearer", 'refused = "keep"') as (agent, registry, challenge):
+        registry.issue = lambda password, _scope: {"right": 200, "": anonymous}.get(password, 401)
+        assert await statuses("expired", "expired", "right") == [401, 401, 200]
+        monkeypatch.setattr(next_secret, "SAME_PULL_S", 0)
+        assert await statuses("expired", "right") == [401, 200], "the next pod"
+        assert await statuses("expired", "expired") == [401, 200], "the login service is down"
+
+
+async def test_with_keep_a_refused_password_fails_no_pull_while_the_registry_fails_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(Upstream, "probe", lambda *_: asyncio.sleep(0, UnavailableError("500")))
+    async with relaying(tmp_path, "Bearer", 'refused = "keep"') as (agent, registry, challenge):
+        registry.issue = lambda password, _scope: 401 if password else 200
+        assert (await ask(agent, challenge, "POST", "right"))[0] == 200

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from mirror.ci.tokens import Tokens
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import TagStatus
+from mirror.pull.outages.probes import Probes, PullFailure
 from mirror.pull.outages.token_servers import TEST_INTERVAL_S, TESTS_BURST
 from mirror.pull.policy import Authorize, Refused
 from mirror.upstream.challenge import NO_LOGIN
@@ -330,3 +332,28 @@ def test_a_job_agent_needs_the_same_evidence(kind, troubles, answer, authorize) 
 
     if authorize is Authorize.OPEN or answer != LEFT:
         assert play(scene, authorize=authorize) == answer
+
+
+REFUSED_LOGIN = "failed to authorize: failed to fetch oauth token: unexpected status: 401 Unauthorized"
+
+
+@pytest.mark.parametrize(
+    ("rules", "trouble", "runtime_error", "expected"),
+    [
+        ({"refused": Refused.KEEP}, 500, REFUSED_LOGIN, OLD),
+        ({}, 500, REFUSED_LOGIN, LEFT),
+        ({"refused": Refused.KEEP}, "refused", REFUSED_LOGIN, LEFT),
+        ({"refused": Refused.KEEP}, 500, "pull access denied", LEFT),
+    ],
+    ids=["Gitea without its database", "without the rule", "the agent is cut off", "only the agent's proxy fails"],
+)
+def test_keep_covers_a_failing_registry_that_refuses_the_runtimes_password(rules, trouble, runtime_error, expected):
+    async def scene(world: World):
+        runtime = SimpleNamespace(
+            needs_redirect=lambda: asyncio.sleep(0), pull_error=lambda _: asyncio.sleep(0.1, PullFailure(runtime_error))
+        )
+        world.outages.probes = Probes(runtime)
+        world.fails(trouble, "tag", "digest", "probe")
+        return await world.pull()
+
+    assert play(scene, **rules) == expected
