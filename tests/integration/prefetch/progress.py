@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+import shlex
+from typing import TYPE_CHECKING, Any
 
 from mirror.prefetch.runtime_puller import IMAGE_LABEL
 from mirror.prefetch.staging import STAGED_LEASE
 from mirror.stores.containerd import client, cri
-from tests.integration.agents import Agent, start_agents
+from tests.integration.agents import COMMAND, ROOT, Agent, start_agents
 from tests.lab.process import run
 from tests.waiting import until
 
