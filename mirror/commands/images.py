@@ -112,7 +112,8 @@ def _at_risk(options: argparse.Namespace) -> int:
     from mirror.commands.await_cover import await_cover
 
     names, malformed = read_names(options.images) if options.images else ([], [])
-    ask = partial(ask_named, options.agent, names) if names else partial(ask_running, options.agent, unused="")
+    query = {"unused": ""} if options.all or not options.wait else {}  # each such request makes the agent read all tags
+    ask = partial(ask_named, options.agent, names) if names else partial(ask_running, options.agent, **query)
     report, is_late = await_cover(ask, options.timeout) if options.wait else (ask(), False)
     report["images"] = [each for each in report["images"] if each["risk"]]
     print(json.dumps(report, indent=2) if options.json else "\n".join(risk_lines(report, list_unused=options.all)))

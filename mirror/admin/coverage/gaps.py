@@ -18,9 +18,7 @@ if TYPE_CHECKING:
 FIRST_LIST_S_MAX: Final = 600.0
 """The time after an agent's start in which a missing list is normal. The job must run, and a kubelet mount its list."""
 
-_CHECK_JOB: Final = (
-    "Read the log of `skvaller workloads`: `kubectl --namespace skvaller logs deployment/skvaller-workloads`."
-)
+_CHECK_JOB: Final = "Read the job's log with `kubectl --namespace skvaller logs deployment/skvaller-workloads`."
 
 
 class Gap(StrEnum):

@@ -15,6 +15,7 @@ from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.index import JOBS
 from mirror.p2p.cluster.keys import UseFlag
+from mirror.prefetch.first_copies import FULL_NODES_MAX
 from mirror.prefetch.listed import ListOrigin
 from mirror.prefetch.node_selection import lasting_members
 
@@ -83,10 +84,11 @@ class SpareCopies:
         nodes, kind = self._able[platform] - found.holders, "other node" if found.holders else "node"
         if risk is Risk.NO_LASTING_COPY:
             nodes, kind = nodes & self.lasting, "lasting node"
-        if nodes - self._hindered(Obstacle.NO_SPACE, name, found):
+        full = nodes & self._hindered(Obstacle.NO_SPACE, name, found)
+        if len(full) < min(len(nodes), FULL_NODES_MAX):
             return self._attempts(name, found, nodes)
-        if nodes:
-            return Outlook(remedy=f"There is no space for a copy on {some_names(nodes)}.")
+        if full:
+            return Outlook(remedy=f"There is no space for a copy on {some_names(full)}. Free some there.")
         return Outlook(remedy=f"No {kind} for {platform} takes spare copies. Add one, or run `skvaller doctor` on it.")
 
     def _attempts(self, name: str, found: Assessment, nodes: set[str]) -> Outlook:
@@ -94,8 +96,8 @@ class SpareCopies:
             return Outlook(remedy="The registry does not have the image. Correct its name, or push it again.")
         if failed := nodes & set().union(*(self._hindered(each, name, found) for each in _FAILURES)):
             return Outlook(
-                remedy=f"A copy has failed on {some_names(failed)}, and `skvaller prefetch` there shows why. A private "
-                "image needs a login: set prefetch_provider or registry_auth_file."
+                remedy=f"A copy has failed on {some_names(failed)}, and the agent's log there says why. A private "
+                "image needs prefetch_provider, or prefetch_auth_file and `skvaller prefetch --restore IMAGE`."
             )
         return Outlook(
             is_copying=True, remedy="Spare copies are being made. `skvaller images --at-risk --wait` waits for them."

@@ -43,7 +43,7 @@ def summarize(
     if single := risks.count(Risk.SINGLE_HOLDER):
         summary += f", {single:,} of them from only one node"
     if no_lasting_copy := risks.count(Risk.NO_LASTING_COPY):
-        summary += f"; no lasting node has {no_lasting_copy:,} of them"
+        summary += f"; the lasting nodes lack {no_lasting_copy:,}"
     if copying := len({identity(row) for row in rows if row.get("copying")}):
         summary += f"; spare copies of {copying:,} are being made"
     if unchecked:

@@ -23,7 +23,7 @@ function verdict(image) {
 
 /** The name, value, remark and class of the tile that sums up the report. */
 export function coverageTile({ covered, total, unchecked, listed, copying, gaps, needs_operator: lost, no_lasting_copy: transient, unreported_nodes: unreported }) {
-  const tile = [listed ? "Running and listed" : "Running images", `${numberText(covered)} of ${numberText(total)}`];
+  const tile = [listed ? "Running and listed" : "Running images", `${numberText(covered - transient)} of ${numberText(total)}`];
   const atRisk = total - covered - unchecked + transient;
   if (copying && copying >= atRisk && !lost.count) return [...tile, `covered; copying ${numberText(copying)}`];
   if (atRisk) return [...tile, `covered; ${numberText(atRisk)} at risk`, "bad"];
@@ -61,6 +61,6 @@ export function showRunning(place, report) {
   const title = report.listed ? "Running and listed images" : "Running images";
   const hints = report.gaps.filter((gap) => gap.level === "hint").map((gap) => element("p", { class: "about" }, `${gap.what} ${gap.remedy}`));
   redraw(place, element("h2", {}, title), element("p", { class: "about" }, `${report.summary}.`), ...hints,
-    report.command ? element("p", { class: "about" }, "To restore the missing layers while the registry is up, run ", element("code", {}, report.command)) : "",
+    report.command ? element("p", { class: "about" }, "To restore the images while the registry is up, run ", element("code", {}, report.command)) : "",
     rows.length ? table(title, HEADS, rows) : "", more, element("h2", {}, "Pulled tags"));
 }

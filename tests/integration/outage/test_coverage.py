@@ -184,6 +184,11 @@ class Story:
             if check_screens:
                 await pull(f"registry.test/{ROLLBACK}", PLATFORM)  # a kubelet retries
                 await compare_screens(self.cluster.agents[-1], pulls)
+
+                async def is_seen_elsewhere():
+                    return f"Pulls have failed on {fresh.name} " in await self.agents[0].command("status")
+
+                await until(is_seen_elsewhere)
         await self.cluster.agents[-1].process.stop()
         await all_joined(self.agents)
         return arrived

@@ -11,6 +11,7 @@ from mirror.admin.doctor.running_images import check_running_images
 from mirror.commands.await_cover import await_cover
 from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
 from mirror.p2p.cluster.keys import UseFlag, agent_image_key
+from mirror.prefetch.first_copies import FULL_NODES_MAX
 from tests.support.running_images import AMD, ARM
 
 APP, JOB, COPIES = "r.test/app:2", "r.test/job:1", UseFlag.COPIES.value
@@ -89,6 +90,13 @@ async def test_each_gap_reaches_the_check_doctor_and_the_metric(scene, monkeypat
     result, out, _ = await scene.run("images", "--at-risk")
     assert (result, text in out, await alerted(scene)) == (code, True, {gap})
     assert text in (await doctor(scene))[Level.HINT if gap == "malformed_name" else Level.WARNING]
+
+
+async def test_an_image_that_fits_on_none_of_many_nodes_is_not_being_copied(scene):
+    scene.list_workloads([JOB])
+    for number in range(FULL_NODES_MAX):
+        scene.add(f"full-{number}", [COPIES, Obstacle.NO_SPACE.key(JOB)])
+    assert JOB in (await doctor(scene))[Level.WARNING]
 
 
 async def test_endless_rollouts_are_no_gap_although_some_copy_is_always_missing(scene):

@@ -4,12 +4,14 @@ import random
 
 import pytest
 
+from mirror.app.coverage import is_making_copy
 from mirror.commands.top import _unserved_lines
 from mirror.core.observability.pulls import PULLS_MAX, QUIET_S
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST
 from mirror.core.registry_state import State
-from tests.support.pull_history import History, digest
+from mirror.prefetch.jobs import JobQueue, JobRequest, Source
+from tests.support.pull_history import SIZE, History, digest
 
 
 def test_retries_without_a_layer_are_failures_and_neither_served_nor_saved():
@@ -169,3 +171,24 @@ def test_any_sequence_of_requests_keeps_the_counters_and_the_memory_in_bounds(se
     node.now += 2 * QUIET_S
     assert len(node.pulls()) == limit
     assert tracker._open == tracker._by_repository == tracker._running == {}
+
+
+def test_a_failed_pull_is_recent_for_a_while_and_a_failed_prefetch_never():
+    node = History(State.DOWN)
+    for node.user_agent, is_reported in ((OWN_CLIENT, False), ("containerd/v2", True)):
+        node.tag("gone", 503)
+        assert node.journal.pulls.has_failed_within(600) == is_reported
+    node.now += 601
+    assert not node.journal.pulls.has_failed_within(600)
+
+
+@pytest.mark.parametrize(("source", "pulls"), [(Source.COPIES, 0), (Source.RESTORE, 0), (Source.ROLLOUT, 1)])
+def test_a_spare_copy_is_no_saving_but_a_prefetch_and_a_pods_pull_beside_it_are(source, pulls):
+    node, jobs = History(State.UP), JobQueue(lambda: 0.0)
+    node.metrics.repeats.is_copying = lambda: is_making_copy(jobs)
+    jobs.add(JobRequest("registry.test/app:job", source))
+    jobs.pulls("registry.test/app:job")
+    for node.user_agent, tag in ((OWN_CLIENT, "job"), ("containerd/v2", "pod")):
+        node.start(tag, f"layer of {tag}")
+        node.blob(f"layer of {tag}")
+    assert node.counts() == {"pulls": 1 + pulls, "served_bytes": 2 * SIZE * (1 + pulls)}
