@@ -36,6 +36,8 @@ POLLS_MIN: Final = 2
 """How many polls in a row must find too little CPU before the agent counts as short of it."""
 CORES_MIN: Final = 0.5
 """The number of cores that an agent needs to download about as fast as a runtime."""
+OUTWEIGHED_CORES: Final = 0.1
+"""The cores that an agent with a low weight is assumed to get on a busy machine: the chart's default request."""
 QUOTA_USED_MIN: Final = 0.8
 """The share of its quota from which the agent counts as using up that quota."""
 WAITING_SHARE_MIN: Final = 0.5
@@ -85,6 +87,8 @@ class CpuWatch:
 
     def __init__(self) -> None:
         self.is_limited = False
+        self.limited_cores = OUTWEIGHED_CORES
+        """How many cores the agent can count on while it is limited."""
         self._short_polls = 0
         self._ran_s = self._waited_s = self._cores = 0.0
         self._short_at = self._logged_at = -inf
@@ -121,6 +125,7 @@ class CpuWatch:
         has_low_quota = limits.quota < CORES_MIN
         is_outweighed = limits.has_low_weight and self._waited_s >= max(WAIT_FACTOR * self._ran_s, WAITED_S_MIN)
         self.is_limited = has_low_quota or is_outweighed
+        self.limited_cores = min(limits.quota, OUTWEIGHED_CORES if is_outweighed else CORES_MIN)
         is_throttled = has_low_quota and cores >= QUOTA_USED_MIN * limits.quota
         is_waiting = is_outweighed and waited_s >= WAITING_SHARE_MIN * seconds and cores < CORES_MIN
         self._short_polls = self._short_polls + 1 if is_throttled or is_waiting else 0

@@ -14,6 +14,7 @@ from mirror.core.http_server.watchdog import CLOSE_AFTER_S, STARVED_PATIENCE
 from tests.integration.agents import ROOT
 from tests.integration.ordinary import ordinary_cluster
 from tests.lab.control_group import cpu_share
+from tests.lab.links import limit
 from tests.waiting import until
 
 MB = 1_000_000
@@ -87,3 +88,18 @@ async def test_a_node_with_little_cpu_relays_and_no_node_follows_it(lab):
             await cluster.roll_out(image, apart_s=3)
         assert cluster.registry.copies(image) <= 1.05
         await until(lambda: leader.process.log().count("60.0 MB sent to") == 2)
+
+
+@pytest.mark.release
+async def test_a_node_with_a_cpu_limit_joins_the_chain_on_slow_links(lab):
+    async with ordinary_cluster(lab, 4) as cluster:
+        holder, limited, *_ = cluster.agents
+        image = await cluster.registry.publish("team/app:v1", [60 * MB])
+        await holder.pull(image)
+        cluster.registry.connection_bytes_per_s = MB
+        for node in cluster.nodes:
+            await limit(node, 40)
+        with cpu_share(limited.process.pid, 0.2):
+            await asyncio.sleep(LIMITS_S + 1)
+            await cluster.roll_out(image, cluster.nodes[1:], apart_s=0)
+        assert 60 * MB <= await holder.metric("skvaller_content_bytes_total", face="peer") < 1.5 * 60 * MB
