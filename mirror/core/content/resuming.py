@@ -8,6 +8,7 @@ consumer has taken, and requests the rest as a range.
 |---|---|
 | offers a better source (`Content.successor`) | continues from that source |
 | breaks off, or is a peer that stops sending | opens the rest elsewhere, at most `RESUMES_MAX` times |
+| ignores the range that the client asked for, and breaks off before it | raises `NoSourceLeftError` |
 | starts after pieces that peers have sent meanwhile | tells the consumer to advance over those pieces |
 | fails, and no source can continue | raises `NoSourceLeftError`; the consumer may `retry` for another client |
 
@@ -100,6 +101,7 @@ class ResumingBody:
         self._current = replace(content)
         self._position, self._stop = positions.start, positions.stop
         self._resumes_left = RESUMES_MAX
+        self._has_only_skipped = False  # the current source ignored Range, and has sent no wanted byte yet
         self._piece: Chunk | None = None  # the chunk that the consumer is taking
         self._silence = (self._position, 0.0)  # the last position seen, and the seconds without progress
         self._checking: asyncio.TimerHandle | None = None
@@ -131,7 +133,8 @@ class ResumingBody:
                             await self._stop_replacing()
                         # An empty chunk shows progress: the server ignored Range, and the unwanted bytes are being
                         # skipped.
-                        if chunk == b"" and not current.resumes:
+                        self._has_only_skipped = chunk == b"" and not current.resumes
+                        if self._has_only_skipped:
                             self._silence = (self._position, 0.0)
                             continue
                         if current.successor is not None and (rest := await self._successor()):
@@ -173,6 +176,7 @@ class ResumingBody:
 
     def _continue_with(self, rest: Content) -> None:
         self._current, self._silence = rest, (self._position, 0.0)
+        self._has_only_skipped = False
         self._content.lineage, self._content.unshared = rest.lineage, rest.unshared
         self._note_origins()
 
@@ -206,7 +210,10 @@ class ResumingBody:
                     return rest
             except LeftBehindError as reason:
                 error = reason
-        if self._no_replacement or not self._resumes_left:
+        # Each attempt at a server without ranges costs the blob's start again. A client that asks for a range does its
+        # own retries, and this loop must not multiply them.
+        is_fruitless_retry = self._has_only_skipped and self._resumes_left == RESUMES_MAX
+        if self._no_replacement or not self._resumes_left or is_fruitless_retry:
             raise NoSourceLeftError(self._no_replacement or str(error)) from error
         self._resumes_left -= 1
         log.warning("the download of %s was interrupted at byte %d: %s", self._request.digest, self._position, error)

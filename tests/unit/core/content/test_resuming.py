@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -124,6 +125,18 @@ def test_a_registry_that_ignores_range_is_not_silent_while_its_bytes_are_skipped
     others = IgnoresRange(chunk_s=1.0)
     assert run(pull(FakeRegistry(fails_at=STALLS_AT), others)) > 10 * SILENCE_S
     assert len(others.opened) == 1
+
+
+@pytest.mark.parametrize(("start", "downloads"), [(0, 1 + RESUMES_MAX), (STALLS_AT + 500_000, 1)])
+def test_a_clients_retries_are_not_multiplied_at_a_registry_without_ranges(start: int, downloads: int) -> None:
+    async def scene() -> None:
+        request = replace(BLOB, range=ByteRange.starting_at(start))
+        await read_all(resuming(registry, request, await registry.open(request)).body, len(DATA))
+
+    registry = IgnoresRange(fails_at=STALLS_AT)
+    with pytest.raises(NoSourceLeftError):
+        run(scene())
+    assert len(registry.opened) == downloads
 
 
 def test_connections_that_all_go_silent_are_not_replaced_for_ever() -> None:
