@@ -11,6 +11,9 @@ registry would refuse to this client. The agent asks the registry to find that o
 manifest of the index, because these clients also stay with the host that served the index. If the registry is down or
 too slow, the index is served unchecked, because falling back to that registry could not help.
 
+The manifest with an image's cosign signatures is served unchecked too. The client has already chosen its host by then,
+and takes a 404 to mean that the image is unsigned. It never downloads that manifest's config, so no node has that blob.
+
 A 401, a 403 or a timeout for a blob also turns the manifest into a 404. Passing on a blob's 401 would not make the
 client log in, because these clients read challenges only at `/v2/` (`mirror.config.settings.registry_ports`). A refusal
 of the requested manifest itself is passed on.
@@ -19,6 +22,7 @@ of the requested manifest itself is passed on.
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -38,6 +42,7 @@ ASKED_AT_ONCE_MAX: Final = 8
 """The maximum number of a manifest's objects that are checked concurrently."""
 ATTESTED_S_MAX: Final = 1.0
 """The timeout for the registry to authorize an index. When it expires, the index is served as in an outage."""
+_SIGNATURES_TAG: Final = re.compile(r"sha256-[0-9a-f]{64}\.sig")
 
 
 class AllOrNothing:
@@ -63,6 +68,8 @@ class AllOrNothing:
         """Open an object. Raises `NotFoundError` for a manifest of which a blob is missing."""
         content = await self._source.open(request)
         if not request.all_or_nothing or request.kind is not Kind.MANIFEST or content.partial:
+            return content
+        if _SIGNATURES_TAG.fullmatch(str(request.reference)):
             return content
         data = await read_all(content.body, MANIFEST_BYTES_MAX)
         objects = [each for each in listed(data) if not each.elsewhere]

@@ -88,7 +88,7 @@ class Review:
     """What `configure` would do if it ran again now.
 
     - `command` is the command that wrote the drop-in.
-    - `outdated` is true if that command would now write a different drop-in.
+    - `outdated` is true if that command would now write a different drop-in, or different signature settings.
     - `skipped` maps each prefix that would not get the mirror to the reason.
     - `error` says why the check failed. If it is set, `outdated` and `skipped` are unknown.
     """
@@ -106,9 +106,8 @@ def configure(options: RegistriesConf) -> list[Change]:
     skipped: list[Change] = []
     changes.append(guarded(ours, partial(_configure, ours, options, skipped)))
     if not changes[-1].failed:
-        port_locations = {each.registry: _port_location(each, options.mirror) for each in options.ports}
         change = signatures.write(
-            options.file.absolute(), port_locations, signatures.entries_in(options.file.absolute())
+            options.file.absolute(), _locations(options), signatures.entries_in(options.file.absolute())
         )
         changes += [change] if change.action is not Action.UNCHANGED else []
     return changes + skipped
@@ -135,9 +134,10 @@ def review(file: Path) -> Review | None:
             return Review(command, outdated=True)
         command = f"{command} {_flags(options)}"
         new, skipped = _text(ours, options, old)
+        is_current = new == old and signatures.is_current(file.absolute(), _locations(options))
     except (FileTextError, OSError) as error:
         return Review(command, error=str(error))
-    return Review(command, new != old, skipped)
+    return Review(command, not is_current, skipped)
 
 
 def text_with_mirror(
@@ -251,6 +251,8 @@ def _text(ours: Path, options: RegistriesConf, old: str | None) -> tuple[str, di
     others = [options.file.absolute(), *(file for file in sorted(ours.parent.glob("*.conf")) if file != ours)]
     documents = [(file, _parse(file, text)) for file in others if (text := read(file)) is not None]
     entries = signatures.entries_in(options.file.absolute())
+    for registry in options.registries:
+        entries |= signatures.entries_of(registry, entries)
     # The paths sort in the order in which podman reads the files: the main file, then the drop-ins by name.
     tables, skipped = text_with_mirror(
         [document for file, document in documents if file < ours],
@@ -351,6 +353,12 @@ def _mirror_location(location: str, mirror: str, ports: Iterable[RegistryPort]) 
         if each.registry == registry.lower():
             return f"{_port_location(each, mirror)}{slash}{path}"
     return None if ":" in location else f"{url.netloc}{url.path.rstrip('/')}/{location}"
+
+
+def _locations(options: RegistriesConf) -> dict[str, str]:
+    """The mirror's address for each registry that it can serve."""
+    names = [*options.registries, *(each.registry for each in options.ports)]
+    return {name: found for name in names if (found := _mirror_location(name, options.mirror, options.ports))}
 
 
 def _port_location(port: RegistryPort, mirror: str) -> str:

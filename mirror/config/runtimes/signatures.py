@@ -2,9 +2,9 @@
 
 These tools keep their signature settings (`lookaside`, `use-sigstore-attachments`) in the directory registries.d. They
 look the settings up under the address that an image is actually pulled from. With the mirror, that is a *registry
-port*: a port of the agent that stands for one registry (`mirror.config.settings.registry_ports`). So the port's address
-needs the same entries as its registry, or an image that must be signed is rejected. This module copies the entries into
-a file of its own in registries.d.
+port*: a port of the agent that stands for one registry (`mirror.config.settings.registry_ports`), or else a path on the
+client port. That address needs the same entries as its registry, or an image that must be signed is rejected. This
+module copies the entries into a file of its own in registries.d.
 
 It parses only the subset of YAML that containers-registries.d(5) describes: a table of names below `docker`, each with
 plain values. If a file contains anything else, podman is not configured to use the mirror.
@@ -55,17 +55,49 @@ def entries_in(registries_conf: Path) -> Entries:
 
 
 def write(registries_conf: Path, places: Mapping[str, str], entries: Entries) -> Change:
-    """Write a file that repeats each registry's `entries` under the address of the registry's port.
+    """Write a file that repeats each registry's `entries` under the mirror's address for that registry.
 
     `places` maps a registry to that address. If there is nothing to repeat, the file is removed.
     """
+    file = registries_conf.parent / DIRECTORY / NAME
+    return guarded(file, partial(_write, file, _text(places, entries)))
+
+
+def is_current(registries_conf: Path, places: Mapping[str, str]) -> bool:
+    """Whether `write` would change nothing. Raises `FileTextError`."""
+    return read(registries_conf.parent / DIRECTORY / NAME) == _text(places, entries_in(registries_conf))
+
+
+def entries_of(registry: str, entries: Entries) -> Entries:
+    """Return the entries of a registry and its repositories, with what it inherits from scopes such as `*.example.com`.
+
+    The tools look up each setting by itself, from the narrowest scope to the widest. A wildcard covers all ports.
+    """
+    found = {name: list(values) for name, values in entries.items() if f"{name}/".startswith(f"{registry}/")}
+    domain = registry.partition(":")[0]
+    while domain := domain.partition(".")[2]:
+        taken = set(map(_setting, found.get(registry, ())))
+        if inherited := [each for each in entries.get(f"*.{domain}", ()) if _setting(each) not in taken]:
+            found.setdefault(registry, []).extend(inherited)
+    return found
+
+
+def _setting(line: str) -> str:
+    """Return the name of the setting in a line. `sigstore` is the former name of `lookaside`."""
+    return re.sub(r"^sigstore", "lookaside", line.partition(":")[0].strip())
+
+
+def _text(places: Mapping[str, str], entries: Entries) -> str | None:
     text = ""
     for registry, address in sorted(places.items()):
-        for name, values in sorted(entries.items()):
-            if name == registry or name.startswith(f"{registry}/"):
-                text += f"  {address}{name.removeprefix(registry)}:\n" + "".join(f"    {value}\n" for value in values)
-    file = registries_conf.parent / DIRECTORY / NAME
-    return guarded(file, partial(_write, file, f"{MADE}docker:\n{text}" if text else None))
+        own = entries_of(registry, entries)
+        if "/" in address and any(LOOKASIDE.match(value) for values in own.values() for value in values):
+            continue  # such a registry gets no mirror, because the path would become part of the signatures' URL
+        for name, values in sorted(own.items()):
+            # The tools reject all pulls if two files define a scope, so an operator's entry for it stays alone.
+            if (scope := address + name.removeprefix(registry)) not in entries:
+                text += f"  {scope}:\n" + "".join(f"    {value}\n" for value in values)
+    return f"{MADE}docker:\n{text}" if text else None
 
 
 def _write(file: Path, new: str | None) -> Change:
