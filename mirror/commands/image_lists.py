@@ -7,26 +7,34 @@ import re
 import sys
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.image_words import image_words
 from mirror.core.oci import InvalidReferenceError, image_name
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for standard input. `kubectl` repeats a name for each pod, so this is enough for half a million pods."""
+NAMES_MAX: Final = 50_000
+"""The maximum number of different names. The command usually runs in the agent's container, within its memory limit."""
+NAMES_CHARACTERS_MAX: Final = 8_000_000
+"""The maximum total length of the different names."""
+CHUNK_BYTES: Final = 64 * 1024
 MALFORMED_MAX: Final = 10
 """The maximum number of malformed names that are described."""
+_SPLIT_COMMENT: Final = re.compile(r"""\ufeff?["']?#(?!\{)\S*""")
+"""The first word of a comment that a shell has split into arguments, as in `$(cat FILE)`. Its end is then unknown."""
 
 
 def read_names(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the full names without repetitions, and messages about the malformed ones.
 
     Kubernetes accepts any text as an image, and one broken workload must not hide the result for all others. Raises
-    `InvalidReferenceError` if there is no valid name, because the command before the pipe has probably failed.
+    `InvalidReferenceError` if there is no valid name, because the command before the pipe has probably failed. Also
+    raises it as soon as the list exceeds a limit.
     """
-    text = " ".join(_read_input() if each == "-" else each for each in arguments)
     names, malformed = [], []
-    for word in dict.fromkeys(re.findall(r"[^\s,\ufeff]+", text)):
+    for word in _distinct_words(arguments):
         try:
             names.append(image_name(word))
         except InvalidReferenceError as error:
@@ -39,9 +47,35 @@ def read_names(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     return list(dict.fromkeys(names)), malformed
 
 
-def _read_input() -> str:
-    data = sys.stdin.buffer.read(INPUT_BYTES_MAX + 1) if sys.stdin else b""
-    if len(data) > INPUT_BYTES_MAX:
-        raise InvalidReferenceError(f"standard input exceeds {INPUT_BYTES_MAX >> 20} MiB: pass only image names")
+def _distinct_words(arguments: Sequence[str]) -> list[str]:
+    words: dict[str, None] = {}
+    characters = 0
+    for argument in arguments:
+        if _SPLIT_COMMENT.fullmatch(argument):
+            raise InvalidReferenceError(
+                "the arguments contain a comment, whose words would count as images: pass the list with `- < FILE`"
+            )
+        for word in image_words(_read_input() if argument == "-" else [argument]):
+            if word in words:
+                continue
+            words[word] = None
+            characters += len(word)
+            if len(words) > NAMES_MAX or characters > NAMES_CHARACTERS_MAX:
+                raise InvalidReferenceError(
+                    f"the list has more than {NAMES_MAX:,} different names, or they have more than "
+                    f"{NAMES_CHARACTERS_MAX:,} characters: pass only image names, or split the list"
+                )
+    return list(words)
+
+
+def _read_input() -> Iterator[str]:
+    data, size = sys.stdin.buffer.read(CHUNK_BYTES) if sys.stdin else b"", 0
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as Windows PowerShell saves files
-    return data.decode("utf-16" if is_utf16 else "utf-8", errors="replace")
+    decoder = codecs.getincrementaldecoder("utf-16" if is_utf16 else "utf-8")(errors="replace")
+    while data:
+        if (size := size + len(data)) > INPUT_BYTES_MAX:
+            raise InvalidReferenceError(f"standard input exceeds {INPUT_BYTES_MAX >> 20} MiB: pass only image names")
+        yield decoder.decode(data)
+        # A short read is the end. A terminal would wait for a second Ctrl-D if it were read again.
+        data = sys.stdin.buffer.read(CHUNK_BYTES) if len(data) == CHUNK_BYTES else b""
+    yield decoder.decode(b"", final=True)
