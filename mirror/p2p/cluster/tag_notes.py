@@ -21,6 +21,9 @@ Two rules keep an outdated image from being served:
    otherwise win. For example, n1 is offline with v1 while the tag moves to v2. Later the nodes that have v2 leave, and
    their notes with them. When n1 returns, its note "v1" would be the only answer in the index.
 
+A moving tag can have hundreds of outdated images. So when the registry only repeats its answer, the new date is saved
+on the current image alone. The outdated images get it when that image is removed, or after `RENEWAL_S`.
+
 A tag is *disputed* while any node advertises an outdated answer.
 
 A tag is reviewed after an event of the store, or when its group gets a new key. Disputed tags are also reviewed every
@@ -163,6 +166,7 @@ class TagNotes:
             self._changed_images.update(dict.fromkeys(self._part_of.get(key, ())))
             if isinstance(event, ContentRemoved) and event.digest in self._images:
                 for group in list(self._images[event.digest].notes):
+                    self._hand_over(event.digest, group)
                     self._drop_note(event.digest, group)
                     self._awaited[key].append(group)
                 self._forget(event.digest)
@@ -350,6 +354,9 @@ class TagNotes:
         for digest in dict.fromkeys(each.digest for each in facts if each.digest):
             if self._has_or_awaits(digest, group):
                 images[digest] = None
+        current = answer.digest if answer else None
+        rivals = (each for each in facts if each.digest != current and each.origin is not Origin.NAME)
+        rival_ms = max((each.at_ms for each in rivals), default=-1)
         for digest in images:
             saved_fact = next(
                 (each for each in self._note(digest, group) if each.origin is not Origin.INVALIDATION), None
@@ -361,8 +368,26 @@ class TagNotes:
             # 3. How the image arrived.
             #
             # An invalidation that still applies is saved beside it.
-            fact = self._renewed(group, saved_fact, answer, facts) if answer else saved_fact or _arrival(digest, facts)
+            is_outdated = digest != current and current in images
+            fact = (
+                self._renewed(group, saved_fact, answer, rival_ms, is_saved_elsewhere=is_outdated)
+                if answer
+                else saved_fact or _arrival(digest, facts)
+            )
             self._set_note(digest, group, tuple(filter(None, (fact, invalidation))))
+
+    def _hand_over(self, removed: Digest, group: bytes) -> None:
+        """Copy the date of the registry's answer from the tag's current image, which is gone, to its outdated images.
+
+        The tag may have moved away and back unseen. With an earlier date, the answer in between would win.
+        """
+        for answer in self._note(removed, group):
+            if (answer.origin, answer.digest) != (Origin.REGISTRY, removed):
+                continue
+            for digest in self._images_of[group]:
+                note = self._note(digest, group)
+                if note and note[0].at_ms < answer.at_ms and replace(note[0], at_ms=answer.at_ms) == answer:
+                    self._set_note(digest, group, (answer, *note[1:]))
 
     def _has_or_awaits(self, digest: Digest, group: bytes) -> bool:
         """Whether the store has an image. If not, the tag is handled again when the image arrives."""
@@ -386,23 +411,25 @@ class TagNotes:
             if any(each.digest != newest.digest for each in stated):
                 self._disputed[group] = was_advertising or winner.digest != newest.digest
 
-    def _renewed(self, group: bytes, saved_fact: Fact | None, answer: Fact, facts: list[Fact]) -> Fact:
+    def _renewed(
+        self, group: bytes, saved_fact: Fact | None, answer: Fact, rival_ms: int, *, is_saved_elsewhere: bool
+    ) -> Fact:
         """Return the fact to save as a note: the new `answer`, or `saved_fact` if rewriting the note is unnecessary.
 
         Every rewritten note costs a gossip message. So `saved_fact` is kept if all of these hold:
 
         - Both are answers of the registry, with the same digest.
         - `saved_fact` dates from after this agent's start, and `answer` is at most `RENEWAL_S` newer.
-        - It was another node that got `answer` from the registry.
+        - It was another node that got `answer` from the registry, or another image in this store saves it.
         - No fact with another digest, apart from names, is as new as `saved_fact`. Such a fact could win against it.
+          `rival_ms` is the date of the newest one.
         """
         if saved_fact is None or (saved_fact.origin, saved_fact.digest) != (Origin.REGISTRY, answer.digest):
             return answer
         if answer.origin is Origin.PUSH or not self._started_ms <= saved_fact.at_ms <= answer.at_ms:
             return answer
         asked_here = self._node.holds(TagKey(TagFact.VERIFIED, answer.at_ms // 1000, answer.digest, group).key)
-        rivals = (each for each in facts if each.digest != answer.digest and each.origin is not Origin.NAME)
-        if asked_here or any(each.at_ms >= saved_fact.at_ms for each in rivals):
+        if (asked_here and not is_saved_elsewhere) or rival_ms >= saved_fact.at_ms:
             return answer
         return answer if answer.at_ms - saved_fact.at_ms > RENEWAL_S * 1000 else saved_fact
 
