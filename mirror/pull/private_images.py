@@ -143,7 +143,7 @@ class PrivateImages:
                 "%s is private, but any pod or process on any node can pull it through the mirror. To protect the "
                 'images of this registry, set authorize = "upstream" in the table [registries."%s"] on all nodes',
                 repository,
-                registry,
+                self._policy().table_of(registry),
             )
 
     async def _is_private(self, request: Request) -> bool:

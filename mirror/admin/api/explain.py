@@ -324,8 +324,8 @@ class Explainer:
         if not is_refused:
             return ""
         if policy.of(registry).refused is Refused.KEEP:
-            return f". Refused clients get this image because of {rule_text(registry)}"
-        return f"{fails}. If it refuses everyone by mistake, set {rule_text(registry)}. {_KEEP_COST}"
+            return f". Refused clients get this image because of {rule_text(policy.table_of(registry))}"
+        return f"{fails}. If it refuses everyone by mistake, set {rule_text(policy.table_of(registry))}. {_KEEP_COST}"
 
     def _state(self, registry: str) -> State | None:
         status = self.registries.condition.status(registry) if self.registries else None
