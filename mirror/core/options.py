@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.core.disk import FreeMin, Share
+from mirror.core.image_words import image_words
 from mirror.core.oci import InvalidReferenceError, image_name
-from mirror.core.plain_text import plain_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -217,7 +217,7 @@ def _read_up_to_100(text: str, what: str) -> int:
 def read_images(text: str, images_max: int = IMAGES_MAX) -> tuple[str, ...]:
     """Parse a list of image names. They are expanded to their full form, and duplicates are removed."""
     try:
-        names = tuple(dict.fromkeys(map(image_name, words(plain_text(text)))))
+        names = tuple(dict.fromkeys(map(image_name, image_words([text]))))
     except InvalidReferenceError as error:
         raise ValueError(f"images such as nginx:1.27 or quay.io/team/app:v2 ({error})") from error
     if len(names) > images_max:

@@ -29,6 +29,7 @@ from mirror.config.runtimes.certs_dirs import split
 from mirror.config.runtimes.containerd_advice import RESTART
 from mirror.config.runtimes.containerd_config import IMAGES, OLDER
 from mirror.config.runtimes.toml_text import key_text
+from mirror.pull.policy_overview import table_in
 from mirror.upstream.bypasses import GIVE_LOGIN
 
 if TYPE_CHECKING:
@@ -451,7 +452,7 @@ def check_podman_files(facts: NodeFacts) -> Iterator[Finding]:
             Level.WARNING,
             "The drop-in for podman is not what `skvaller configure` would write now.",
             "It takes precedence over podman's other files, so later changes to them have no "
-            "effect. That includes blocking a registry.",
+            "effect. That includes blocking a registry. After a change in registries.d, signed images may be rejected.",
             f"Run `{review.command}`.",
         )
     for prefix, reason in review.skipped.items():
@@ -545,7 +546,7 @@ def check_private(facts: NodeFacts) -> Iterator[Finding]:
             "Any pod can run them without a pull secret, and its kubelet can then record them as open to all pods.",
             "Set this in the settings of all nodes (in the chart: the value `config`). If the file already has this "
             'table, add only the second line to it. To accept the risk, write "open" instead.'
-            f'\n\n[registries."{registry}"]\nauthorize = "upstream"',
+            f'\n\n[registries."{table_in(rules, registry)}"]\nauthorize = "upstream"',
         )
     if protected := [rule["registry"] for rule in rules if rule["authorize"] == "upstream"]:
         yield Finding(
