@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.lab.cache import BUILD_TIMEOUT_S, cached, conda_install, go_install, installed, run
+from tests.lab.fetch_containerd import NEWEST, fetch, version
 
 KUBERNETES_VERSION: Final = "1.37.2"
 COREDNS_VERSION: Final = "1.15.0"
@@ -42,6 +43,12 @@ def kubernetes() -> Path:
 def kubernetes_version() -> str:
     """The version that the programs report, such as `1.34.3`. Raises `tests.lab.cache.FetchError`."""
     return run(kubernetes() / PROGRAMS[0], "--version").split()[-1].lstrip("v")
+
+
+def containerd() -> Path:
+    """The directory of a containerd that the kubelet supports: a 2.x on PATH, or else the newest, which is built."""
+    found = installed("containerd")
+    return found if found and not version(found).startswith("1.") else fetch(NEWEST)
 
 
 def coredns() -> Path:

@@ -31,6 +31,9 @@ MEGABYTE: Final = 1_000_000
 METRICS_PORT: Final = 29994
 START_S_MAX: Final = 240
 UNINSTALL_S_MAX: Final = 180
+FOLLOW_S_MAX: Final = 1200
+"""Longer than a rollout and the timeout of `skvaller images --at-risk --wait`."""
+TUTORIAL: Final = "getting-started/kubernetes.md"
 AGENT: Final = f"skvaller:{installed_version()}"
 TAINT: Final = "skvaller.example/starting"
 
@@ -47,12 +50,13 @@ class Cluster:
         self._lab = lab
         self._cgroups = cgroups
         self._as_installed = as_installed
+        self._subnets = (f"10.244.{number}.0/24" for number in range(256))
 
     async def add_nodes(self, count: int, taint: str = "") -> None:
         """Add nodes that register with this taint, and wait until they are ready."""
         await self.join([await self.boot_node() for _ in range(count)], taint)
 
-    async def boot_node(self, *, discards_layers: bool = False) -> KubeNode:
+    async def boot_node(self, *, discards_layers: bool = False, has_pod_network: bool = False) -> KubeNode:
         """A new machine with containerd, which has not joined yet. One of its hosts.toml files has another owner."""
         [machine] = await self._lab.add_nodes(1)
         other = machine.certs_d / "other.example"
@@ -60,6 +64,8 @@ class Cluster:
         (other / "hosts.toml").write_text('server = "https://other.example"\n[host."https://cache.example"]\n')
         os.chown(other / "hosts.toml", 1234, 1234)
         node = KubeNode(machine, self.plane, self._cgroups, as_installed=self._as_installed)
+        if has_pod_network:
+            node.pod_subnet = next(self._subnets)
         await node.boot(f"{self.registry.name}/{PAUSE}", discards_layers=discards_layers)
         return node
 
@@ -125,7 +131,7 @@ class Cluster:
     async def agents(self) -> dict[str, Any]:
         """The agents' pods by the names of their nodes."""
         pods = (await self.plane.get("pods"))["items"]
-        placed = [pod for pod in pods if "nodeName" in pod["spec"]]
+        placed = [pod for pod in pods if "nodeName" in pod["spec"] and "-workloads-" not in pod["metadata"]["name"]]
         return {pod["spec"]["nodeName"]: pod for pod in placed if pod["metadata"]["name"].startswith("skvaller-")}
 
     async def deploy(self, image: str, replicas: int) -> None:
@@ -155,13 +161,13 @@ class Cluster:
 
     async def follow(self, page: str, heading: str, directory: Path, block: int = 0) -> str:
         """Run a code block from below a heading of the manual, unchanged, and return its output."""
-        section = (ROOT / "docs" / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        [function] = re.findall(r"(?m)^skvaller\(\).*", code_block(TUTORIAL, "Install", 1))
         environment = {
             "KUBECONFIG": str(self.plane.kubeconfig),
             "PATH": f"{helm_program().parent}:{os.environ['PATH']}",
         }
-        script = f"set -e; cd '{directory}'\n{section.split('```')[2 * block + 1].removeprefix('sh')}"
-        return await run("bash", "-c", script, environment=environment, timeout_s=2 * START_S_MAX)
+        script = f"set -e; cd '{directory}'\n{function}\n{code_block(page, heading, block)}"
+        return await run("bash", "-c", script, environment=environment, timeout_s=FOLLOW_S_MAX)
 
     async def load(self, image: Image, name: str) -> None:
         """Load an image as the manual says: through a pipe into the first node's agent."""
@@ -186,6 +192,12 @@ class Cluster:
             return not await self.agents()
 
         await until(gone, UNINSTALL_S_MAX)
+
+
+def code_block(page: str, heading: str, number: int) -> str:
+    """The text of a code block from below a heading of the manual."""
+    section = (ROOT / "docs" / page).read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    return section.split("```")[2 * number + 1].partition("\n")[2]
 
 
 def tree(root: Path) -> dict[str, tuple[bytes, int, int, int]]:

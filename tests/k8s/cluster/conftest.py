@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.k8s.cluster.build import coredns, kubernetes
+from tests.k8s.cluster.build import containerd, coredns, kubernetes
 from tests.k8s.cluster.cluster import AGENT, Cluster, Start
 from tests.k8s.cluster.control_plane import ControlPlane
 from tests.k8s.cluster.nodes import Cgroups, publish_pause
@@ -16,7 +16,6 @@ from tests.k8s.cluster.report import write_report
 from tests.k8s.image import built_image, export_image
 from tests.k8s.tools import require
 from tests.lab.cache import FetchError
-from tests.lab.fetch_containerd import NEWEST, fetch
 from tests.lab.process import Process
 
 if TYPE_CHECKING:
@@ -30,11 +29,11 @@ def kubernetes_programs() -> Iterator[Path]:
     """The directory of Kubernetes's programs. It also puts a containerd on PATH that the kubelet supports."""
     require(etcd="apt-get install etcd-server", kubectl="apt-get install kubernetes-client", go="Go, https://go.dev/dl")
     try:
-        programs, containerd = kubernetes(), fetch(NEWEST)
+        programs, runtime = kubernetes(), containerd()
     except FetchError as error:
         pytest.fail(str(error), pytrace=False)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PATH", str(containerd), prepend=os.pathsep)
+        patch.setenv("PATH", str(runtime), prepend=os.pathsep)
         yield programs
 
 
@@ -70,8 +69,11 @@ def cgroups() -> Iterator[Cgroups]:
 
 
 @pytest.fixture
-def start_cluster(cgroups: Cgroups, lab: Lab, agent_image: Path, control_plane: ControlPlane, tmp_path: Path) -> Start:
+async def start_cluster(
+    cgroups: Cgroups, lab: Lab, agent_image: Path, control_plane: ControlPlane, tmp_path: Path
+) -> AsyncIterator[Start]:
     """A function that starts a cluster of ready nodes, without the chart."""
+    clusters = []
 
     async def start(count: int, *, as_installed: bool) -> Cluster:
         registry = await lab.add_registry()
@@ -79,10 +81,13 @@ def start_cluster(cgroups: Cgroups, lab: Lab, agent_image: Path, control_plane: 
         await registry.push(agent_image, "agent", AGENT)
         await control_plane.start_controllers()
         cluster = Cluster(lab, control_plane, registry, cgroups, as_installed=as_installed)
+        clusters.append(cluster)
         await cluster.add_nodes(count)
         return cluster
 
-    return start
+    yield start
+    for node in (node for each in clusters for node in each.nodes if node.pod_subnet):
+        await node.power_off()  # the lab ends only the processes in the nodes' own network namespaces
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ import secrets
 import signal
 import subprocess
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
     from tests.lab.process import Process
 
 CERTS_D: Final = Path("/etc/containerd/certs.d")
+PLUGINS: Final = Path("/usr/lib/cni")
+"""From Debian's containernetworking-plugins."""
+ZONE: Final = "topology.kubernetes.io/zone"
 PAUSE: Final = "pause:1"
 """The image of each pod's sandbox container."""
 SLEEP: Final = Path("/bin/sleep")
@@ -59,6 +63,10 @@ class KubeNode:
         self._holder = node.process("mounts", [*unshare, "sh", "-c", _MOUNTS, "sh", node.directory])
         self.kubelet: Process
         self.kubelet_flags: list[str] = []
+        self.labels = {ZONE: f"zone-{self.name}"}
+        """The labels with which the kubelet registers the node."""
+        self.pod_subnet = ""
+        """Without one, only pods on the host's network can run."""
 
     async def boot(self, sandbox_image: str, *, discards_layers: bool) -> None:
         """Replace the lab's containerd with one that runs in the node's mount namespace and has never pulled."""
@@ -96,7 +104,7 @@ class KubeNode:
             f"--kubeconfig={kubeconfig}",
             f"--hostname-override={self.name}",
             f"--node-ip={node.address}",
-            f"--node-labels=topology.kubernetes.io/zone=zone-{self.name}",
+            *(f"--node-labels={key}={value}" for key, value in self.labels.items()),
             *([f"--register-with-taints={taint}=:NoSchedule"] if taint else []),
         ]
         self.kubelet = node.process("kubelet", [*self._enter(), kubelet, *flags, *self.kubelet_flags])
@@ -104,13 +112,21 @@ class KubeNode:
 
     async def start_network(self) -> None:
         """Do the work of a network plugin and of kube-proxy. Before that, the node is not ready and has no Services."""
-        network = {"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}
-        (self.node.directory / "cni" / "none.conflist").write_text(json.dumps(network))
+        directory, api_server = self.node.directory / "cni", self._plane.address
+        plugin: dict[str, object] = {"type": "loopback"}
+        add_rule = partial(self.node.run, "iptables", "-t", "nat", "-A")
         # The pods need only the API server's Service.
-        await self.node.run(
-            *("iptables", "-t", "nat", "-A", "OUTPUT", "-d", SERVICE_ADDRESS, "-p", "tcp", "--dport", "443"),
-            *("-j", "DNAT", "--to-destination", f"{self._plane.address}:{API_PORT}"),
-        )
+        service = ("-d", SERVICE_ADDRESS, "-p", "tcp", "--dport", "443")
+        for chain in ("OUTPUT", "PREROUTING"):
+            await add_rule(chain, *service, "-j", "DNAT", "--to-destination", f"{api_server}:{API_PORT}")
+        if self.pod_subnet:
+            for program in ("ptp", "host-local", "loopback"):
+                (directory / program).symlink_to(PLUGINS / program)
+            addresses = {"type": "host-local", "subnet": self.pod_subnet, "routes": [{"dst": "0.0.0.0/0"}]}
+            plugin = {"type": "ptp", "ipam": addresses}
+            await add_rule("POSTROUTING", "-d", api_server, "-j", "MASQUERADE")
+        network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [plugin]}
+        (directory / "pods.conflist").write_text(json.dumps(network))
 
     async def power_off(self) -> None:
         """Cut the node off, and then kill its kubelet and its containers."""
@@ -127,8 +143,8 @@ class KubeNode:
     async def processes_of(self, word: str) -> list[int]:
         """The processes of this node's containers whose command line contains a word."""
         tasks = (await self.node.ctr("tasks", "ls")).splitlines()[1:]
-        pids = [int(task.split()[1]) for task in tasks]
-        return [pid for pid in pids if word in Path(f"/proc/{pid}/cmdline").read_text()]
+        pids = [int(task.split()[1]) for task in tasks if task.split()[2] != "STOPPED"]
+        return [pid for pid in pids if pid and (not word or word in Path(f"/proc/{pid}/cmdline").read_text())]
 
     async def files(self) -> str:
         """The checksums of containerd's configuration and hosts.toml files."""

@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from tests.k8s.cluster.build import PROGRAMS, coredns_version, kubernetes_version
+from tests.k8s.cluster.build import PROGRAMS, containerd, coredns_version, kubernetes_version
 from tests.k8s.tools import HELM_VERSIONS, ROOT, helm_program, helm_version
-from tests.lab.fetch_containerd import NEWEST, fetch, version
+from tests.lab.fetch_containerd import version
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,7 +27,7 @@ def write_report(seconds: Mapping[str, float]) -> None:
         "when": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
         "commit": commit or "not known",
         "Kubernetes": f"{kubernetes_version()} ({', '.join(PROGRAMS)})",
-        "containerd": version(fetch(NEWEST)),
+        "containerd": version(containerd()),
         "CoreDNS": coredns_version(),
         "helm": ", ".join(helm_version(helm_program(major)) for major in HELM_VERSIONS),
         "machine": f"{system.sysname} {system.release.partition('-')[0]}, {os.cpu_count()} cores",

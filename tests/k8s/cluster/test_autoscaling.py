@@ -1,14 +1,17 @@
-"""The guide "New nodes", on nodes that imitate EKS. ECR's name leads to the lab's registry."""
+"""The tutorial and the guide "New nodes", on nodes that imitate EKS. ECR's name leads to the lab's registry."""
 
 import asyncio
 import json
+import time
+from contextlib import suppress
 
 import pytest
 
+from mirror.version import installed_version
 from tests.k8s.cluster.build import kubernetes
-from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX
+from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TAINT, TUTORIAL, code_block
 from tests.k8s.cluster.control_plane import API_PORT
-from tests.k8s.cluster.nodes import SLEEP, publish_runnable
+from tests.k8s.cluster.nodes import SLEEP, ZONE, publish_runnable
 from tests.k8s.test_chart import yaml
 from tests.k8s.tools import CHART, ROOT
 from tests.lab import Login
@@ -16,7 +19,7 @@ from tests.lab.credential_provider import CredentialProvider
 from tests.lab.process import CommandError
 from tests.waiting import until
 
-GUIDE, SECTION = "guides/new-nodes.md", "Set up an autoscaled cluster"
+IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
 PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
 COPIES_S_MAX = 480
@@ -25,56 +28,63 @@ COPIES_S_MAX = 480
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
 
-@pytest.mark.parametrize("status", [503, 401])
-async def test_a_new_node_replaces_a_dead_one_and_rolls_back_while_the_registry_and_the_provider_fail(
-    lab, start_cluster, tmp_path, status
+async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while_the_registry_and_the_provider_fail(
+    lab, start_cluster, tmp_path
 ):
     cluster = await start_cluster(0, as_installed=False)
     plane, ecr = cluster.plane, await lab.add_registry(ECR, Login("AWS", "short-lived", "basic"))
     provider = CredentialProvider(tmp_path / "provider", {ECR: ("AWS", "short-lived")}, PROVIDER)
     provider.path.with_name("config.json").write_text(json.dumps(provider.kubelet_config()))
-    proxy, api, old, new = [
+    proxy, idle, old, new, nightly = [
         await publish_runnable(ecr, name, [MEGABYTE], tmp_path / name.replace(":", "-"))
-        for name in ("kube-proxy:1", "api:1", "web:1", "web:2")
+        for name in ("kube-proxy:1", "idle:1", "web:1", "web:2", "nightly:1")
     ]
 
     # The workloads run before the chart is installed, and never on the lasting node. The cluster has no DNS.
-    lasting, worker = [await boot_cloud_node(cluster, provider) for _ in range(2)]
+    lasting, worker = [await boot_cloud_node(cluster, provider, group) for group in ("system", "workers")]
     await cluster.join([lasting], "CriticalAddonsOnly")
     await cluster.join([worker])
     await create(plane, "DaemonSet", "kube-proxy", proxy, {"operator": "Exists"})
-    impatient = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
-    for name, image in {"api": api, "web": old}.items():
-        await create(plane, "Deployment", name, image, impatient)
-    for node, images in {lasting: [proxy], worker: [proxy, api, old]}.items():
+    await create(plane, "Deployment", "web", old, IMPATIENT)
+    await create(plane, "Deployment", "idle", idle, IMPATIENT, replicas=0)
+    for node, images in {lasting: [proxy], worker: [proxy, old]}.items():
         await until_running(plane, node, *images)
         await node.node.collect_garbage()
         assert all(node.node.content().isdisjoint(each.layers()) for each in images)
 
-    values = yaml.safe_load((ROOT / "docs" / GUIDE).read_text().split("```")[1].removeprefix("yaml"))
-    values["image"]["repository"] = f"{cluster.registry.name}/skvaller"
-    values["apiServer"] = (await plane.kubectl("cluster-info")).splitlines()[0].split()[-1]
-    values["prefetch"]["copiesNodes"] = [lasting.name]
-    (tmp_path / "values.yaml").write_text(yaml.safe_dump(values))
-    await cluster.helm("install", "skvaller", CHART, "--create-namespace", f"--values={tmp_path}/values.yaml")
-    await cluster.rolled_out()
-    with pytest.raises(CommandError, match="kube-proxy"):
-        await cluster.follow(GUIDE, SECTION, tmp_path, block=2)
-    await until_copied(lasting, proxy, api, old)
+    await asyncio.gather(follow_tutorial(cluster, tmp_path), *(label_late(cluster, each) for each in cluster.nodes))
+    assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle))
+    assert "A test pull went through the mirror" in await cluster.follow(TUTORIAL, "Verify", tmp_path)
+
+    # No command concerns the mirror from here on. The worker leaves before the CronJob has ever run.
     await plane.kubectl("set", "image", "deployment/web", f"main={new.name}")
-    await until_copied(lasting, new)
-    await cluster.follow(GUIDE, SECTION, tmp_path, block=2)
+    await create_cronjob(plane, "nightly", nightly)
+    await until_running(plane, worker, new)
+    await replace_worker(cluster, provider, proxy, new)
+    await until_copied(lasting, new, nightly)
 
     provider.fail()
-    with ecr.refusing(status, {"WWW-Authenticate": 'Basic realm="ecr"'} if status == 401 else {}):
-        await worker.power_off()
-        fresh = await boot_cloud_node(cluster, provider)
-        await fresh.join(kubernetes() / "kubelet", lab.gateway, values["startupTaint"])
-        await until_running(plane, fresh, proxy)
-        await fresh.start_network()
-        await until_running(plane, fresh, api, new)
+    with ecr.refusing(503, {}):
+        fresh = await replace_worker(cluster, provider, proxy, new)
         await plane.kubectl("rollout", "undo", "deployment/web")
-        await until_running(plane, fresh, old)
+        await plane.kubectl("create", "job", "tonight", "--from=cronjob/nightly")
+        await plane.kubectl("scale", "deployment/idle", "--replicas=1")
+        await until_running(plane, fresh, old, nightly, idle)
+    assert (await plane.get("daemonset", "skvaller"))["metadata"]["generation"] == 1
+    assert not any(
+        each["restartCount"] for each in (await cluster.agents())[lasting.name]["status"]["containerStatuses"]
+    )
+
+    # The tutorial's optional steps also cover a registry that refuses a kubelet without a password.
+    optional = {"startupTaint": TAINT, "config": '[registries."*.dkr.ecr.*.amazonaws.com"]\nrefused = "keep"\n'}
+    with (tmp_path / "values.yaml").open("a") as values:
+        yaml.safe_dump(optional, values)
+    await cluster.follow(TUTORIAL, "Change settings", tmp_path)
+    await cluster.rolled_out()
+    with ecr.refusing(401, {"WWW-Authenticate": 'Basic realm="ecr"'}):
+        fresh = await replace_worker(cluster, provider, proxy, old, idle, taint=TAINT)
+        await plane.kubectl("rollout", "undo", "deployment/web")
+        await until_running(plane, fresh, new)
 
 
 async def test_old_and_new_agents_meet_while_api_server_is_turned_on_and_off(start_cluster, dns):
@@ -101,9 +111,52 @@ async def test_old_and_new_agents_meet_while_api_server_is_turned_on_and_off(sta
         await cluster.rolled_out()
 
 
-async def boot_cloud_node(cluster, provider):
-    """A machine that discards layers, and whose kubelet will use the provider."""
-    node = await cluster.boot_node(discards_layers=True)
+async def follow_tutorial(cluster, directory):
+    """Fill in the tutorial's values, and run its commands."""
+    values = yaml.safe_load(code_block(TUTORIAL, "Install", 0))
+    values["image"] = {"repository": f"{cluster.registry.name}/skvaller", "tag": installed_version()}
+    values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
+    (directory / "values.yaml").write_text(yaml.safe_dump(values))
+    (directory / "k8s").symlink_to(ROOT / "k8s")
+    assert len(code_block(TUTORIAL, "Install", 1).splitlines()) <= 5
+    (directory / "tutorial.log").write_text(await cluster.follow(TUTORIAL, "Install", directory, block=1))
+
+
+async def label_late(cluster, node):
+    """Give a node its zone only once its agent runs, and wait until the first node's agent knows that zone."""
+
+    async def are_running():
+        agents = await cluster.agents()
+        return all(agents.get(each.name, {}).get("status", {}).get("phase") == "Running" for each in cluster.nodes)
+
+    async def is_known():
+        with suppress(CommandError):  # the agent may not listen yet
+            return f"zone-{node.name}" in await cluster.command(cluster.nodes[0], "members")
+
+    await until(slowly(are_running), START_S_MAX)
+    await cluster.plane.kubectl("label", "node", node.name, f"{ZONE}=zone-{node.name}")
+    await until(slowly(is_known), START_S_MAX)
+
+
+async def replace_worker(cluster, provider, proxy, *images, taint=""):
+    """Let the worker die, and wait until a new one runs these images. It has no network before `proxy` runs."""
+    dead = cluster.nodes.pop()
+    await dead.power_off()
+    fresh = await boot_cloud_node(cluster, provider, "workers")
+    await fresh.join(kubernetes() / "kubelet", cluster.plane.address, taint)
+    cluster.nodes.append(fresh)
+    await label_late(cluster, fresh)
+    await until_running(cluster.plane, fresh, proxy)
+    await fresh.start_network()
+    await until_running(cluster.plane, fresh, *images)
+    await cluster.plane.kubectl("delete", "node", dead.name)
+    return fresh
+
+
+async def boot_cloud_node(cluster, provider, group):
+    """A machine of a node group. It discards layers, has no zone yet, and its kubelet will use the provider."""
+    node = await cluster.boot_node(discards_layers=True, has_pod_network=True)
+    node.labels = {"eks.amazonaws.com/nodegroup": group}
     await node.inside("mount", "--mkdir", "--bind", provider.path.parent, PROVIDERS)
     node.kubelet_flags += [
         f"--image-credential-provider-bin-dir={PROVIDERS}",
@@ -112,13 +165,25 @@ async def boot_cloud_node(cluster, provider):
     return node
 
 
-async def create(plane, kind, name, image, toleration):
-    """Create a DaemonSet or a Deployment whose pods only sleep."""
+async def create(plane, kind, name, image, toleration, **spec):
+    """Create a DaemonSet or a Deployment."""
+    template = {"metadata": {"labels": {"app": name}}, "spec": sleeping_pod(image, toleration)}
+    spec |= {"selector": {"matchLabels": {"app": name}}, "template": template}
+    await plane.create({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+
+
+async def create_cronjob(plane, name, image):
+    """Create a CronJob that is due in about twelve hours."""
+    template = {"spec": sleeping_pod(image, IMPATIENT) | {"restartPolicy": "Never"}}
+    schedule = f"0 {(time.localtime().tm_hour + 12) % 24} * * *"
+    spec = {"schedule": schedule, "jobTemplate": {"spec": {"template": template}}}
+    await plane.create({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": name}, "spec": spec})
+
+
+def sleeping_pod(image, toleration):
     containers = [{"name": "main", "image": image.name, "command": [str(SLEEP), "infinity"]}]
     pod = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "tolerations": [toleration]}
-    template = {"metadata": {"labels": {"app": name}}, "spec": pod | {"containers": containers}}
-    spec = {"selector": {"matchLabels": {"app": name}}, "template": template}
-    await plane.create({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+    return pod | {"containers": containers}
 
 
 async def until_running(plane, node, *images):

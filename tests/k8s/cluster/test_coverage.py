@@ -21,7 +21,7 @@ LOGIN = ("reader", "a-password")
 async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(lab, start_cluster, tmp_path):
     cluster = await start_cluster(0, as_installed=False)
     kubectl, registry = cluster.plane.kubectl, await lab.add_registry("private.test", Login(*LOGIN))
-    first, second, fresh = [await cluster.boot_node(discards_layers=True) for _ in range(3)]
+    first, second, fresh = [await cluster.boot_node(discards_layers=True, has_pod_network=True) for _ in range(3)]
     await cluster.join([first])
     previous, current, idle, nightly, new = [
         await publish_runnable(registry, f"lib/{name}", [MEGABYTE], tmp_path / name.replace(":", ""))
@@ -64,16 +64,17 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
 
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
     log_in, keep_copies, check, restore = (
-        partial(cluster.follow, "guides/outages.md", "Prepare for an outage", tmp_path, block) for block in range(4)
+        partial(cluster.follow, "guides/outages.md", heading, tmp_path)
+        for heading in ("Give the agents a login", "Prepare for an outage", "Check other images", "Restore an image")
     )
     await log_in()
-    await keep_copies()
     await cluster.rolled_out()
     assert await starts(cluster, second, "new", new.name)
     with pytest.raises(CommandError, match="1 of 5 named images"):
         await check()
     assert "Restored 4 of 4 images" in await restore()
     assert "5 of 5 named images" in await check()
+    await keep_copies()
 
     await cluster.join([fresh])
     await cluster.rolled_out()

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import signal
-from contextlib import suppress
+from itertools import permutations
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,46 +16,29 @@ from tests.lab.images import HERE
 from tests.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
     from tests.k8s.cluster.cluster import Cluster, Start
 
-PLUGINS: Final = Path("/usr/lib/cni")
-"""From Debian's containernetworking-plugins."""
 SKOPEO: Final = Path("/usr/bin/skopeo")
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
 
 @pytest.fixture
-async def cluster(start_cluster: Start, kubernetes_programs: Path) -> AsyncIterator[Cluster]:
+async def cluster(start_cluster: Start, kubernetes_programs: Path) -> Cluster:
     """Two nodes with routed pod networks and kube-proxy."""
-    cluster = await start_cluster(2, as_installed=False)
+    cluster = await start_cluster(0, as_installed=False)
+    await cluster.join([await cluster.boot_node(has_pod_network=True) for _ in range(2)])
     kubeconfig = cluster.plane.make_kubeconfig("kube-proxy", "system:masters")
-    subnets = {each.node.address: f"10.244.{number}.0/24" for number, each in enumerate(cluster.nodes)}
-    for each in cluster.nodes:
+    for each, other in permutations(cluster.nodes):
         node = each.node
-        for plugin in ("ptp", "host-local", "loopback"):
-            (node.directory / "cni" / plugin).symlink_to(PLUGINS / plugin)
-        addresses = {"type": "host-local", "subnet": subnets[node.address], "routes": [{"dst": "0.0.0.0/0"}]}
-        network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
-        (node.directory / "cni" / "pods.conflist").write_text(json.dumps(network))
-        (node.directory / "cni" / "none.conflist").unlink()  # containerd then reads the directory again
-        for address in subnets.keys() - {node.address}:
-            await node.run("ip", "route", "add", subnets[address], "via", address)
-        await node.run("iptables", "-t", "nat", "-A", "POSTROUTING", "-d", cluster.plane.address, "-j", "MASQUERADE")
+        await node.run("ip", "route", "add", other.pod_subnet, "via", other.node.address)
         # The zeros keep kube-proxy from changing the conntrack settings, some of which are the whole machine's.
         untouched = [
             f"--conntrack-{name}=0" for name in ("max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait")
         ]
         flags = (f"--kubeconfig={kubeconfig}", f"--hostname-override={node.name}", "--oom-score-adj=0", *untouched)
         await node.process("kube-proxy", [kubernetes_programs / "kube-proxy", *flags]).start()
-    yield cluster
-    for each in cluster.nodes:  # the lab ends only the processes in the nodes' own network namespaces
-        await each.kubelet.stop()
-        for pid in await each.processes_of(""):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+    return cluster
 
 
 async def test_a_job_pulls_and_pushes_through_the_service_and_a_deployment_runs_the_result(

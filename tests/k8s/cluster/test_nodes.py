@@ -94,7 +94,7 @@ async def test_pods_start_from_one_copy_and_during_an_outage_and_the_uninstall_r
     assert all(node.name in members and f"zone-{node.name}" in members for node in cluster.nodes)
 
     # The manual's commands work as they are written.
-    metrics = await cluster.follow("getting-started/kubernetes.md", "Verify", tmp_path, block=1)
+    metrics = await cluster.follow("getting-started/kubernetes.md", "Verify", tmp_path, block=2)
     assert "skvaller_gossip_members_normal 2.0" in metrics
     await cluster.follow("guides/upgrade.md", "Upgrade", ROOT, block=1)
     await cluster.rolled_out()
