@@ -1,0 +1,103 @@
+"""The store keeps spare copies on a real containerd, whose disk is small."""
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+
+import pytest
+
+from mirror.core.disk import Disk, DiskGuard, NoSpaceError, Share
+from mirror.core.oci import Digest
+from mirror.stores.containerd import ContainerdSettings, ContainerdStore
+from mirror.stores.containerd.connection import connect
+from mirror.stores.containerd.pin_lease import LEASE
+from mirror.stores.spare_copies import Need
+from tests.integration.agents import COMMAND
+from tests.integration.containerd.pinning import leased
+from tests.lab.disk import fill_disk, mount_disk, used_percent
+from tests.waiting import until
+
+PERCENT = 1_000_000
+DAY_S = 24 * 3600
+
+
+@asynccontextmanager
+async def pins_of(node, *, keeps_copies=True):
+    """Run a store that pins no layers, under a kubelet that evicts pods at 90 %."""
+    settings = ContainerdSettings(node.socket, keeps_copies=keeps_copies)
+    store, started = ContainerdStore(settings, DiskGuard(Share(12), kubelet=True)), asyncio.Event()
+
+    async def follow():
+        async for _ in store.watch():
+            started.set()
+
+    async with asyncio.TaskGroup() as tasks:
+        following = tasks.create_task(follow())
+        await started.wait()
+        await store.pins.pin(())
+        yield store.pins
+        following.cancel()
+
+
+async def node_with_copies(lab, *needs):
+    """Return a node, and an image of 4 % of its disk for each need. A cleaner has removed the images."""
+    registry, [node] = await lab.add_registry(), await lab.add_nodes(1)
+    await node.containerd.stop()
+    await mount_disk(node.root, 107 * PERCENT)
+    await node.start()
+    images = [await registry.publish(f"lib/app:{number}", [4 * PERCENT]) for number in range(len(needs))]
+    async with pins_of(node, keeps_copies=False) as pins:
+        for image in images:
+            await node.pull(image.name)
+        assert await leased(node) is None
+        pins.keep_copies({image.root.digest: need for image, need in zip(images, needs, strict=True)})  # a reload
+        await pins.pin(())
+    for image in images:
+        await node.remove(image.name)
+    await node.collect_garbage()
+    return node, images
+
+
+def whole(node, images):
+    return [image.objects() <= node.content() for image in images]
+
+
+async def test_needed_copies_outlast_garbage_and_yield_to_pods_in_their_order_right_after_a_restart(lab):
+    node, images = await node_with_copies(lab, Need.LISTED, Need.EARLIER, Need.RUNNING)
+    for percent, expected in ((87, [True] * 3), (89, [True, False, True]), (89, [False, False, True])):
+        fill_disk(node.root, percent)
+        async with pins_of(node) as pins:
+            assert whole(node, images) == expected
+            assert used_percent(node.root) < 88
+            assert "nearly full" in pins.copy_refusal({Digest.of(b"again"): 4 * PERCENT}, Need.EARLIER)
+
+    async with connect(node.socket) as containerd:
+        assert 7 * DAY_S < (await containerd.lease_expiries("k8s.io"))[LEASE] - time.time() < 8 * DAY_S
+    flags = ("--certs-dir", node.certs_d, "--containerd-socket", node.socket, "--release-pins", "k8s.io")
+    await node.run(*COMMAND, "cleanup", "--only-hosts", *flags)
+    assert not node.content()
+
+
+async def test_copies_make_way_by_their_last_use_but_not_for_an_equal_or_in_vain(lab):
+    node, images = await node_with_copies(lab, *[Need.LISTED] * 4)
+    roots, new = [image.root.digest for image in images], Digest.of(b"new")
+    async with pins_of(node) as pins:
+        with pytest.raises(NoSpaceError, match="containerd_pin_bytes_max would have to be at least 29 MB"):
+            await pins.pin_copy(new, {new: 12 * PERCENT}, Need.LISTED, 12 * PERCENT)
+        assert not pins.copy_refusal({new: 12 * PERCENT}, Need.RUNNING)
+        for count in (3, 2, 1):
+            pins.keep_copies(dict.fromkeys(roots[:count], Need.LISTED))
+            await pins.pin(())
+    async with pins_of(node) as pins:
+        assert not await pins.make_way(Disk.of(node.root), 13 * PERCENT, ())
+        assert all(whole(node, images))
+        assert await pins.make_way(Disk.of(node.root), PERCENT, images[3].layers())
+        assert whole(node, images) == [True, True, False, True], "a job does not release its own image"
+
+        pins.recall(roots[:2])
+        await pins.pin(())
+        assert whole(node, images) == [True, False, False, True], "an invalidated tag takes no needed copy"
+        pins.keep_copies({})
+        await until(lambda: roots[0] not in node.content())
+        pins.keep_copies(None)
+        await until(lambda: not node.content())
