@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from mirror.commands.image_lists import NAMES_MAX, read_names
 from mirror.core.image_words import image_words
 from mirror.core.oci import InvalidReferenceError
+from mirror.core.options import read_images
 
 NAMES = ["docker.io/library/nginx:1.27", "quay.io/team/app:v2"]
 LISTS = [
@@ -35,6 +36,7 @@ def test_comments_quotes_and_semicolons_are_no_images(piped, text):
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
         assert piped(text.encode(encoding)) == (NAMES, [])
     assert read_names([text]) == (NAMES, [])
+    assert list(read_images(text)) == NAMES
 
 
 @pytest.mark.parametrize(

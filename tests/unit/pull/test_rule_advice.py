@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.admin.doctor.cluster_checks import check_cut_off
+from mirror.admin.doctor.checks import check_private
+from mirror.admin.doctor.cluster_checks import check_cut_off, check_upstream
 from mirror.config.settings.registry_table import combine, read_tables, split_words
 from mirror.core.oci import Digest
 from mirror.pull.policy import Deleted, Policy
@@ -47,9 +48,18 @@ def test_the_log_of_a_deleted_tag_names_the_pattern():
     assert '[registries."*.test"]' in judge_deletion(known, lambda _: 1, policy_of({"*.test": KEEP}), "hub.test").reason
 
 
-def test_advice_that_needs_a_new_table_says_which_rules_to_repeat():
+def test_the_warning_about_private_images_names_the_pattern():
+    agent = {"registries": effective_rules(policy_of({"*.test": KEEP}), {})}
+    [finding] = check_private(replace(WELL, agent=agent, unprotected={"hub.test": "hub.test/shop"}))
+    assert '[registries."*.test"]\nauthorize' in finding.remedy
+
+
+@pytest.mark.parametrize(
+    ("check", "key"), [(check_cut_off, "cut_off_registries"), (check_upstream, "silent_registries")]
+)
+def test_advice_that_needs_a_new_table_says_which_rules_to_repeat(check, key):
     rules = effective_rules(policy_of({"*.test": KEEP}), {})
-    cut_off = dict.fromkeys(["hub.test", "quay.io"], "unknown certificate")
-    covered, other = check_cut_off(replace(WELL, agent={"registries": rules, "cut_off_registries": cut_off}))
+    failures = dict.fromkeys(["hub.test", "quay.io"], "unknown certificate")
+    covered, other = check(replace(WELL, agent={"registries": rules, key: failures}))
     assert 'repeat the rules of [registries."*.test"]' in covered.remedy
     assert "repeat" not in other.remedy
