@@ -56,9 +56,11 @@ class CopyJobs:
         self.feed(now)
 
     def add(self, request: JobRequest, now: float) -> None:
-        """Add a request ahead of the backlog."""
-        self._requests[request.image] = request
-        self._enqueue(request, now)
+        """Add a request ahead of the backlog, unless its job has just succeeded."""
+        self._read_results()
+        if request.image not in self._arrived:
+            self._requests[request.image] = request
+            self._enqueue(request, now)
 
     def feed(self, now: float) -> None:
         """Move requests into the queue while it has few jobs for copies."""

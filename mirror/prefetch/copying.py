@@ -114,6 +114,8 @@ class Copying:
         unheld = [each for each in idle if each.objects is None or each.digest in self._copies.unheld] * may_fetch
         candidates, lookups = {each.name for each in self._copies.candidates()}, deque["FirstCopy"]()
         async for first in _in_steps(self._first_copies.choose(unheld, candidates, lasting, now)):
+            if first.digest in arrived:  # the copy is lost or its tag is invalid, so only a lookup may start another
+                first.digest = None
             obstacle = first.obstacle
             if first.digest and not self._wanted.is_exempt(first.digest):
                 obstacle = plan(first.image, first.digest, is_first=True)

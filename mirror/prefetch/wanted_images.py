@@ -26,13 +26,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
     from gossip import Node
-    from mirror.core.oci import Repository
+    from mirror.core.oci import Reference, Repository
     from mirror.p2p.cluster.images_in_use import ClusterUses
     from mirror.p2p.cluster.keys import Use
     from mirror.prefetch.layers import Layers
 
 STEP_IMAGES: Final = 8
 """The number of images that are handled before other tasks may run."""
+RESOLVED_S: Final = 3600.0
+"""How often a tag is resolved although its facts are unchanged. Those from a wrong clock change rank with time."""
 
 _TERMS: Final = {
     ListOrigin.SETTING: (Need.LISTED, CopyLogins.OPERATOR),
@@ -65,23 +67,36 @@ class WantedImage:
         return JobRequest(f"{self.repository}@{digest}", Source.COPIES, digest, need=self.need, copy_logins=login)
 
 
+@dataclass(slots=True)
+class _Name:
+    """A listed name with its last resolution, because reading the facts about every tag would dominate a count."""
+
+    repository: Repository
+    reference: Reference
+    version: int | None = None
+    digest: Digest | None = None
+
+
 class WantedImages:
     """Reads the wanted images from the index. `is_allowed` applies the operator's rules to a name."""
 
-    def __init__(self, node: Node, uses: ClusterUses, layers: Layers, is_allowed: Callable[[str], bool]) -> None:
+    def __init__(
+        self, node: Node, uses: ClusterUses, layers: Layers, is_allowed: Callable[[Repository, Reference], bool]
+    ) -> None:
         self._node = node
         self._uses = uses
         self._layers = layers
         self._is_allowed = is_allowed
         self._tags = ClusterTags(node)
+        self._names: dict[str, _Name] = {}
 
     async def running(self, here: Collection[Use]) -> dict[Digest, WantedImage]:
         """Return the images that nodes of this platform run. `here` are those of this node."""
         me, found = self._node.me, dict[Digest, WantedImage]()
         for use, members in [*self._uses.used().items(), *((use, [me]) for use in sorted(here))]:
             names = [each.name for each in members if each.attributes.get(PLATFORM) == me.attributes.get(PLATFORM)]
-            if names and self._is_allowed(use.image) and not self.is_exempt(use.digest):
-                repository = parse_image_name(use.image)[0]
+            repository, reference = parse_image_name(use.image)
+            if names and self._is_allowed(repository, reference) and not self.is_exempt(use.digest):
                 objects = await self._layers.of(repository, use.digest)
                 image = WantedImage(use.image, repository, use.digest, objects, Need.RUNNING)
                 found.setdefault(use.digest, image).users.extend(names)
@@ -89,18 +104,14 @@ class WantedImages:
 
     async def listed(self, names: Mapping[str, ListOrigin]) -> list[WantedImage]:
         """Return the images with these names, in their order. No registry is asked for what the cluster lacks."""
-        found = []
+        found, earlier, self._names = [], self._names, {}
         for number, (name, origin) in enumerate(names.items()):
             if number % STEP_IMAGES == 0:
                 await asyncio.sleep(0)
-            if not self._is_allowed(name):
+            parsed = self._names[name] = earlier.get(name) or _Name(*parse_image_name(name))
+            if not self._is_allowed(parsed.repository, parsed.reference):
                 continue
-            repository, reference = parse_image_name(name)
-            if isinstance(reference, Digest):
-                digest: Digest | None = reference
-            else:
-                known = self._tags.known(repository, reference, time.time())
-                digest = None if known.is_withheld else known.last
+            repository, digest = parsed.repository, self._resolve(name, parsed)
             if digest is None or not self.is_exempt(digest):
                 objects = await self._layers.of_held(repository, digest, self._has_holder) if digest else None
                 found.append(WantedImage(name, repository, digest, objects, *_TERMS[origin]))
@@ -109,6 +120,15 @@ class WantedImages:
     def is_exempt(self, digest: Digest) -> bool:
         """Whether an image gets no copies, because it is recalled or an agent runs in it."""
         return self._is_advertised(agent_image_key(digest)) or is_recalled(self._node, digest, time.time())
+
+    def _resolve(self, name: str, parsed: _Name) -> Digest | None:
+        if isinstance(parsed.reference, Digest):
+            return parsed.reference
+        now = time.time()
+        if (version := hash((now // RESOLVED_S, *self._node.keys_in_group(name.encode())))) != parsed.version:
+            known = self._tags.known(parsed.repository, parsed.reference, now)
+            parsed.version, parsed.digest = version, None if known.is_withheld else known.last
+        return parsed.digest
 
     def _has_holder(self, digest: Digest) -> bool:
         return self._is_advertised(content_key(digest))

@@ -68,3 +68,16 @@ async def test_an_unavailable_manifest_is_looked_up_again_later():
     assert await layers.of(REPOSITORY, wanted) == frozenset()
     now = AGAIN_S
     assert await layers.of(REPOSITORY, wanted) == {wanted, LAYER}
+
+
+async def test_a_manifest_that_no_node_holds_is_read_only_once_a_node_has_it():
+    source = Manifests()
+    foreign = {"digest": str(CONFIG), "urls": ["https://vendor.test/layer"]}
+    image = source.put(layers=[{"digest": str(LAYER), "size": 7}, foreign])
+    index = source.put(manifests=[entry(image, HERE)])
+    layers = Layers(source, lambda: 0.0)
+    for held in ([], [index], [index]):
+        assert await layers.of_held(REPOSITORY, index, held.__contains__) is None
+        assert source.opened == len(held)
+    assert set(await layers.of_held(REPOSITORY, index, [index, image].__contains__)) == {image, LAYER}
+    assert layers.sizes(index)[LAYER] == 7

@@ -1,0 +1,33 @@
+"""A long backlog of spare copies leaves the queue open, and failures keep their pauses."""
+
+from collections import Counter
+
+from mirror.prefetch.copy_jobs import CopyJobs
+from mirror.prefetch.jobs import ENDED_MAX, JobQueue, JobRequest, Source
+from mirror.stores.spare_copies import Need
+
+
+def listed(count):
+    return [JobRequest(f"listed-{number}", Source.COPIES, need=Need.LISTED) for number in range(count)]
+
+
+def test_a_backlog_delays_neither_a_running_images_copy_nor_a_command():
+    queue = JobQueue(lambda: 0.0)
+    jobs = CopyJobs(queue)
+    jobs.replace(listed(2000), 0)
+    jobs.replace([*listed(2000), JobRequest("running", Source.COPIES, need=Need.RUNNING)], 0)
+    assert queue.next().image == "running"
+    assert queue.add(JobRequest("command", Source.COMMAND))
+
+
+def test_more_failures_than_the_queue_remembers_keep_their_growing_pauses():
+    now, tries, requests = 0, Counter(), listed(ENDED_MAX + 20)
+    queue = JobQueue(lambda: now)
+    jobs = CopyJobs(queue)
+    for now in range(0, 6 * 3600, 300):
+        jobs.replace(requests, now)
+        while job := queue.next():
+            tries[job.image] += 1
+            queue.fails(job.image, "refused")
+            jobs.feed(now)
+    assert tries == {each.image: 3 for each in requests}
