@@ -57,6 +57,7 @@ def create_coverage(agent: Agent, sources: Sources, automatic: Automatic | None 
 
 
 def is_making_copy(jobs: JobQueue) -> bool:
-    """Whether the running prefetch job only makes a spare copy or restores an image, so that it saves no download."""
-    for_pods = {Source.COMMAND, Source.ROLLOUT, Source.JOIN, Source.CONFIGURED}
-    return any(each.state is State.PULLING and for_pods.isdisjoint(each.sources) for each in jobs.all())
+    """Whether the prefetcher works only for spare copies or restores. Without a job, it looks up a listed image."""
+    unfinished = [each for each in jobs.all() if not each.ended]
+    running = [each for each in unfinished if each.state is State.PULLING]
+    return all(each.sources <= {Source.COPIES, Source.RESTORE} for each in running or unfinished)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cachetools import FIFOCache
 
-from mirror.admin.coverage.risks import Risk, risk_from_rules
+from mirror.admin.coverage.risks import Risk, describe, risk_from_rules
 from mirror.core.content.image_objects import read_manifest, walk_to_image
 from mirror.core.errors import NotFoundError, SourceError
 from mirror.core.oci import Digest, parse_image_name
@@ -113,6 +113,10 @@ class Assessor:
             digest = known.last
         missing = Risk.MISSING_LAYERS if running in {None, digest} else Risk.TAG_MOVED
         return await self._assess_content(repository, digest, platform, missing, deadline)
+
+    def describe(self, risk: Risk, registry: str) -> tuple[str, str]:
+        """Return the reason and the remedy for a risk, under the current rules."""
+        return describe(risk, registry, self._policy())
 
     def is_pushed(self, name: str) -> bool:
         """Whether a name is that of a pushed image, which has copies of its own kind."""

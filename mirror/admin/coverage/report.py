@@ -23,7 +23,7 @@ from zlib import crc32
 from mirror.admin.coverage.alerting import WATCH_INTERVAL_S, PersistentGaps, watchers
 from mirror.admin.coverage.chart_values import with_chart_values
 from mirror.admin.coverage.gaps import lasting_gaps, list_gaps, space_gaps
-from mirror.admin.coverage.risks import RESTORABLE, UNSERVABLE, describe
+from mirror.admin.coverage.risks import RESTORABLE, UNSERVABLE
 from mirror.admin.coverage.spare_copies import SpareCopies, runtime_members
 from mirror.admin.coverage.totals import NAMES_MAX, name_list, summarize
 from mirror.core.oci import Digest, image_name, parse_image_name
@@ -264,7 +264,7 @@ class CoverageReport:
     ) -> dict[str, Any]:
         repository, origin = parse_image_name(name)[0], copies.listed.get(name)
         risk, outlook = copies.risk(name, found), copies.outlook(name, platform, found)
-        reason, remedy = describe(risk, repository.registry) if risk else (None, None)
+        reason, remedy = self._assessor.describe(risk, repository.registry) if risk else (None, None)
         restore = command = None
         image = f"{repository}@{found.digest}" if found.digest else name
         if risk in RESTORABLE and (nodes := self._candidates(image, platform, users, found, copies)):

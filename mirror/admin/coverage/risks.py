@@ -74,12 +74,12 @@ _TEXTS: Final = {
     ),
     Risk.NOT_MIRRORED: (
         "The rules for {registry} exclude the image or its tag from mirroring.",
-        'Change mirror, include, exclude or tags in [registries."{registry}"] of the settings file.',
+        'Change mirror, include, exclude or tags in [registries."{table}"] of the settings file.',
     ),
     Risk.PROTECTED: (
         "{registry} is protected, so it has to authorize each pull.",
         (
-            'If every client may pull its images in an outage, set unreachable = "open" in [registries."{registry}"] '
+            'If every client may pull its images in an outage, set unreachable = "open" in [registries."{table}"] '
             "of the settings file."
         ),
     ),
@@ -98,10 +98,10 @@ _TEXTS: Final = {
 }
 
 
-def describe(risk: Risk, registry: str) -> tuple[str, str]:
+def describe(risk: Risk, registry: str, policy: Policy) -> tuple[str, str]:
     """Return the reason and the remedy for a risk of an image from `registry`."""
     reason, remedy = _TEXTS[risk]
-    return reason.format(registry=registry), with_chart_values(remedy).format(registry=registry)
+    return reason.format(registry=registry), with_chart_values(remedy).format(table=policy.table_of(registry))
 
 
 def risk_from_rules(policy: Policy, repository: Repository, reference: Reference) -> Risk | None:
