@@ -5,6 +5,8 @@ Harbor does. The last release configures the nodes first, so the rows run on upg
 
 One agent has push on, and the other has it off. Pods pull every row's image on both nodes. Then the row's agent makes a
 request of its own: a prefetch, a restore or a report. Each login has its own password, which only one server may see.
+
+The agents also have GKE's credential provider, which answers for every host and is meant for none of these.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from mirror.prefetch.credentials import Login
 from tests.integration import ordinary
 from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, all_joined, all_see
 from tests.integration.diagnose.doctor import doctor
+from tests.integration.prefetch.progress import reasons
+from tests.lab.credential_provider import CredentialProvider
 from tests.lab.failing_server import FailingServer
 from tests.lab.hosted_registry import LOGIN, HostedRegistry
 from tests.waiting import until
@@ -64,7 +68,7 @@ class Row:
         async def serve(request, served):
             form, header = await request.post(), request.headers.get("Authorization", "")
             if password := Login.parse(header).password if header.startswith("Basic ") else form.get("password"):
-                self.passwords.add(password)
+                self.passwords.append(password)
             if request.path == "/token":  # the registry behind all rows knows only one login
                 login = Login(*LOGIN) if password and password.endswith(self.host) else Login("any", "wrong")
                 headers = {"Authorization": login.header} if password else {}
@@ -77,7 +81,7 @@ class Row:
                 response.headers["WWW-Authenticate"] = challenge.replace(hosted.tokens.url, f"https://{request.host}")
             return response
 
-        self.passwords = set()
+        self.passwords = []
         self.authority = trusted if self.ca == "trust store" else trustme.CA()
         self.registry = self.server = FailingServer(hosted.front.host, port, self.authority, serve)
         if self.kind == "cache":
@@ -162,10 +166,20 @@ async def check_own_requests(rows: list[Row], agents) -> None:
     assert not [row for row in reported if any(map(row.has_sent, row.image.layers()))], "the other node has the layers"
 
 
-def add_login(node, setting: str, host: str) -> None:
+async def check_expired_password(row: Row, hosted: HostedRegistry, agent) -> None:
+    """Put one expired password into both files. Then prefetch eight images, and pull one with a valid secret."""
+    for setting in AUTH_FILES:
+        add_login(agent.node, setting, row.host, "expired")
+    assert "cannot log in" in await reasons(agent, *(f"{row.earlier}-{number}" for number in range(8)))
+    await row.roll_out(hosted, await hosted.publish(f"{row.repository}:v1", [1000]), agent.node, [])
+    assert row.passwords.count("expired") == 1
+
+
+def add_login(node, setting: str, host: str, password: str = "") -> None:
+    login = {"username": "robot", "password": password or f"{setting} for {host}"}
     file = node.directory / f"{setting}.json"
     auths = json.loads(file.read_text())["auths"] if file.exists() else {}
-    file.write_text(json.dumps({"auths": auths | {host: {"username": "robot", "password": f"{setting} for {host}"}}}))
+    file.write_text(json.dumps({"auths": auths | {host: login}}))
 
 
 def append(file, text: str) -> None:
@@ -176,7 +190,7 @@ def files_of(node) -> dict:
     return {each: each.is_file() and each.read_bytes() for each in node.certs_d.rglob("*")}
 
 
-async def start_pod(node, seed) -> ordinary.ChartAgent:
+async def start_pod(node, seed, provider: CredentialProvider) -> ordinary.ChartAgent:
     """Start an agent that sees the node's trust store only through the chart's mount, and nothing of its `etc`."""
     container, config = ordinary._render(
         ROOT, "", ("registryPullSecret=logins", *["push.enabled=true"] * (node is not seed))
@@ -186,6 +200,7 @@ async def start_pod(node, seed) -> ordinary.ChartAgent:
     environment["SSL_CERT_DIR"] = environment["SSL_CERT_DIR"].replace(TRUST_STORE, node.environment["SSL_CERT_DIR"])
     environment |= {f"SKVALLER_{each.upper()}": str(node.directory / f"{each}.json") for each in AUTH_FILES}
     environment["SKVALLER_PREFETCH_DISK_PERCENT_MAX"] = "100"
+    environment["SKVALLER_PREFETCH_PROVIDER"] = str(provider.path)
     within = ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs none {node.directory}/etc && exec "$@"', "sh")
     agent = ordinary.ChartAgent(node, environment, (), ROOT, within)
     await agent.start()
@@ -244,7 +259,9 @@ async def test_each_setup_gives_the_same_image_and_one_copy_or_a_remedy_that_doe
         for row in rows:
             await row.prepare(hosted, nodes)
         originals = files_of(nodes[0])
-        agents = await asyncio.gather(*(start_pod(node, nodes[0]) for node in nodes))
+        every_host = {host: ("_token", "the node's token") for row in rows for host in (row.name, row.host)}
+        provider = CredentialProvider(lab.directory / "provider", every_host, "auth-provider-gcp")
+        agents = await asyncio.gather(*(start_pod(node, nodes[0], provider) for node in nodes))
         await all_joined(agents)
         building = asyncio.Lock()
 
@@ -265,5 +282,7 @@ async def test_each_setup_gives_the_same_image_and_one_copy_or_a_remedy_that_doe
             assert bool(row.passwords) == (row.login != "none"), row
         warnings = str([(await agent.ask("node"))["bypasses"] for agent in agents])
         assert not [row for row in rows if not row.remedies and row.host in warnings], warnings
+        private = next(row for row in rows if row.secret and row.kind == "registry")
+        await check_expired_password(private, hosted, agents[0])
         await agents[0].command("cleanup", "--only-hosts", "--certs-dir", nodes[0].certs_d)
         assert files_of(nodes[0]) == originals
