@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from mirror.admin.coverage.gaps import Gap
+from mirror.admin.coverage.alerting import REASONS
 from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
 from mirror.config.settings.settings import Settings
 from tests.manual_pages import values as values_page
@@ -101,7 +101,7 @@ FOR_OPERATORS = [page for page in DOCS.rglob("*.md") if page.parent.name != "int
 def test_every_key_that_the_pages_for_operators_name_exists(page: Path) -> None:
     named = {word for line in code(page) for word in re.findall(r"^([a-z]+(?:_[a-z]+)+)(?: = .*)?$", line)}
     assert {word for word in named if not word.startswith(("test_", "skvaller_"))} <= {
-        *SETTINGS, *POLICY_KEYS, *LOCATION_KEYS, *OTHERS, *Gap
+        *SETTINGS, *POLICY_KEYS, *LOCATION_KEYS, *OTHERS, *REASONS
     }  # fmt: skip
 
 
