@@ -102,6 +102,7 @@ class Scene:
         self.guard = DiskGuard(kubelet=False)
 
     objects = ()
+    open_copier = logins = None
 
     def end_unread(self, registry, digests):
         self.ended_unread.append(registry)
@@ -140,6 +141,8 @@ class Scene:
             self.check_rules,
             self.guard,
             "skvaller.internal/app:dev".__eq__,
+            logins=self.logins,
+            open_copier=self.open_copier,
         )
         task = asyncio.create_task(Worker(self.wishes, self.open, dependencies).run())
         try:

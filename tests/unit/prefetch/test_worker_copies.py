@@ -1,0 +1,87 @@
+"""Which jobs only pin an image's blobs, and with which logins."""
+
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from mirror.core.disk import NoSpaceError
+from mirror.prefetch.jobs import CopyLogins, JobRequest, Source, State
+from mirror.prefetch.pullers import PullFailedError
+from mirror.stores.spare_copies import Need
+from tests.unit.prefetch.worker_scene import PINNED, Images, Scene
+from tests.waiting import until
+
+AUTH_FILE = Path("/auth.json")
+
+
+class Copier(Images):
+    is_on, is_writing = True, False
+
+
+class Logins:
+    @asynccontextmanager
+    async def open(self, repository, file, setting, *, is_requested):
+        yield file, is_requested
+
+
+class CopyScene(Scene):
+    logins = Logins()
+
+    def __init__(self, tmp_path):
+        super().__init__(tmp_path)
+        self.copier = Copier(tmp_path)
+        self.limits.prefetch_auth_file = AUTH_FILE
+
+    async def open_copier(self):
+        return self.copier
+
+    async def run(self, source, **fields):
+        self.wishes.add(JobRequest(PINNED, source, **fields))
+        async with self.working():
+            return (await self.ended(PINNED)).state
+
+
+@pytest.mark.parametrize(
+    ("logins", "is_present", "login"),
+    [
+        (CopyLogins.NONE, False, None),
+        (CopyLogins.NONE, True, (None, False)),
+        (CopyLogins.NODE, False, (None, False)),
+        (CopyLogins.OPERATOR, False, (AUTH_FILE, True)),
+    ],
+)
+async def test_a_copy_is_only_pinned_and_gets_the_auth_file_only_from_the_operator(tmp_path, logins, is_present, login):
+    scene = CopyScene(tmp_path)
+    scene.images.there = {PINNED} if is_present else set()
+    assert await scene.run(Source.COPIES, copy_logins=logins, need=Need.LISTED) is State.DONE
+    assert (scene.copier.begun, scene.copier.need) == ([(PINNED, login)], Need.LISTED)
+    assert scene.images.begun == scene.staged.begun == []
+
+
+@pytest.mark.parametrize("error", [NoSpaceError("full"), PullFailedError("refused")])
+@pytest.mark.parametrize(("source", "state"), [(Source.RESTORE, State.DONE), (Source.COPIES, State.FAILED)])
+async def test_only_a_restore_pulls_an_image_that_cannot_be_pinned(tmp_path, error, source, state):
+    scene = CopyScene(tmp_path)
+    scene.copier.failing = [error]
+    assert await scene.run(source) is state
+    assert bool(scene.images.there) == (state is State.DONE)
+
+
+async def test_a_restore_pulls_its_image_on_a_node_without_pins(tmp_path):
+    scene = CopyScene(tmp_path)
+    scene.copier.is_on = False
+    await scene.run(Source.RESTORE)
+    assert (scene.images.there, scene.copier.begun) == ({PINNED}, [])
+
+
+async def test_a_command_that_joins_a_running_copy_gets_its_image(tmp_path):
+    scene = CopyScene(tmp_path)
+    scene.copier.gate.clear()
+    async with scene.working():
+        scene.wishes.add(JobRequest(PINNED, Source.COPIES))
+        await until(lambda: scene.copier.begun)
+        scene.wishes.add(JobRequest(PINNED, Source.COMMAND))
+        scene.copier.gate.set()
+        await scene.ended(PINNED)
+    assert scene.images.there == {PINNED}
