@@ -120,7 +120,9 @@ class Copies:
         self._here, self.needed, self.unheld, self.lost = set(), set(), set(), set()
         self._pauses = {image: each for image, each in self._pauses.items() if now < each.until + AGAIN_S}
         candidates = {each.name: each for each in self.candidates()}
-        me, index, short = self._node.me.name, _Holders(self._node, max(MANY_HOLDERS, 2 * copies)), set()
+        me, short = self._node.me.name, set()
+        # A lasting node must not rely on another one that has only the image's index, or has discarded its layers.
+        index = _Holders(self._node, max(MANY_HOLDERS, 2 * copies), is_exact=me in lasting)
         for image, objects in images.items():
             if not objects:
                 continue
@@ -198,19 +200,21 @@ class _Pause(NamedTuple):
 class _Holders:
     """Finds complete copies during one `Copies.look`. `many` is the number of holders that counts as plenty."""
 
-    def __init__(self, node: Node, many: int) -> None:
+    def __init__(self, node: Node, many: int, *, is_exact: bool) -> None:
         self._node = node
+        self._is_exact = is_exact
         self._many = many
         self._common: dict[bytes, set[str]] = {}  # the holders of base layers, which many images ask for
 
     def of_all(self, keys: Sequence[bytes]) -> dict[str, LiveMember]:
         """Return the other members that hold all `keys`, except for the agents of CI jobs, whose stores do not last.
 
-        If every key has plenty of holders, this returns the holders of the first as an approximation.
+        If every key has plenty of holders, this returns the holders of the first as an approximation, unless
+        `is_exact` is set.
         """
         node, many = self._node, self._many
         members = [each for each in node.holders(keys[0], MEMBERS_MAX) if JOBS not in each.attributes]
-        if len(members) < many or any(len(node.holders(key, many)) < many for key in keys):
+        if self._is_exact or len(members) < many or any(len(node.holders(key, many)) < many for key in keys):
             for key in keys[1:]:
                 names = self._names(key) if members else ()
                 members = [each for each in members if each.name in names]

@@ -183,6 +183,7 @@ class Machine:
             settings=lambda: cluster.settings,
             clock=cluster.clock,
             copy_store=self,
+            mirroring=lambda: cluster.policy.mirroring,
         )
         self._tasks = [cluster.tasks.create_task(each) for each in (self.agent.run(self._look_up), self._work())]
         self._changed()
