@@ -23,7 +23,7 @@ CAPACITY_LATENCIES: Final = 2
 """Memory for this many latencies at the node's capacity keeps the node busy: one half is awaited, and one is read."""
 EXTRA_BYTES_MAX: Final = 80 * 1024 * 1024
 """The most that the memory for all ranges grows. At a latency of 100 ms, they then reach about 650 MB/s."""
-HEADROOM_BYTES_MIN: Final = 128 * 1024 * 1024
+HEADROOM_BYTES_MIN: Final = 144 * 1024 * 1024
 """The part of the container's free memory that ranges never grow into. Pulls that start later may need it."""
 
 
