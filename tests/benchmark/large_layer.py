@@ -27,6 +27,7 @@ from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, NO_MIRROR, Ordina
 from tests.lab import Image, Lab, Node
 from tests.lab.fetch_containerd import fetch
 from tests.lab.links import limit
+from tests.lifecycle.versions import V0_7
 
 MB = 1_000_000
 RANGES = {"concurrent_layer_fetch_buffer": 8 * 2**20, "max_concurrent_downloads": 8}
@@ -37,6 +38,7 @@ SIDES = {
     "mirror, 8 ranges": {"side": CHECKOUT, **RANGES},
     "mirror, 30 layers": {"side": CHECKOUT, "max_concurrent_downloads": 30},
     "last release": {"side": LAST_RELEASE},
+    "0.7.0": {"side": V0_7},
 }
 
 
@@ -49,13 +51,18 @@ class Scene(NamedTuple):
     nodes: int = 1
     link_mbit: int = 0
     download_only: bool = False
+    latency_ms: int = 0
 
 
 WITH_RANGES = ("direct", "direct, 8 ranges", "mirror", "mirror, 8 ranges")
+BESIDE_THE_RELEASE = ("direct", "direct, 8 ranges", "0.7.0", "mirror")
 SCENES = {
     "one": Scene((128,), 4, WITH_RANGES),
     "three": Scene((128,), 4, WITH_RANGES, nodes=3),
     "download": Scene((2000,), 70, download_only=True),
+    "far": Scene((2000,), 100, BESIDE_THE_RELEASE, latency_ms=100),
+    # The same bytes in flight at a fifth of the speed, for a machine whose cores would limit the scene `far`.
+    "far-slowed": Scene((1000,), 20, BESIDE_THE_RELEASE, latency_ms=500),
     "link": Scene((200,), 70, ("last release", "mirror"), link_mbit=200),
     "small": Scene((10,) * 12, 10, ("last release", "mirror")),
     "python": Scene((), 70),
@@ -82,6 +89,7 @@ async def measure(name: str, scene: Scene, runs: int) -> None:
     results: dict[str, list[Run]] = {side: [] for side in scene.sides}
     async with Lab.open() as lab, ordinary_cluster(lab, 0) as cluster:
         cluster.registry.connection_bytes_per_s = scene.connection_mb_s * MB
+        cluster.registry.blob_latency_s = scene.latency_ms / 1000
         image = await publish(cluster, scene)
         for _ in range(runs):
             for side in scene.sides:

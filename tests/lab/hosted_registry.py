@@ -46,6 +46,7 @@ class HostedRegistry:
     def __init__(self, lab: Lab, registry: Registry, session: aiohttp.ClientSession) -> None:
         self.name = registry.name
         self.connection_bytes_per_s: float = 70_000_000
+        self.blob_latency_s = 0.0
         self.token_lifetime_s = 300
         self.signed_url_lifetime_s: float = 600
         self.ca_file = lab.directory / f"{self.name}.pem"
@@ -133,6 +134,8 @@ class HostedRegistry:
         path, expires_at = self._signatures.get(request.query.get("signature", ""), (None, 0))
         if expires_at < time.time():
             return web.Response(status=403, text="<Error><Code>AccessDenied</Code></Error>")
+        if self.blob_latency_s:
+            await asyncio.sleep(self.blob_latency_s)
         size, wanted = path.stat().st_size, ByteRange.parse(request.headers.get("Range"))
         part = wanted.resolve(size) if wanted else range(size)
         if wanted and not part:
