@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import time
 from contextlib import suppress
 
@@ -54,7 +55,12 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
 
     await asyncio.gather(follow_tutorial(cluster, tmp_path), *(label_late(cluster, each) for each in cluster.nodes))
     assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle))
-    assert "A test pull went through the mirror" in await cluster.follow(TUTORIAL, "Verify", tmp_path)
+    try:
+        findings = await cluster.follow(TUTORIAL, "Verify", tmp_path)
+    except CommandError as error:  # on a busy machine, the agent rightly warns that it is short of CPU
+        findings = str(error)
+    assert "A test pull went through the mirror" in findings
+    assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu"}, findings
 
     # No command concerns the mirror from here on. The worker leaves before the CronJob has ever run.
     await plane.kubectl("set", "image", "deployment/web", f"main={new.name}")
@@ -119,7 +125,7 @@ async def follow_tutorial(cluster, directory):
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
     (directory / "k8s").symlink_to(ROOT / "k8s")
     assert len(code_block(TUTORIAL, "Install", 1).splitlines()) <= 5
-    (directory / "tutorial.log").write_text(await cluster.follow(TUTORIAL, "Install", directory, block=1))
+    assert "3 of 3 running and listed images" in await cluster.follow(TUTORIAL, "Install", directory, block=1)
 
 
 async def label_late(cluster, node):
