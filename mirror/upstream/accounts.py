@@ -62,6 +62,7 @@ class Account:
     _has_worked: bool = False
     _refusal: str = ""
     _refused_until: float = -inf
+    _refused_for: Repository | None = None
     _backoff_until: float = -inf
     _checked_at: float = -inf
     _needs_check: bool = False
@@ -84,8 +85,9 @@ class Account:
         """Record a failure that says nothing about the password."""
         self._backoff_until, self._has_worked = _now() + seconds, False
 
-    def refuse(self, why: str) -> None:
-        """Record that the password is wrong."""
+    def refuse(self, why: str, repository: Repository | None = None) -> None:
+        """Record that the password is wrong. `repository` is the one that the refused request named, if any."""
+        self._refused_for = repository
         self._refusal, self._refused_until, self._has_worked = why, _now() + PAUSE_S, False
         self._denied.clear()
 
@@ -118,6 +120,20 @@ class Account:
                     return
             self.refuse(f"it denied the login all of the {DENIALS_MAX} repositories that were requested")
 
+    async def reconsider(
+        self, repository: Repository, challenge: Challenge | None, log_in: Callable[[str | None], Awaitable[int | None]]
+    ) -> None:
+        """End the pause if it began with a 401 for another repository, and the password passes a check.
+
+        Some servers answer 401 for a repository that is out of bounds. One such name at the top of a list would
+        otherwise fail all other prefetches, at every retry. The check costs a wrong password one more failed login.
+        """
+        if self.refusal and self._refused_for not in {None, repository}:
+            self._refused_for = None
+            # With Basic, the check proves nothing if the host lets everyone pass it.
+            if (challenge or await log_in(None) in DENIED) and await log_in(self.password) == 200:
+                self._refused_until, self._has_worked = -inf, True
+
     async def authorization(
         self,
         repository: Repository,
@@ -138,7 +154,7 @@ class Account:
             if not is_wrong_password(error):
                 self._deny(repository)
             elif not (self._has_worked and challenge.scope):
-                self.refuse(str(error))
+                self.refuse(str(error), repository if challenge.scope else None)
             elif not self._is_confirming:  # some token servers answer 401 for a repository that is out of bounds
                 self._is_confirming = True
                 try:
@@ -154,7 +170,7 @@ class Account:
             self._denied.clear()
             return True
         if response.status == 401 and challenge is None:
-            self.refuse("it answered 401")
+            self.refuse("it answered 401", repository)
         elif response.status in DENIED:
             self._deny(repository)
         return False

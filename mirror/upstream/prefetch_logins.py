@@ -185,7 +185,9 @@ class PrefetchLogins:
         """Return the account of a login, unless its password must not be sent."""
         account = self._accounts.of(choice.host, choice.password)
         if is_allowed := not choice.objection and endpoint.url not in ticket.denied:
-            await account.check(partial(self._check_login, ticket.repository.registry, endpoint, challenge))
+            log_in = partial(self._check_login, ticket.repository.registry, endpoint, challenge)
+            await account.reconsider(ticket.repository, challenge, log_in)
+            await account.check(log_in)
         self._explain(ticket, choice)
         return account if is_allowed and not account.refusal else None
 

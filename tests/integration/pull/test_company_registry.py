@@ -170,9 +170,9 @@ async def check_expired_password(row: Row, hosted: HostedRegistry, agent) -> Non
     """Put one expired password into both files. Then prefetch eight images, and pull one with a valid secret."""
     for setting in AUTH_FILES:
         add_login(agent.node, setting, row.host, "expired")
-    assert "cannot log in" in await reasons(agent, *(f"{row.earlier}-{number}" for number in range(8)))
+    assert "cannot log in" in await reasons(agent, *(f"{row.name}/team/other-{number}:v1" for number in range(8)))
     await row.roll_out(hosted, await hosted.publish(f"{row.repository}:v1", [1000]), agent.node, [])
-    assert row.passwords.count("expired") == 1
+    assert row.passwords.count("expired") == 2, "the first login, and its check"
 
 
 def add_login(node, setting: str, host: str, password: str = "") -> None:

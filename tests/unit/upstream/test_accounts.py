@@ -24,8 +24,8 @@ from tests.unit.upstream.test_registry_answers import LAYER, read
 
 SERVERS = {
     # the status for a token request without the right password, and how often a wrong password is sent
-    "Basic": (None, 1),
-    "401": (lambda password, _scope: 401 if password else 200, 1),
+    "Basic": (None, 2),
+    "401": (lambda password, _scope: 401 if password else 200, 2),
     "403": (lambda _password, _scope: 403, 2),
     "Harbor": (lambda _password, scope: 200 if scope else 401, 2),
     "accepts all": (lambda _password, _scope: 200, remembered.DENIALS_MAX + 1),
@@ -84,7 +84,7 @@ async def test_a_wrong_password_is_logged_and_paused_for_all_its_users(tmp_path,
         for user in (first, "pod", "prefetch", "job"):
             assert not any([await scene.gets(user, name) for name in NAMES])
             assert "cannot log in" in caplog.text
-        assert scene.registry.passwords.count("wrong") == SERVERS[server][1]
+        assert scene.registry.passwords.count("wrong") == (1 if first == "job" else SERVERS[server][1])
         scene.write("right")
         assert all([await scene.gets(user, NAMES[0]) for user in ("prefetch", "pod")])
         assert scene.upstream.bypasses.describe() == []
@@ -126,6 +126,19 @@ async def test_a_token_server_that_refuses_other_repositories_pauses_nothing(tmp
         assert await scene.gets("prefetch", NAMES[0]), "the operator has granted the permission"
 
 
+@pytest.mark.parametrize("user", ["pod", "prefetch"])
+@pytest.mark.parametrize("server", ["Basic", "401"])
+async def test_a_401_for_the_first_name_after_a_start_fails_no_other_prefetch(tmp_path, server, user):
+    async with logging_in(tmp_path, server, "right") as scene:
+        issue = scene.registry.issue
+        for name in NAMES:
+            scene.registry.denied = {name: 401}
+            scene.registry.issue = lambda password, scope: 401 if scope else issue(password, scope)
+            assert not await scene.gets(user, name)
+            scene.registry.issue = issue
+            assert all([await scene.gets(each, "other") for each in ("prefetch", "pod")])
+
+
 @pytest.mark.parametrize("server", ["Basic", "401", "Harbor"])
 async def test_a_password_that_failed_in_docker_is_checked_before_docker_gets_it_again(tmp_path, server):
     given = []
@@ -144,4 +157,4 @@ async def test_with_a_refused_password_public_images_arrive_and_hidden_ones_do_n
         assert all([await scene.gets("prefetch", name) for name in NAMES])
         with pytest.raises(RefusedError, match="401"):
             await scene.prefetch(scene.request("hidden"))
-    assert scene.registry.passwords == ["wrong"]
+    assert scene.registry.passwords == ["wrong"] * 2
