@@ -1,4 +1,4 @@
-"""Strips comments, blank lines and a byte order mark from simple text files, such as lists of seeds or images."""
+"""Strips comments, blank lines and a byte order mark from simple text files, such as lists of seeds."""
 
 from __future__ import annotations
 

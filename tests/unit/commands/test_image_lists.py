@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mirror.commands.image_lists import NAMES_MAX, read_names
+from mirror.config.settings.settings import load
 from mirror.core.image_words import image_words
 from mirror.core.oci import InvalidReferenceError
 from mirror.core.options import read_images
@@ -72,3 +73,9 @@ def test_the_input_is_never_in_memory_as_a_whole(piped, filler):
 def test_an_oversized_list_is_refused(piped, count, width):
     with pytest.raises(InvalidReferenceError, match="split the list"):
         piped(" ".join(f"{number:0{width}}" for number in range(count)).encode())
+
+
+@pytest.mark.parametrize("setting", ["prefetch_images", "prefetch_copies_images"])
+def test_a_comment_in_an_entry_of_the_settings_file_hides_no_later_entry(tmp_path, setting):
+    (file := tmp_path / "skvaller.toml").write_text(f'{setting} = ["#redis", "nginx:1.27 # web", "{NAMES[1]}"]')
+    assert list(getattr(load({}, {}, file), setting)) == NAMES
