@@ -123,6 +123,8 @@ class Status:
     """From the latest request of `Source.COPIES`."""
     need: Need = Need.NONE
     """How much the spare copy is needed, from the same request."""
+    lacks_space: bool = False
+    """Whether a full disk caused the last failure."""
 
     @property
     def ended(self) -> bool:
@@ -258,7 +260,7 @@ class JobQueue:
         state = State.PRESENT if seconds is None else State.DONE
         self._change(image, state, seconds=seconds or 0.0, failures=0, reason=reason)
 
-    def fails(self, image: str, reason: str, again_s: float | None = None) -> None:
+    def fails(self, image: str, reason: str, again_s: float | None = None, *, lacks_space: bool = False) -> None:
         """Record a failure.
 
         The job is retried after `again_s`, by default after the pause in `RETRIES_S`. A job that only a command
@@ -270,7 +272,7 @@ class JobQueue:
         again_at = None
         if old.sources - COMMANDS:
             again_at = self._clock() + (again_s or RETRIES_S[min(failures, len(RETRIES_S)) - 1])
-        self._change(image, State.FAILED, reason=reason, failures=failures, again_at=again_at)
+        self._change(image, State.FAILED, reason=reason, failures=failures, again_at=again_at, lacks_space=lacks_space)
 
     def _change(self, image: str, state: State, **changes: float | str | None) -> None:
         if old := self._all.get(image):

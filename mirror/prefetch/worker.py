@@ -339,7 +339,7 @@ class Worker:
         status = self._jobs.get(image)
         is_from_operator = status is None or status.with_credentials  # automatic jobs often meet private images
         log.log(logging.WARNING if is_from_operator else logging.INFO, "%s is not prefetched: %s", image, reason)
-        self._jobs.fails(image, reason, again_s)
+        self._jobs.fails(image, reason, again_s, lacks_space=result == "disk")
         self._dependencies.observer.ended(result, 0)
 
     async def _run_job(self, puller: Puller, status: Status) -> None:
