@@ -32,6 +32,7 @@ class _Failure(NamedTuple):
     in_a_row: int
     at: float
     reason: str
+    lacks_space: bool
 
 
 class CopyJobs:
@@ -93,6 +94,10 @@ class CopyJobs:
         """Return why the last job for a request failed, if it did."""
         return failure.reason if (failure := self._failures.get(request.image)) else None
 
+    def lacks_space(self, request: JobRequest) -> bool:
+        """Whether the last job for a request failed because the disk was full."""
+        return request.image in self._failures and self._failures[request.image].lacks_space
+
     def _open(self) -> list[Status]:
         return [status for status in map(self._queue.get, self._queued) if status and not status.ended]
 
@@ -114,6 +119,6 @@ class CopyJobs:
                 self._failures.pop(image, None)
             elif status.state is State.FAILED and not (earlier and earlier.at == status.since):
                 in_a_row = earlier.in_a_row + 1 if earlier else 1
-                self._failures[image] = _Failure(in_a_row, status.since, status.reason)
+                self._failures[image] = _Failure(in_a_row, status.since, status.reason, status.lacks_space)
                 if status.failures < in_a_row:  # the queue has forgotten earlier failures, and would retry too soon
                     self._queue.withdraw(self._queued.pop(image))

@@ -101,6 +101,8 @@ class Copying:
             if not self._has_space(digest, image.need):
                 return Obstacle.NO_SPACE
             requests.setdefault(request.image, request)
+            if self._jobs.lacks_space(request):  # where a copy is an image, only its job checks the disk
+                return Obstacle.NO_SPACE
             return _obstacle(reason) if (reason := self._jobs.failure(request)) else None
 
         turns = self._copies.look(objects, copies, now, lasting=lasting, users=users, arrived=arrived)
