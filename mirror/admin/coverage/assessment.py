@@ -122,6 +122,12 @@ class Assessor:
         """Whether a name is that of a pushed image, which has copies of its own kind."""
         return self._pushed_keys(name) is not None
 
+    def is_excluded_by_name(self, name: str) -> bool:
+        """Whether the rule `exclude` spells out an image or its repository, rather than matching it by a wildcard."""
+        repository, reference = parse_image_name(name)
+        excluded = self._policy().of(repository.registry).exclude
+        return repository.name in excluded or f"{repository.name}:{reference}" in excluded
+
     def unservable_image(self, repository: Repository, tag: Tag) -> Digest | None:
         """Return the image of a tag if no node has all of it. Pushed and invalidated tags are left out.
 

@@ -189,7 +189,10 @@ class CoverageReport:
 
         rows = await _collect(assess, (use for use in uses if use not in own))
         running = {name for use in uses for name in (use.image, f"{parse_image_name(use.image)[0]}@{use.digest}")}
-        listed, _ = await self._assess_names([name for name in copies.listed if name not in running], copies, deadline)
+        idle = [name for name in copies.listed if name not in running]
+        # A workload may name a placeholder that a webhook replaces, and only the operator can know that.
+        excluded = set(filter(self._assessor.is_excluded_by_name, idle))
+        listed, _ = await self._assess_names([name for name in idle if name not in excluded], copies, deadline)
         for row in listed:
             # Any workload's author can list a name, so only an operator who names it may use prefetch_auth_file for it.
             if row["listed"] != ListOrigin.SETTING.value:
@@ -198,6 +201,7 @@ class CoverageReport:
         return summarize(rows, (use.image for use in own), named=False, unreported=unreported) | {
             "gaps": gaps,
             "withdrawn_revisions": name_list({row["name"] for row in listed if row["withdrawn"]}),
+            "excluded_names": name_list(excluded),
             "joining": joining,
         }
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from mirror.config.settings.settings import Settings
 
 _FAILURES: Final = (Obstacle.FAILED, Obstacle.DELETED, Obstacle.OTHER_PLATFORM)
+_EXCLUDE: Final = " If no pod will ever pull this name, add it to the rule `exclude`."
 
 
 class Outlook(NamedTuple):
@@ -92,12 +93,14 @@ class SpareCopies:
         return Outlook(remedy=f"No {kind} for {platform} takes spare copies. Add one, or run `skvaller doctor` on it.")
 
     def _attempts(self, name: str, found: Assessment, nodes: set[str]) -> Outlook:
+        # Docker Hub refuses a placeholder's name as it does a private image, so both remedies need this.
+        unused = _EXCLUDE * (not found.covered and found.digest not in self._running)
         if not found.covered and self._hindered(Obstacle.DELETED, name, found):
-            return Outlook(remedy="The registry does not have the image. Correct its name, or push it again.")
+            return Outlook(remedy=f"The registry does not have the image. Correct its name, or push it again.{unused}")
         if failed := nodes & set().union(*(self._hindered(each, name, found) for each in _FAILURES)):
             return Outlook(
                 remedy=f"A copy has failed on {some_names(failed)}, and the agent's log there says why. A private "
-                "image needs prefetch_provider, or prefetch_auth_file and `skvaller prefetch --restore IMAGE`."
+                f"image needs prefetch_provider, or prefetch_auth_file and `skvaller prefetch --restore IMAGE`.{unused}"
             )
         return Outlook(
             is_copying=True, remedy="Spare copies are being made. `skvaller images --at-risk --wait` waits for them."

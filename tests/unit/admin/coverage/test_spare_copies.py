@@ -12,6 +12,7 @@ from mirror.commands.await_cover import await_cover
 from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
 from mirror.p2p.cluster.keys import UseFlag, agent_image_key
 from mirror.prefetch.first_copies import FULL_NODES_MAX
+from mirror.pull.policy import Policy, RegistryPolicy
 from tests.support.running_images import AMD, ARM
 
 APP, JOB, COPIES = "r.test/app:2", "r.test/job:1", UseFlag.COPIES.value
@@ -118,6 +119,29 @@ async def test_a_deleted_image_is_at_risk_only_if_a_current_workload_needs_it(sc
     scene.list_workloads([JOB])
     code, out, _ = await scene.run("images", "--at-risk")
     assert (code, "registry does not have" in out, await alerted(scene)) == (1, True, {"unservable_listed_image"})
+
+
+@pytest.mark.parametrize(("pattern", "code"), [("job", 0), ("job:1", 0), ("*:1", 1)])
+async def test_a_placeholder_stops_counting_only_if_a_rule_excludes_it_by_name(scene, pattern, code):
+    scene.copy(scene.app)
+    scene.list_workloads([JOB])
+    scene.node.add(Obstacle.FAILED.key(JOB))
+    assert "add it to the rule `exclude`" in (await scene.run("images", "--at-risk"))[1]
+    assert await alerted(scene) == {"unservable_listed_image"}
+    scene.policy = Policy({"r.test": RegistryPolicy(exclude=(pattern,))})
+    result, out, _ = await scene.run("images", "--at-risk", "--wait")
+    assert (result, f"not counted: {JOB}" in out, await alerted(scene)) == (code, not code, set())
+
+
+@pytest.mark.parametrize(
+    "name", ["a" * 240 + ":" + "t" * 128, "r" * 300 + ".test/a", "[::1]:1/a", "r.test:0/a", "a@sha512:" + "0" * 128]
+)
+async def test_an_odd_name_in_a_workload_is_reported_and_does_not_end_the_watcher(scene, name):
+    scene.copy(scene.app)
+    scene.list_workloads([name])
+    await scene.coverage.watch()
+    report = await scene.report()
+    assert report["listed"] + len(report["gaps"]) == 1
 
 
 async def test_pushed_images_the_agents_image_and_other_platforms_need_no_lasting_copy(scene):
