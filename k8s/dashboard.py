@@ -430,6 +430,13 @@ def prefetching() -> Iterator[TimeSeries]:
         (total(f"increase({select('skvaller_containers_total')}[$__rate_interval])", "image"), "{{image}}"),
         stacked=True,
     )
+    yield lines(
+        "Gaps in the spare copies",
+        "Gaps that have lasted 15 minutes, in the whole cluster, whichever nodes are selected. "
+        "`skvaller images --at-risk` names the images and nodes, with the remedies.",
+        "short",
+        ("max by (reason) (skvaller_cover_gaps)", "{{reason}}"),
+    )
 
 
 def pushed() -> Iterator[TimeSeries]:

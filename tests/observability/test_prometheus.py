@@ -18,7 +18,7 @@ from tests.observability.prometheus import COLLAPSED, RULES, prometheus
 from tests.support.unwatched import Unwatched
 from tests.waiting import until
 
-QUIET = {"Deleted tags served", "Fallbacks to the registry", "Failed sources", "Pushes"}
+QUIET = {"Deleted tags served", "Fallbacks to the registry", "Failed sources", "Gaps in the spare copies", "Pushes"}
 """Panels for events that need not happen here."""
 
 
