@@ -57,10 +57,10 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
     assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle))
     try:
         findings = await cluster.follow(TUTORIAL, "Verify", tmp_path)
-    except CommandError as error:  # on a busy machine, the agent rightly warns that it is short of CPU
+    except CommandError as error:  # the tutorial explains the warning `private`, and a busy machine causes `cpu`
         findings = str(error)
     assert "A test pull went through the mirror" in findings
-    assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu"}, findings
+    assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu", "private"}, findings
 
     # No command concerns the mirror from here on. The worker leaves before the CronJob has ever run.
     await plane.kubectl("set", "image", "deployment/web", f"main={new.name}")
