@@ -1,8 +1,8 @@
 # The agent's image. Build it from the root of the repository:
 #
-#     docker build --file k8s/Dockerfile --tag registry.example.com/skvaller:0.7.0 .
+#     docker build --file k8s/Dockerfile --tag registry.example.com/skvaller:0.8.0 .
 #
-# or with buildah: k8s/build-image registry.example.com/skvaller:0.7.0. This file works for every platform, because the
+# or with buildah: k8s/build-image registry.example.com/skvaller:0.8.0. This file works for every platform, because the
 # base is pinned by the digest of a multi-platform index.
 # The agent runs as root, which owns containerd's socket and content. It needs no capabilities, and writes only to the
 # directories that the chart mounts.

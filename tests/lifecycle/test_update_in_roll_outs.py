@@ -24,7 +24,16 @@ START_S_MAX = 120
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     "release",
-    [versions.RELEASED, versions.PREVIOUS, versions.V0_2, versions.V0_3, versions.V0_4, versions.V0_5, versions.V0_6],
+    [
+        versions.RELEASED,
+        versions.PREVIOUS,
+        versions.V0_2,
+        versions.V0_3,
+        versions.V0_4,
+        versions.V0_5,
+        versions.V0_6,
+        versions.V0_7,
+    ],
     ids=lambda commit: commit[:7],
 )
 @pytest.mark.parametrize("way", ["chains", "pieces"])
