@@ -545,7 +545,8 @@ def check_private(facts: NodeFacts) -> Iterator[Finding]:
             f"Private images of {registry}, such as {repository}, are shared without protection.",
             "Any pod can run them without a pull secret, and its kubelet can then record them as open to all pods.",
             "Set this in the settings of all nodes (in the chart: the value `config`). If the file already has this "
-            'table, add only the second line to it. To accept the risk, write "open" instead.'
+            'table, add only the second line to it. To accept the risk, write "open" instead. A protected registry '
+            "gets no spare copies."
             f'\n\n[registries."{table_in(rules, registry)}"]\nauthorize = "upstream"',
         )
     if protected := [rule["registry"] for rule in rules if rule["authorize"] == "upstream"]:
