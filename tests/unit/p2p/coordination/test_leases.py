@@ -648,6 +648,15 @@ def test_a_second_leader_does_not_replace_one_that_holds_the_lease() -> None:
     assert desk.claim("cyd") == Follow("ann")
 
 
+def test_idle_objects_are_dropped_even_behind_one_that_stays_in_use() -> None:
+    desk = Desk()
+    for number in range(20):
+        for name in ("in use", f"once {number}"):
+            desk.leases.answer("ann", Claim(Scope.CLUSTER, name), number * 0.6 * OBJECT_IDLE_S)
+    assert len(desk.leases) == 3
+    assert desk.leases.leaders("in use") == ["ann"]
+
+
 def test_the_number_of_objects_is_limited_and_the_least_recently_used_goes_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
