@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from itertools import combinations, cycle, product
@@ -23,6 +24,9 @@ import trustme
 
 from mirror.admin.doctor.facts import PROBE_REGISTRY
 from mirror.prefetch.credentials import Login
+from mirror.pull.outages import probes
+from mirror.pull.outages.detection import CHECK_AFTER_S
+from mirror.upstream.health import Server
 from tests.integration import ordinary
 from tests.integration.agents import COMMAND, ROOT, ROUTER_PORT, all_joined, all_see
 from tests.integration.diagnose.doctor import doctor
@@ -63,6 +67,7 @@ class Row:
     puller: str
     has_push: bool
     remedies: tuple[str, ...]
+    was_slow: bool = False
 
     async def start(self, stack: AsyncExitStack, hosted: HostedRegistry, trusted: trustme.CA, port: int) -> None:
         async def serve(request, served):
@@ -125,8 +130,9 @@ class Row:
 
     async def roll_out(self, hosted: HostedRegistry, image, plain, nodes) -> float:
         """Pull the tag everywhere, and return the copies that the nodes with the mirror took."""
-        name = f"{self.name}/{self.repository}"
+        name, began = f"{self.name}/{self.repository}", time.monotonic()
         await asyncio.gather(*(node.pull(f"{name}:v1", auth=self.secret) for node in (plain, *nodes)))
+        self.was_slow |= time.monotonic() - began >= CHECK_AFTER_S[Server.REGISTRY]
         for node in (plain, *nodes):
             assert f"{name}@{image.root.digest}" in await node.images(), self
         return hosted.copies(image) - 1
@@ -142,6 +148,13 @@ class Row:
             await node.collect_garbage()
             assert not self.image.layers().keys() & node.content()
         self.server.requests.clear()
+
+    def requests_past_cache(self) -> list:
+        """On a busy machine a lookup can take so long that it starts an outage probe, which may ask the registry."""
+        requests = self.registry.requests if self.kind == "cache" else []
+        if self.was_slow and any(probes.PREFIX in each.path for each in requests):
+            return [each for each in requests if probes.PREFIX not in each.path and not each.path.startswith("/token")]
+        return requests
 
     def has_sent(self, digest) -> bool:
         sent = (each.path for each in self.server.requests if each.method == "GET" and each.status in {200, 307})
@@ -277,7 +290,7 @@ async def test_each_setup_gives_the_same_image_and_one_copy_or_a_remedy_that_doe
                 await follow_doctor(agents, remedies)
         await check_own_requests(rows, agents)
         for row in rows:
-            assert row.registry is row.server or not row.registry.requests, row
+            assert not row.requests_past_cache(), row
             assert all(each.endswith(f" for {row.host}") for each in row.passwords), (row, row.passwords)
             assert bool(row.passwords) == (row.login != "none"), row
         warnings = str([(await agent.ask("node"))["bypasses"] for agent in agents])
