@@ -218,3 +218,18 @@ async def test_without_systemd_install_prints_the_command_that_starts_the_agent(
 
         await until(well)
         assert "an agent that answers" in await machine.run("skvaller uninstall")
+
+
+@pytest.mark.release
+async def test_uninstall_releases_the_lease_of_spare_copies(lab: Lab) -> None:
+    registry, [node] = await lab.add_registry(), await lab.add_machines(1)
+    async with booted(node) as machine:
+        await start_containerd(machine, registry)
+        await machine.run(f"{SKVALLER} install --restart-containerd")
+        await machine.run("sed -i '1i prefetch_copies = 2' /etc/skvaller/skvaller.toml && systemctl restart skvaller")
+        has_lease = partial(works, machine, "ctr leases ls --quiet | grep -x skvaller")
+        await until(has_lease, READY_TIMEOUT_S)
+        await machine.run(f"{SKVALLER} uninstall --dry-run")
+        assert await has_lease()
+        await machine.run(f"{SKVALLER} uninstall")
+        assert not await has_lease()
