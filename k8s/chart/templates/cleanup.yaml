@@ -73,7 +73,11 @@ spec:
               }
               # It repeats, because the agent's pod may stop later and then writes the files for pushed names again.
               while [ -z "$DISABLED" ]; do
+                agent_is_ready || skvaller cleanup --only-hosts{{ include "skvaller.certsFlag" . }}
+                {{- if $unpin }}
+                # This is a second call, because an upgrade that keeps image.tag can run an image without these flags.
                 agent_is_ready || skvaller cleanup --only-hosts{{ include "skvaller.certsFlag" . }}{{ $unpin }}
+                {{- end }}
                 sleep 5 & wait $!
               done
               echo "This uninstall hook was applied with the release, so it does nothing. helm template --no-hooks omits it."
