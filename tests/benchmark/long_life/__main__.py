@@ -98,7 +98,7 @@ class Life:
         await self.ci.request(self.lasting, BUILDS)
 
     async def copies(self) -> None:
-        """A new release runs and a new job is listed. Their spare copies displace older ones."""
+        """A new release runs and a new job is listed. The first agent makes a spare copy of both."""
         tag = f"v{len(self.releases)}"
         app, job = [await self.registry.publish(f"team/{name}:{tag}", [1_000_000]) for name in ("app", "job")]
         await self.worker.pull(app.name, auth=LOGIN)
