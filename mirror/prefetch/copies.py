@@ -141,15 +141,15 @@ class Copies:
                 self.unheld.add(image)
             # Ranking all nodes is slow, and is needless unless this node could improve on the copies.
             could_help = Spread(keys[0], copies, holders.values(), [candidates[me]], lasting).lacking()
-            if could_help and (holders or running or users is None):
+            if could_help and self.is_paused(image, now):
+                self.lost.add(image)
+            elif could_help and (holders or running or users is None):
                 full = set(Obstacle.NO_SPACE.nodes(self._node, image))
                 others = [
                     each for name, each in candidates.items() if name == me or not (name in holders or name in full)
                 ]
                 spread = Spread(keys[0], copies, list(holders.values()), others, lasting, running)
-                if self.is_paused(image, now):
-                    self.lost.add(image)
-                elif me in full or len(full) < FULL_NODES_MAX:
+                if me in full or len(full) < FULL_NODES_MAX:
                     short.add(keys[0])
                     is_turn = self._shortages.is_turn(me, spread, now)
             yield image if is_turn else None

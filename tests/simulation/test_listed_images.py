@@ -151,3 +151,13 @@ async def test_an_image_that_ran_everywhere_keeps_just_enough_copies_in_two_zone
     await sleep(REPAIR_S)
     assert cluster.holders(image)[1:] == [remote]
     assert not cluster.fetches
+
+
+@simulated(nodes=1)
+async def test_a_node_that_releases_the_only_copy_says_so_at_its_next_count(cluster, image):
+    [machine] = cluster.machines
+    cluster.list([image])
+    await sleep(REPAIR_S)
+    machine.resize(0)
+    await sleep(MINUTE + 1)
+    assert Obstacle.NO_SPACE.nodes(machine.node, image.digest) == [machine.name]
