@@ -25,7 +25,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: pip install tox
-      - run: tox -e lint,types,protos,docs
+      - run: tox -e lint,types,protos,docs,fast
 
   demo:
     name: the README's first command

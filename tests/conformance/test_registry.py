@@ -141,6 +141,7 @@ async def face(
         yield Face(url, image.layout, session, image.manifest, image.layers, request.param)
 
 
+@pytest.mark.slow
 async def test_the_version_endpoint_answers(face: Face) -> None:
     async with face.session.get(f"{face.url}/v2/") as response:
         assert response.status == 200

@@ -202,6 +202,7 @@ async def test_a_subscription_without_a_handshake_is_not_reported_as_connected(e
         assert not {"+mute", "+nobody"} & set(listener.events), "an accepted TCP connection is not yet a subscription"
 
 
+@pytest.mark.slow
 async def test_a_subscriber_that_does_not_read_does_not_block_the_others(end: Callable[..., End]) -> None:
     speaker, listener = await started(end, 2)
     await listener.listen_to(speaker)

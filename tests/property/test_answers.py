@@ -187,6 +187,7 @@ def short_read_timeout() -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 @given(st.lists(ANSWERS, min_size=1, max_size=4))
 @example([(200, [("Content-Type", OCI_MANIFEST), ("Docker-Content-Digest", str(Digest.of(MANIFEST)))], MANIFEST, True)])
 @example([(200, [], BLOB, True)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import orjson
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -146,11 +147,13 @@ messages = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(messages)
 def test_decoding_inverts_encoding(sent: tuple[Sender, Message]) -> None:
     assert decode("c", encode("c", *sent)) == sent
 
 
+@pytest.mark.slow
 @given(deltas())
 def test_the_estimate_of_a_deltas_size_is_not_less_than_half(delta: Interval | LiveSet | Snapshot) -> None:
     frames = encode("c", Sender("a", Epoch(1, 1)), Deltas((delta,)))
@@ -163,6 +166,7 @@ def test_any_frames_raise_only_the_decode_error(frames: list[bytes]) -> None:
         decode("c", frames)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(messages, st.data())
 def test_a_damaged_message_raises_only_the_decode_error(sent: tuple[Sender, Message], data: st.DataObject) -> None:
@@ -184,6 +188,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(messages, st.data())
 def test_a_header_with_wrong_values_raises_only_the_decode_error(

@@ -156,6 +156,7 @@ def growth(step: Callable[[random.Random], None]) -> int:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_random_messages_do_not_grow_a_replica() -> None:
     counters = Counters()
     replica = Replica(Config("me"), counter=0, rng=random.Random(1), counters=counters)
@@ -180,6 +181,7 @@ def test_random_messages_do_not_grow_a_replica() -> None:
     assert counters.downs > 0
 
 
+@pytest.mark.slow
 def test_an_owner_that_keeps_adding_never_exceeds_the_key_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """The owner adds one key at a time, and sends a snapshot whenever the replica has dropped its cell."""
     monkeypatch.setattr(or_set, "KEYS_PER_OWNER_MAX", 100)
@@ -206,6 +208,7 @@ def test_an_owner_that_keeps_adding_never_exceeds_the_key_limit(monkeypatch: pyt
     assert most == 100
 
 
+@pytest.mark.slow
 def test_sets_that_are_replaced_faster_than_they_are_emptied_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(or_set, "SWEEP_ELEMENTS", 10)
     held, versions = or_set.ORSet("me", EPOCHS[0], lambda _key: None), itertools.count(20)
@@ -219,6 +222,7 @@ def test_sets_that_are_replaced_faster_than_they_are_emptied_do_not_pile_up(monk
     held.check()
 
 
+@pytest.mark.slow
 def test_undecodable_bytes_leak_no_memory() -> None:
     sender = Sender("ann", EPOCHS[0])
     refused = 0

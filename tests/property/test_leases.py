@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -276,7 +277,7 @@ class Coordinator(RuleBasedStateMachine):
         assert len(self.leases) <= 1
 
 
-TestCoordinator = Coordinator.TestCase
+TestCoordinator = pytest.mark.slow(Coordinator.TestCase)
 TestCoordinator.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
 
 

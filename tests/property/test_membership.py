@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -37,6 +38,7 @@ accusations = st.lists(st.tuples(st.integers(-1, 2), refutations, st.sampled_fro
 """Each accusation is the offset of its epoch from the current one, its refutation and its status."""
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(events)
 def test_a_down_member_recovers_only_through_a_higher_incarnation(
@@ -59,6 +61,7 @@ def test_a_down_member_recovers_only_through_a_higher_incarnation(
             assert after.member.life > before.life
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(members, max_size=30), st.randoms())
 def test_the_order_and_number_of_records_do_not_matter(records: list[Member], random: Random) -> None:
@@ -73,6 +76,7 @@ def test_the_order_and_number_of_records_do_not_matter(records: list[Member], ra
     assert ranks[0] == ranks[1]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(members, max_size=30))
 def test_a_down_member_is_eventually_hidden_and_forgotten(records: list[Member]) -> None:
@@ -91,6 +95,7 @@ def test_a_down_member_is_eventually_hidden_and_forgotten(records: list[Member])
     assert not known.others
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.tuples(accusations, st.floats(0, 3)), max_size=10))
 def test_every_accusation_of_this_node_is_refuted_and_the_refutation_is_published(

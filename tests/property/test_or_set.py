@@ -178,7 +178,7 @@ class Histories(RuleBasedStateMachine):
             reader.check()
 
 
-TestHistories = Histories.TestCase
+TestHistories = pytest.mark.slow(Histories.TestCase)
 TestHistories.settings = settings(
     max_examples=60, stateful_step_count=50, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -198,7 +198,7 @@ class ShortLog(Histories):
         self.patch.undo()
 
 
-TestShortLog = ShortLog.TestCase
+TestShortLog = pytest.mark.slow(ShortLog.TestCase)
 TestShortLog.settings = TestHistories.settings
 
 
@@ -229,6 +229,7 @@ def test_a_delta_applies_at_every_version_of_its_interval(
         assert reader.elements("ann") == writer.elements("ann")
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(owners, st.booleans(), keys, st.booleans()), max_size=30), st.randoms())
 def test_the_order_and_number_of_deliveries_do_not_matter(
     history: list[tuple[str, bool, bytes, bool]], random: Random

@@ -409,6 +409,7 @@ async def test_members_with_the_same_rules_share_content_for_authorized_clients(
         assert APP_LAYER in cluster.members[number].store.has
 
 
+@pytest.mark.slow
 @given(members, steps)
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_no_client_gets_what_the_registry_would_refuse(

@@ -79,6 +79,7 @@ QUERIES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.sampled_from(["GET", "HEAD", "POST", "PUT"]), PATHS, QUERIES, HEADERS)
 @example("GET", f"/v2/lib/app/blobs/{DIGEST}", "ns=docker.io", [(b"range", b"bytes=5-")])
 @settings(deadline=None)
@@ -88,6 +89,7 @@ def test_no_invalid_request_reaches_the_source_and_every_response_is_valid(
     hold(method, path.encode(), query.encode(), headers)
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(WIRE | st.binary(max_size=20), max_size=12).map(b"".join), min_size=1, max_size=20))
 @settings(deadline=None, max_examples=25)  # a listener takes a moment to stop
 def test_any_bytes_on_a_connection_are_answered_in_http_or_not_at_all(connections: list[bytes]) -> None:

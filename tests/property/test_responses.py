@@ -66,12 +66,14 @@ def answers(draw):
 CUTS = st.lists(st.integers(0, 1000), max_size=8)
 
 
+@pytest.mark.slow
 @given(answers(), CUTS)
 def test_the_body_is_read_wherever_packets_end(answer, cuts):
     data, body, is_framed = answer
     assert receive(data, cuts) == (200, body, is_framed)
 
 
+@pytest.mark.slow
 @given(answers().filter(lambda answer: answer[2]), st.integers(0, 1000), CUTS)
 def test_a_truncated_response_raises_a_connection_error(answer, length, cuts):
     data = answer[0]
@@ -79,6 +81,7 @@ def test_a_truncated_response_raises_a_connection_error(answer, length, cuts):
         receive(data[: length % len(data)], cuts)
 
 
+@pytest.mark.slow
 @given(answers(), st.integers(0, 1000), st.integers(0, 8), st.binary(max_size=8), CUTS)
 def test_a_damaged_response_is_parsed_or_raises_os_error(answer, position, length, junk, cuts):
     data = answer[0]
@@ -95,6 +98,7 @@ def test_headers_and_trailers_have_a_limit():
             receive(beginning + b"x" * 2 * HEAD_BYTES_MAX, range(0, 2 * HEAD_BYTES_MAX, 65536))
 
 
+@pytest.mark.slow
 @given(CUTS)
 def test_lengths_that_go_accepts_are_accepted(cuts):
     head, chunks = (

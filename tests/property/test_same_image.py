@@ -46,6 +46,7 @@ def images_of_pods(trouble: Trouble, seed: int, pods: int) -> list:
     return play(scene)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", first_in_ci(1, (range(start, start + 120) for start in range(0, 3000, 120))), ids=str)
 def test_pods_get_the_last_known_image_exactly_in_a_lasting_outage(seeds):
     for seed in seeds:
@@ -64,6 +65,7 @@ SLOW = st.tuples(st.sampled_from(["token", "tag"]), st.sampled_from([[2.5], [8.0
 LASTING = st.tuples(st.just("lasting"), st.sampled_from(FAILURES))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, derandomize=True)
 @given(st.lists(st.tuples(SINGLE | SLOW | LASTING, st.sampled_from([0.0, 1.5, 30.0])), max_size=6))
 def test_in_any_series_of_pulls_only_those_in_a_lasting_outage_get_the_last_known_image(steps):

@@ -102,6 +102,7 @@ def make_herd(count: int, rng: random.Random) -> dict[str, Node]:
     return herd
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_node_gets_all_pieces_although_uploads_break_off(seed):
     rng = random.Random(seed)

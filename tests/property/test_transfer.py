@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -32,6 +33,7 @@ def parts_of(held: ORSet) -> list[Part]:
 sizes = st.lists(st.integers(0, 3 * PART_WORK_MAX), min_size=3, max_size=3)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(sizes, st.integers(0, 50))
 def test_sets_of_any_size_arrive_in_small_parts(sizes: list[int], overlap: int) -> None:
@@ -72,6 +74,7 @@ def test_changes_during_a_transfer_do_not_affect_its_snapshot() -> None:
     source.check()
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(sizes, st.data())
 def test_a_transfer_that_loses_a_part_is_abandoned_without_a_leak(sizes: list[int], data: st.DataObject) -> None:

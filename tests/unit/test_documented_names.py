@@ -67,6 +67,7 @@ def calls(line: str) -> list[tuple[str, list[str]]]:
     return [(name, re.findall(r"(?<!\S)--[a-z-]+", rest)) for name, rest in found]
 
 
+@pytest.mark.slow
 @every_page
 def test_every_command_and_every_flag_exists(page: Path) -> None:
     known = commands()

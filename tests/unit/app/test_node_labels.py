@@ -91,6 +91,7 @@ async def test_an_agent_restarts_with_its_labels_and_serves_while_the_api_server
         assert (await client.send("GET", "/v2/skvaller.internal/app/manifests/1")).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("in_cloud", "read_node", "error", "level", "text"),
     [

@@ -37,6 +37,7 @@ def test_a_usage_error_is_short_and_suggests_the_right_argument(
     assert "--help" in error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["schema", "serve --help", "completion bash", "--help"])
 def test_a_closed_pipe_causes_no_error_message(words: str) -> None:
     command = f"{sys.executable} -m mirror {words} | head -c 1"

@@ -58,6 +58,7 @@ def test_the_entries_do_not_depend_on_where_the_chunks_end(chunks):
     assert list(image_words(chunks)) == list(image_words(["".join(chunks)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filler", [b"nginx:1.27".ljust(100), b"#" * 100], ids=["repetitions", "one comment"])
 def test_the_input_is_never_in_memory_as_a_whole(piped, filler):
     data = b"nginx:1.27 " + filler * 30_000

@@ -72,6 +72,7 @@ async def ask(
 SILENT = UnavailableError("docker.io does not answer")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("image", "held", "meant"),
     [

@@ -31,6 +31,7 @@ def test_a_deferred_package_is_loaded_for_its_own_names_and_again_if_that_failed
     assert not hasattr(deferred, "OTHER")
 
 
+@pytest.mark.slow
 def test_an_agent_does_not_import_the_unused_parts_of_its_libraries():
     code = """
 import sys, mirror.cli
@@ -44,6 +45,7 @@ print(b"skvaller_build_info" in mirror.app.lifecycle.Metrics().render())
     assert done.stdout.splitlines() == ["", "True"]
 
 
+@pytest.mark.slow
 def test_an_agent_imports_optional_libraries_and_other_commands_only_on_use() -> None:
     """With little CPU, each tenth of a second of imports delays the start by seconds."""
     code = """

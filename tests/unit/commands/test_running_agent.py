@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
+import pytest
 
 from mirror.core.oci import OCI_MANIFEST, Digest
 from tests.lab.process import run
@@ -48,6 +49,7 @@ async def running(directory: Path, registry_url: str, log: list[str]) -> AsyncGe
         log.append((await agent.communicate())[1].decode())
 
 
+@pytest.mark.slow
 async def test_an_image_that_is_prefetched_and_then_pulled_counts_once(tmp_path: Path) -> None:
     objects = {"manifests/v1": MANIFEST} | {f"blobs/{Digest.of(each)}": each for each in (CONFIG, LAYER)}
     size = sum(map(len, objects.values()))
@@ -79,6 +81,7 @@ async def test_an_image_that_is_prefetched_and_then_pulled_counts_once(tmp_path:
         assert await pull_and_count() == (2 * size, 2), "the second pull is a saving"
 
 
+@pytest.mark.slow
 async def test_running_out_of_the_grace_period_logs_no_traceback(tmp_path: Path) -> None:
     async def endless(heard: Heard, writer: asyncio.StreamWriter) -> None:
         await answering("200 OK", ["Content-Length: 1000000000"])(heard, writer)

@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import pytest
+
 from tests.support.ports import free_port
 
 PORTS = ("client_port", "peer_port", "publish_port", "router_port", "metrics_port")
@@ -30,6 +32,7 @@ def start_and_stop(directory: Path, **settings: str) -> str:
     return log
 
 
+@pytest.mark.slow
 def test_suspicious_settings_are_logged_with_a_remedy(tmp_path: Path) -> None:
     with TemporaryDirectory() as name:  # unlike tmp_path, other users can traverse its parents
         directory = Path(name)
@@ -57,6 +60,7 @@ def test_suspicious_settings_are_logged_with_a_remedy(tmp_path: Path) -> None:
     assert "spool_dir" not in log
 
 
+@pytest.mark.slow
 def test_a_spool_directory_that_cannot_be_created_is_logged(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert f"spool_dir {tmp_path}/file/spool cannot be used" in start_and_stop(

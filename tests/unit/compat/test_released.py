@@ -40,6 +40,7 @@ def test_every_module_of_0_4_0_can_be_imported_and_has_todays_objects():
                 assert getattr(home, name) is value
 
 
+@pytest.mark.slow
 def test_former_packages_have_their_modules_and_names():
     program = """
 from mirror.herd import Herd, watch
@@ -148,6 +149,7 @@ def test_the_doctors_facts_take_the_positions_of_both_releases():
     assert facts(*first, podman).podman == facts(*first, True, podman).podman == podman
 
 
+@pytest.mark.slow
 def test_the_agent_loads_no_retired_code():
     program = (
         "import sys, mirror.app, mirror.commands.every; "

@@ -42,6 +42,7 @@ class CopyScene(Scene):
             return (await self.ended(PINNED)).state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("logins", "is_present", "login"),
     [
@@ -59,6 +60,7 @@ async def test_a_copy_is_only_pinned_and_gets_the_auth_file_only_from_the_operat
     assert scene.images.begun == scene.staged.begun == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [NoSpaceError("full"), PullFailedError("refused")])
 @pytest.mark.parametrize(("source", "state"), [(Source.RESTORE, State.DONE), (Source.COPIES, State.FAILED)])
 async def test_only_a_restore_pulls_an_image_that_cannot_be_pinned(tmp_path, error, source, state):
@@ -68,6 +70,7 @@ async def test_only_a_restore_pulls_an_image_that_cannot_be_pinned(tmp_path, err
     assert bool(scene.images.there) == (state is State.DONE)
 
 
+@pytest.mark.slow
 async def test_a_restore_pulls_its_image_on_a_node_without_pins(tmp_path):
     scene = CopyScene(tmp_path)
     scene.copier.is_on = False

@@ -72,6 +72,7 @@ def leases(monkeypatch):
     return held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [SMALL, LARGE, IN_PIECES])
 @pytest.mark.parametrize("way", ["registry", "layout", "verified", "holder", "followed relay"])
 async def test_a_cancelled_pull_leaves_nothing_behind(tmp_path, leases, way, size):

@@ -61,6 +61,7 @@ async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agen
         assert [(await ask(agent, challenge, "POST", "right"))[0] for _ in range(3)] == [200] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
 @pytest.mark.parametrize("rule", ["", 'refused = "keep"\nauthorize = "upstream"'])
 async def test_the_challenge_is_unchanged_without_the_rule_and_for_a_protected_registry(tmp_path, scheme, rule):
@@ -68,6 +69,7 @@ async def test_the_challenge_is_unchanged_without_the_rule_and_for_a_protected_r
         assert (challenge and challenge.realm) == (None if scheme == "Basic" else f"{registry.url}/token")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
 async def test_the_agents_own_token_grants_nothing_and_carries_no_push_token(tmp_path, scheme):
     async with relaying(tmp_path, scheme, 'refused = "keep"') as (agent, registry, challenge):
@@ -79,6 +81,7 @@ async def test_the_agents_own_token_grants_nothing_and_carries_no_push_token(tmp
     assert registry.tokens <= {registry.url}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("anonymous", [200, 403])
 async def test_with_keep_an_expired_secret_fails_unless_its_retry_shows_that_there_is_no_other(
     tmp_path, monkeypatch, anonymous

@@ -58,6 +58,7 @@ def basic(password):
     return {"Authorization": "Basic " + base64.b64encode(f"anyone:{password}".encode()).decode()}
 
 
+@pytest.mark.slow
 async def test_an_agent_without_push_loads_none_of_it():
     script = "import sys, mirror.app; print([name for name in sys.modules if name.startswith('mirror.push')])"
     assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "[]\n"
@@ -139,6 +140,7 @@ async def test_a_push_cannot_claim_a_protected_blob(tmp_path, registry):
         assert await agent.images() == {}
 
 
+@pytest.mark.slow
 async def test_every_node_serves_a_push_also_when_all_registries_are_protected_or_mirroring_is_off(tmp_path, caplog):
     caplog.set_level(logging.INFO, "mirror.push")
     rules = tmp_path / "rules.toml"
@@ -264,6 +266,7 @@ async def test_an_upload_may_be_larger_and_slower_than_other_requests(agent, mon
     assert (await agent.send("POST", f"{APP}/blobs/uploads/?digest={Digest.of(LAYER * 10)}", slowly())).status == 201
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["wrong digest", "cut", "silent", "abandoned", "no manifest"])
 async def test_a_broken_upload_leaves_nothing(tmp_path, monkeypatch, end):
     monkeypatch.setattr(upload, "WRITE_BYTES", 1000)
@@ -319,6 +322,7 @@ async def test_bad_requests_get_the_error_of_the_specification(agent):
     assert (await agent.send("GET", f"{APP}/manifests/v1")).body == manifest(LAYER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "limit", "value", "advice"),
     [

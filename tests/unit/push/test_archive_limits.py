@@ -39,6 +39,7 @@ def xz_with_a_huge_window() -> bytes:
     return bytes(data)
 
 
+@pytest.mark.slow
 def test_any_bytes_are_read_or_refused_with_a_message():
     taken = 0
     for seed in range(600):
@@ -50,6 +51,7 @@ def test_any_bytes_are_read_or_refused_with_a_message():
     assert 100 < taken < 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "cause"),
     [

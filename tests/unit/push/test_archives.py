@@ -121,6 +121,7 @@ def mutated(chance: random.Random, data: bytes) -> bytes:
     return data[:start] + new + data[start + chance.randrange(4) :]
 
 
+@pytest.mark.slow
 def test_the_parsers_raise_only_their_own_errors():
     chance = random.Random(0)
     entry = descriptor(manifest(BASE), platform={"os": "linux"})

@@ -69,6 +69,7 @@ async def chunks(*each):
         yield chunk
 
 
+@pytest.mark.slow
 async def test_a_push_whose_client_gave_up_does_not_replace_a_later_one(tmp_path, monkeypatch):
     copy = hold(monkeypatch, Fetcher, "_download", lambda request: request.digest == Digest.of(OLD))
     async with agents(tmp_path, 2) as (agent, _):

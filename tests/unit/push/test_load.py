@@ -91,6 +91,7 @@ def test_a_name_keeps_its_registry_only_if_that_takes_pushes(given, name):
     assert str(cluster_name(given, ["skvaller.internal", "quay.io", "*.vendor.test"])) == name
 
 
+@pytest.mark.slow
 async def test_load_images_save_and_remove(tmp_path, capsys):
     archive, saved = tmp_path / "two.tar", tmp_path / "saved.tar"
     archive.write_bytes(tar(TWO))
@@ -131,6 +132,7 @@ async def test_load_images_save_and_remove(tmp_path, capsys):
         assert saved.read_bytes() == before
 
 
+@pytest.mark.slow
 async def test_load_says_what_to_do(tmp_path, capsys, monkeypatch):
     bare = tmp_path / "bare"
     for path, data in layout({"v1": manifest(BASE)}, BASE, key="org.opencontainers.image.ref.name").items():
@@ -168,6 +170,7 @@ async def test_push_is_off_by_default(tmp_path, capsys):
         assert (await agent.send("GET", "/v2/", token="")).status == 200
 
 
+@pytest.mark.slow
 def test_the_token_command_needs_a_secret_or_the_token(tmp_path):
     def token(**environment):
         command = [sys.executable, "-m", "mirror", "token"]
@@ -190,6 +193,7 @@ async def test_save_reads_each_manifest_once_however_often_it_is_listed(tmp_path
         assert {f"blobs/sha256/{Digest.of(each).hex}" for each in manifests} <= set(saved.getnames())
 
 
+@pytest.mark.slow
 async def test_archives_for_other_platforms_are_merged_and_a_new_build_replaces_them(tmp_path, load, capsys):
     vendor = Vendor()
     own, foreign, rebuilt = vendor.image(BASE), vendor.image(TOP, FOREIGN), vendor.image(b"rebuilt")
@@ -209,6 +213,7 @@ async def test_archives_for_other_platforms_are_merged_and_a_new_build_replaces_
         assert await pulled(agent, "v1") == rebuilt
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_unnoticed", [False, True], ids=["the agent refuses one", "the agent accepts both"])
 async def test_simultaneous_loads_for_two_platforms_are_merged(tmp_path, monkeypatch, is_unnoticed):
     vendor, both, name_image, push = (
@@ -250,6 +255,7 @@ async def test_an_index_that_the_cluster_refuses_is_trimmed_and_still_merged(tmp
         assert await listed(agent, "v1") == digests(own, foreign)
 
 
+@pytest.mark.slow
 async def test_a_nodes_export_is_loaded_whole_or_in_part(tmp_path, load):
     vendor = Vendor()
     app, db, tool, unnamed = (vendor.image(each) for each in (b"app", b"db", b"tool", b"unnamed"))
@@ -314,6 +320,7 @@ async def test_load_prints_a_name_that_works_without_containerd(tmp_path, load):
         assert (await load(agent, old_format())).startswith(f"{name}@sha256:")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_installed", [False, True])
 async def test_load_prefetches_each_build_under_the_name_that_it_prints(tmp_path, load, is_installed):
     vendor = Vendor()
@@ -356,6 +363,7 @@ async def test_an_index_keeps_its_digest_and_gets_its_platforms_from_several_arc
         assert [await pulled(agent, each) for each in ("v1", own, foreign)] == [root, own, foreign]
 
 
+@pytest.mark.slow
 async def test_referrers_are_loaded_saved_and_removed_with_their_subject(tmp_path, load):
     vendor = Vendor()
     own = vendor.image(BASE)
@@ -389,6 +397,7 @@ async def test_a_build_that_no_node_can_run_is_merged_with_a_warning(tmp_path, l
         assert "warning" not in await load(agent, own)
 
 
+@pytest.mark.slow
 async def test_the_push_token_prefetches_pushed_images_and_no_others(tmp_path, capsys, monkeypatch):
     vendor = Vendor()
     (archive := tmp_path / "app.tar").write_bytes(vendor.archive(("app:dev", vendor.image(BASE))))
@@ -407,6 +416,7 @@ async def test_the_push_token_prefetches_pushed_images_and_no_others(tmp_path, c
         assert capsys.readouterr().err.count("requires the cluster secret") == 2
 
 
+@pytest.mark.slow
 async def test_one_pattern_saves_all_that_a_new_cluster_needs(tmp_path, load):
     vendor, backup = Vendor(), tmp_path / "backup.tar"
     app, other = vendor.image(BASE), vendor.image(TOP)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import Mock
 
+import pytest
+
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.push.catalog import Catalog, Name, Record
 from mirror.push.registries_file import _write, keep_registries, read_registries, registries_file
@@ -24,6 +26,7 @@ async def test_a_registry_is_listed_from_its_first_push_until_the_setting_no_lon
         await until(lambda: file.read_text() == "old.two.test\nus.two.test\n")
 
 
+@pytest.mark.slow
 async def test_a_full_disk_is_logged_once_and_the_list_follows_when_there_is_free_space(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("mirror.push.registries_file._write", write := Mock(wraps=_write))
     file, catalog = tmp_path / "registries", Catalog()

@@ -52,6 +52,7 @@ async def outsider(cluster, name):
     return next(each for each in cluster if each.settings.name not in holders)
 
 
+@pytest.mark.slow
 async def test_a_repository_has_only_its_own_manifests_on_every_node(tmp_path):
     async with agents(tmp_path, 4) as cluster:
         await cluster[0].push(str(Digest.of(ONE)), b"one")
@@ -68,6 +69,7 @@ async def test_a_repository_has_only_its_own_manifests_on_every_node(tmp_path):
         assert (await statuses(other, ONE), await statuses(other, ONE, PROD)) == ((404, 404), (200, 200))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skipped", ["HEAD of a blob", "mount", "HEAD of a manifest"])
 async def test_objects_that_a_client_skipped_stay_while_their_image_is_removed(tmp_path, skipped):
     async with agents(tmp_path, 4) as cluster:

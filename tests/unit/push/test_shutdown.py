@@ -8,6 +8,8 @@ import sys
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+import pytest
+
 from gossip import ClusterSecret
 from mirror.core.oci import Digest
 from mirror.push.token import PushTokens
@@ -40,6 +42,7 @@ sys.exit(run(sys.argv[1:]))
 """Prints the time that the handover gets, and the time that each listener gets afterwards."""
 
 
+@pytest.mark.slow
 def test_handing_over_and_finishing_transfers_share_one_grace_period(tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_bytes(SECRET)
     ports = {name: free_port() for name in PORTS}

@@ -85,6 +85,7 @@ async def test_a_changed_byte_ends_the_copy_but_not_the_memory_of_its_name(tmp_p
         assert (directory.blobs.sizes, directory.records, directory.broken) == ({}, {}, {NAME: RECORD})
 
 
+@pytest.mark.slow
 async def test_no_flipped_bit_in_a_record_gives_another_record(tmp_path):
     async with opened(tmp_path) as directory:
         await store(directory)
@@ -132,6 +133,7 @@ async def test_the_disk_guard_stops_a_blob_but_not_a_removal(tmp_path, monkeypat
         assert (directory.blobs.bytes, list(directory.records)) == (0, [NAME])
 
 
+@pytest.mark.slow
 async def test_an_agent_starts_with_a_push_dir_that_cannot_be_written_and_uses_it_once_it_can(tmp_path):
     (tmp_path / "file").touch()
     async with agents(tmp_path, push_dir=tmp_path / "file" / "pushed") as (agent,):
@@ -153,6 +155,7 @@ async def test_one_directory_for_copies_and_the_layout_is_refused(tmp_path):
             pass
 
 
+@pytest.mark.slow
 async def test_drain_says_when_a_node_can_go_and_lasts_until_it_is_undone(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(replica, "Timing", partial(replica.Timing, emptying_s=0.5, members_s=0.1, joining_s=0.5))
     secret = ("--secret-file", tmp_path / "secret")
@@ -175,6 +178,7 @@ async def test_drain_says_when_a_node_can_go_and_lasts_until_it_is_undone(tmp_pa
         await until(lambda: old.files("records"))
 
 
+@pytest.mark.slow
 async def test_only_the_named_nodes_keep_copies(tmp_path):
     async with agents(tmp_path, 2, keepers=1, push_nodes="db-*,?1") as (entry, _):
         assert (await entry.push("v1", LAYER)).status == 201

@@ -73,6 +73,7 @@ async def log_in(agent, url, user, password, *, post):
         return (await response.json())["token"] if response.status == 200 else None
 
 
+@pytest.mark.slow
 async def test_a_client_that_is_logged_in_to_the_agent_gets_an_anonymous_token_on_every_port(agent, registry):
     for url in agent.ways:
         for post in (False, True):

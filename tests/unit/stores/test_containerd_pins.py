@@ -321,6 +321,7 @@ async def test_pins_of_an_earlier_run_are_ordered_by_age_and_released_if_their_f
             await until(lambda: leases.held == in_both(old, new))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing_call", range(1, 20))
 async def test_a_lease_without_an_expiry_is_taken_over_and_no_failure_leaves_a_pin_unheld(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_call: int
@@ -447,6 +448,7 @@ async def test_a_bug_in_the_pinning_task_ends_the_watch(
             await asyncio.wait_for(anext(batches), HANG_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("free_min", "limit", "others", "count"),
     [
@@ -469,6 +471,7 @@ async def test_fresh_pins_stay_until_pods_need_the_space(tmp_path, monkeypatch, 
     assert ("disk_free_min" in pins.layers_not_kept) == (count == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("free_min", "kubelet", "percent", "others", "count"),
     [

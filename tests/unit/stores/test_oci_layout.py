@@ -837,6 +837,7 @@ async def perform(store: OciLayout, root: Path, operation: str, number: int) -> 
             path_of(root, request.digest).write_bytes(data)
 
 
+@pytest.mark.slow
 @given(operations)
 @settings(max_examples=40, deadline=None)
 def test_the_limit_holds_and_the_reported_content_matches_the_disk(steps: list[tuple[str, int]]) -> None:

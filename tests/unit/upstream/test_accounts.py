@@ -76,6 +76,7 @@ async def logging_in(directory, server: str, password: str):
             yield scene
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "first"), [("401", "job"), *((server, user) for server in SERVERS for user in ("pod", "prefetch"))]
 )
@@ -102,6 +103,7 @@ async def test_a_password_that_expires_is_paused_and_is_tried_again_after_the_pa
         assert await scene.gets("prefetch", "app")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["pod", "prefetch"])
 @pytest.mark.parametrize("server", SERVERS)
 async def test_mistyped_names_do_not_pause_a_right_password(tmp_path, caplog, server, user):
@@ -126,6 +128,7 @@ async def test_a_token_server_that_refuses_other_repositories_pauses_nothing(tmp
         assert await scene.gets("prefetch", NAMES[0]), "the operator has granted the permission"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["pod", "prefetch"])
 @pytest.mark.parametrize("server", ["Basic", "401"])
 async def test_a_401_for_the_first_name_after_a_start_fails_no_other_prefetch(tmp_path, server, user):

@@ -146,6 +146,7 @@ async def test_idle_connections_are_closed_at_their_limits(limit, monkeypatch):
     assert len(heard) == 2
 
 
+@pytest.mark.slow
 @on_both_loops
 def test_a_body_is_not_received_faster_than_it_is_read(run):
     size = 64_000_000
@@ -233,6 +234,7 @@ async def tunnelling(port, tls=None):
         yield f"{'https' if tls else 'http'}://us%40er:p%3Ass@{HOST}:{own}", heard
 
 
+@pytest.mark.slow
 @on_both_loops
 @pytest.mark.parametrize("proxy_has_tls", [False, True])
 def test_tls_goes_through_a_tunnel_that_is_kept_and_sees_no_credentials(run, proxy_has_tls):

@@ -87,6 +87,7 @@ def test_all_layers_together_stay_within_the_maximum(pull, layers):
     assert peak_bytes <= MEMORY_BYTES + EXTRA_BYTES_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{"latency_s": 0.03}, {"disk_rate": 125e6}, {"cpu_rate": 250e6}, {"limit_mib": 192}, {"limit_mib": 256}],

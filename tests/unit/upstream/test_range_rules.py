@@ -12,6 +12,7 @@ from tests.support.serving import HOST
 from tests.unit.push.agents import agents
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "connections", "headers", "is_split"),
     [

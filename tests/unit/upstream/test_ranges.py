@@ -158,6 +158,7 @@ def test_the_setting_caps_the_connections(cap):
     assert 0.99 < took_s / (ONE_STREAM_S / cap) < 1.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layers", [1, 3])
 def test_a_full_link_goes_back_to_one_stream_for_each_layer(layers):
     registry = RangedRegistry(BLOB, 2 * RATE * layers, one_link=True)
@@ -196,6 +197,7 @@ def test_layers_share_the_memory(monkeypatch):
     assert max(run(scene())) < ONE_STREAM_S / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [ignored, shortened, from_the_start, too_long, held_back, status(429), status(416)])
 def test_a_server_without_usable_ranges_keeps_its_first_stream_and_is_not_asked_again(fault, caplog):
     registry = RangedRegistry(BLOB, RATE, change=on_ranges(fault))
@@ -213,6 +215,7 @@ def test_a_server_without_usable_ranges_keeps_its_first_stream_and_is_not_asked_
     assert caplog.text.count(f"layers from {NAME} use one connection") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [ignored, shortened, status(429), status(403)])
 def test_a_blob_is_completed_if_ranges_stop_working_in_its_middle(fault):
     registry = RangedRegistry(BLOB, RATE, change=on_ranges(fault, range(10, 1000)))
@@ -227,11 +230,13 @@ def test_one_stream_continues_after_a_429():
     assert registry.sent < 1.03 * len(BLOB)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [cut, status(500), held_back])
 def test_ranges_are_used_again_after_one_has_failed(fault):
     assert download(RangedRegistry(BLOB, RATE, change=on_ranges(fault, [5])), resumes=True) < ONE_STREAM_S * 0.6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_faults_never_change_a_byte(seed):
     chance = random.Random(seed)
@@ -244,6 +249,7 @@ def test_random_faults_never_change_a_byte(seed):
     download(RangedRegistry(BLOB, RATE, change=change), resumes=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("redirects", "in_ranges", "connections", "rule", "is_split"),
     [
@@ -285,6 +291,7 @@ def test_a_server_that_does_not_accept_ranges_gets_one_request():
     assert registry.parts == [None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("numbers", [[0], [5], [5, 6, 20], range(3, 1000, 10)])
 def test_the_rest_of_a_range_that_lags_is_requested_again(numbers):
     registry = RangedRegistry(BLOB, RATE, change=on_ranges(throttled, numbers))
@@ -292,6 +299,7 @@ def test_the_rest_of_a_range_that_lags_is_requested_again(numbers):
     assert registry.sent < 1.03 * len(BLOB)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "rate"), [(0, RATE / 20), (8, RATE / 20), (8, RATE / 100)])
 def test_a_download_whose_ranges_are_slower_than_its_stream_returns_to_one_stream(first, rate):
     def throttle_ranges(reply):
@@ -351,6 +359,7 @@ def test_an_expired_token_for_a_private_image_is_left_to_the_runtime():
         download(expiring(RangedRegistry(BLOB, RATE, token="t", is_public=False), token=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "is_split"),
     [("", False), ("&Expires=1000", False), ("&X-Amz-Expires=1000", True), ("&Expires=99999999999&a=b", True)],

@@ -392,6 +392,7 @@ async def tls_server(context: ssl.SSLContext) -> AsyncGenerator[str]:
         yield f"https://{HOST}:{server.sockets[0].getsockname()[1]}"
 
 
+@pytest.mark.slow
 async def test_tls_is_verified_against_the_configured_ca(tmp_path: Path) -> None:
     authority = trustme.CA()
     ca_file = tmp_path / "ca.pem"

@@ -79,6 +79,7 @@ async def command(*arguments: str) -> int:
     return await asyncio.to_thread(run)
 
 
+@pytest.mark.slow
 async def test_the_mirroring_command_sets_and_prints_the_kill_switch(
     agent: Agent, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -103,6 +104,7 @@ async def test_invalidate_accepts_a_short_image_name(agent: Agent, capsys: pytes
     assert "docker.io/library/nginx:1.27" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "tags"), [("r.test:5000/app:v2", [Tag("v2")]), ("r.test:5000/app", []), ("app", [])])
 async def test_invalidate_recalls_a_digest_and_invalidates_only_a_tag_that_is_written(agent, capsys, name, tags):
     digest = "sha256:" + "0" * 64
@@ -146,6 +148,7 @@ async def test_the_calling_user_is_logged(agent: Agent, caplog: pytest.LogCaptur
     ]
 
 
+@pytest.mark.slow
 async def test_cluster_wide_commands_can_require_proof_of_the_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -195,6 +195,7 @@ async def test_the_number_of_feed_subscribers_is_limited(tmp_path: Path, monkeyp
         agent.stopping = True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "said"),
     [

@@ -72,6 +72,7 @@ async def test_an_image_that_the_lasting_node_cannot_copy_is_named_until_it_is_t
     assert ((await scene.run("images", "--at-risk"))[0], await doctor(scene), await alerted(scene)) == (0, {}, set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "gap", "code", "text"),
     [
@@ -163,6 +164,7 @@ async def test_only_watchers_of_a_cluster_with_spare_copies_read_other_nodes_man
     assert (await alerted(scene), scene.manifests.reads) == (set(), 0)
 
 
+@pytest.mark.slow
 async def test_two_thousand_listed_images_cost_one_reading_of_their_manifests(scene, monkeypatch):
     monkeypatch.setattr("mirror.admin.coverage.report.READ_S_MAX", 600)
     images = [scene.build(f"r.test/job-{number}:1") for number in range(2000)]

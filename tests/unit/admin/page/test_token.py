@@ -49,6 +49,7 @@ async def test_a_bearer_token_is_accepted() -> None:
             assert response.status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "headers"),
     [

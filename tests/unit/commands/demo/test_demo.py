@@ -104,6 +104,7 @@ async def test_a_stopped_registry_refuses_connections(tmp_path: Path) -> None:
             await pull(url, REPOSITORY, TAG, RecordedProgress())
 
 
+@pytest.mark.slow
 def test_the_demos_image_has_layers_of_about_one_size(tmp_path: Path) -> None:
     size = build_demo_image(tmp_path)
     assert 5_000_000 < size <= IMAGE_BYTES_MAX
@@ -112,6 +113,7 @@ def test_the_demos_image_has_layers_of_about_one_size(tmp_path: Path) -> None:
     assert blobs[LAYERS - 1] * 2 > blobs[0]
 
 
+@pytest.mark.slow
 async def test_an_agent_that_cannot_start_is_reported_with_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +124,7 @@ async def test_an_agent_that_cannot_start_is_reported_with_its_log(
             pass
 
 
+@pytest.mark.slow
 async def test_the_demo_waits_beyond_its_timeout_for_an_agent_that_is_still_starting(tmp_path, monkeypatch):
     wait, said, used_s = Agent.wait_until_started, [], itertools.count(step=0.01)
 
@@ -158,6 +161,7 @@ async def test_the_demo_gives_up_on_an_agent_that_neither_answers_nor_uses_cpu(t
             pass
 
 
+@pytest.mark.slow
 async def test_another_program_cannot_take_a_port_before_its_agent_listens(tmp_path, monkeypatch):
     start = Agent.start
 

@@ -122,6 +122,7 @@ def test_a_real_file_keeps_its_executable_bit(tmp_path: Path) -> None:
         assert tar.getmember("bin/program").mode == 0o755
 
 
+@pytest.mark.slow
 def test_a_large_layer_is_streamed(tmp_path: Path) -> None:
     source = tmp_path / "large"
     with source.open("wb") as file:

@@ -56,6 +56,7 @@ async def test_the_end_of_a_body_without_a_length_is_noticed_immediately(
     await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "tls"])
 async def test_a_slow_body_is_read_in_few_steps_and_to_its_end(encrypted: bool) -> None:
     authority = trustme.CA()

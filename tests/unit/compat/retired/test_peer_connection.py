@@ -61,6 +61,7 @@ def test_the_client_uses_a_connection_that_it_was_given(run, scheme):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep_alive", [True, False])
 def test_a_response_reads_its_body_and_then_keeps_or_closes_the_connection(run, scheme, keep_alive):
     async def main():
@@ -75,6 +76,7 @@ def test_a_response_reads_its_body_and_then_keeps_or_closes_the_connection(run, 
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ender", ["program", "peer"])
 def test_a_body_that_ends_early_is_unavailable(run, scheme, ender):
     async def main():

@@ -171,6 +171,7 @@ MODES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", Mode)
 @pytest.mark.parametrize("texts", MODES.values(), ids=MODES.keys())
 def test_the_mode_says_where_the_mirror_goes(tmp_path: Path, texts: dict[Mode, str], mode: Mode) -> None:
@@ -529,6 +530,7 @@ def test_the_block_can_be_taken_out_of_any_text_it_was_put_into(text: str) -> No
     assert without_block(changed) == (text, Created())
 
 
+@pytest.mark.slow
 @given(trees, registries, st.booleans())
 @settings(deadline=None)
 def test_cleanup_undoes_configure_byte_for_byte(

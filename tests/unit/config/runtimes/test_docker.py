@@ -146,6 +146,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(JSON.map(json.dumps) | st.text(max_size=20))
 def test_any_daemon_json_is_refused_or_has_lists_of_strings(text: str) -> None:

@@ -228,6 +228,7 @@ def test_an_endpoint_is_asked_where_containerd_and_k3s_ask_it(url: str, more: di
     assert Endpoint(url, **more).address("/v2/").endswith("/v2/")
 
 
+@pytest.mark.slow
 def test_thousands_of_registries_and_several_directories_are_taken_over(tmp_path: Path) -> None:
     for number in range(1500):
         (tmp_path / "a" / f"r{number}.corp").mkdir(parents=True)

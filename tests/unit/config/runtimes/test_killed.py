@@ -62,6 +62,7 @@ def killed_after(number: int, doing: Callable[[Path], None], root: Path) -> bool
     return os.waitstatus_to_exitcode(status) == -signal.SIGKILL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("doing", [work, undo], ids=["configure", "cleanup"])
 def test_the_next_run_repairs_whatever_a_killed_run_left(tmp_path: Path, doing: Callable[[Path], None]) -> None:
     before = tmp_path / "before"

@@ -329,6 +329,7 @@ TABLES = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(TABLES, max_size=4), st.sampled_from(Mode))
 def test_repeated_tables_are_unchanged_except_for_the_mirror(tables: list[dict[str, Any]], mode: Mode) -> None:
     try:

@@ -22,6 +22,7 @@ def settings_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "skvaller" / "skvaller.toml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     ["status", "members", "find x", "explain x", "transfers", "herd x", "top", "doctor", "mirroring", "invalidate x"],

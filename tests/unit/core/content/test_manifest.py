@@ -44,6 +44,7 @@ def test_an_invalid_size_is_none(size: object) -> None:
     assert [each.size for each in listed(document)] == [None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", [b"{}", b"[]", b"0", b"[" * 500 + b"]" * 500], ids=["{}", "[]", "0", "nested"])
 def test_a_manifest_of_very_many_entries_is_not_parsed(entry: bytes) -> None:
     entries = b",".join([entry] * (4_000_000 // (len(entry) + 1)))
@@ -56,6 +57,7 @@ def test_a_manifest_of_very_many_entries_is_not_parsed(entry: bytes) -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_the_limit_is_above_what_real_descriptors_can_fill() -> None:
     layer = {"mediaType": "application/x", "digest": str(LAYER), "size": 1, "annotations": {"title": "a.bin"}}
     count = MANIFEST_BYTES_MAX // len(json.dumps(layer, separators=(",", ":")))

@@ -33,6 +33,7 @@ async def pull(first: FakeRegistry, others: FakeRegistry) -> float:
     return asyncio.get_running_loop().time()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gap_s", [8.0, 120.0])
 def test_a_silent_connection_to_the_registry_is_kept_while_no_other_can_be_opened(gap_s: float) -> None:
     async def scene() -> None:
@@ -63,6 +64,7 @@ def test_a_registry_that_answers_without_bytes_ends_the_wait_so_that_the_runtime
     run(scene())
 
 
+@pytest.mark.slow
 def test_the_wait_ends_after_the_runtime_has_given_up() -> None:
     async def scene() -> None:
         with pytest.raises(NoSourceLeftError):

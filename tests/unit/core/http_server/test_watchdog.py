@@ -128,6 +128,7 @@ def outcomes():
         yield {claim: threads.submit(claim) for claim in CLAIMS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", CLAIMS)
 def test_that(claim, outcomes) -> None:
     outcomes[claim].result()

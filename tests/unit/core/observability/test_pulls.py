@@ -143,6 +143,7 @@ def test_the_agents_own_client_counts_neither_as_served_nor_as_failed_and_fails_
     assert node.counts() == {"outage_pulls": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_any_sequence_of_requests_keeps_the_counters_and_the_memory_in_bounds(seed, monkeypatch):
     monkeypatch.setattr("mirror.core.observability.pulls.PULLS_MAX", limit := 2 + 3 * seed)

@@ -360,6 +360,7 @@ def test_a_comparison_of_equal_states_is_not_answered() -> None:
     assert compare(ann, ben) == []
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_behind_receives_the_missing_state_in_parts() -> None:
     ann, ben = pair()
     keys = [b"key%d" % number for number in range(3000)]
@@ -375,6 +376,7 @@ def test_a_replica_that_is_behind_receives_the_missing_state_in_parts() -> None:
     assert ben.set.elements("ann") == []
 
 
+@pytest.mark.slow
 def test_many_differences_are_repaired_over_several_rounds() -> None:
     ann, ben = pair()
     many = [replace(CYD, name=f"member{number}") for number in range(2 * LISTED_MAX)]
@@ -694,6 +696,7 @@ def test_a_full_member_list_evicts_the_members_that_left_first(monkeypatch: pyte
     assert list(replica.membership.gone) == [f"spot{number}" for number in range(90, 100)], "the longest gone go first"
 
 
+@pytest.mark.slow
 def test_the_record_of_a_departed_member_takes_the_documented_memory() -> None:
     """See `Config.forget_s`."""
     replica, count = started(), 1000

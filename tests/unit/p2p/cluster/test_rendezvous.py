@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from hashlib import blake2b
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ def nodes(count: int, zones: str = "a") -> list[LiveMember]:
     return [LiveMember(f"node-{number}", zones[number % len(zones)]) for number in range(count)]
 
 
+@pytest.mark.slow
 @given(places, st.binary(max_size=40), st.randoms())
 def test_all_nodes_choose_the_same_coordinators_whatever_the_order_of_members(
     members: list[LiveMember], key: bytes, random: object

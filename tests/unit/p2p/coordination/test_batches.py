@@ -56,6 +56,7 @@ def test_each_member_that_supports_batches_gets_one_message():
     assert sorted(ask_all(questions)[1]) == ["ann", "bob", "gone", *["old"] * 4]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

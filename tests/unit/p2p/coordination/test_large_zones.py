@@ -54,6 +54,7 @@ def play(scene, **registry):
     run(in_zone())
 
 
+@pytest.mark.slow
 def test_a_queue_at_the_coordinator_sends_no_node_to_the_fallbacks():
     async def scene(zone):
         verdicts = await asyncio.gather(*(zone.claims_of(name).claim(CLAIM) for name in NAMES))
@@ -79,6 +80,7 @@ def test_a_dead_coordinator_delays_a_claim_only_briefly(accepts_connections, sec
     play(scene)
 
 
+@pytest.mark.slow
 def test_a_tag_is_resolved_once_although_no_coordinator_hears_from_most_nodes():
     async def scene(zone):
         answers = await asyncio.gather(*map(zone.ask, NAMES))
@@ -88,6 +90,7 @@ def test_a_tag_is_resolved_once_although_no_coordinator_hears_from_most_nodes():
     play(scene)
 
 
+@pytest.mark.slow
 def test_after_a_refusal_no_node_waits_for_the_attempt_of_its_groups_leader():
     async def scene(zone):
         answers = await asyncio.gather(*map(zone.ask, NAMES))

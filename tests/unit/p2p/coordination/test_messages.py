@@ -80,6 +80,7 @@ def test_documents_of_any_kind_are_read_or_refused(word: str, document: object) 
     refused_or_read(orjson.dumps([word, document]))
 
 
+@pytest.mark.slow
 @given(questions | verdicts, st.data())
 def test_a_message_with_a_value_of_the_wrong_type_is_read_or_refused(
     message: Question | Verdict, data: st.DataObject

@@ -371,6 +371,7 @@ def answer(action, rng: random.Random):
     return RegistryAnswered(rng.choice([None, None, *errors]))
 
 
+@pytest.mark.slow
 def test_every_plan_ends_in_time_and_a_failed_one_holds_no_lease() -> None:
     ends = set()
     for seed in range(2000):

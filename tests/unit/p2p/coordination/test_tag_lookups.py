@@ -107,6 +107,7 @@ def test_nodes_whose_credentials_are_refused_do_not_wait_for_each_other() -> Non
     play(Registry(forbidden=True), scene)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer_s", [0.1, 3.5, 9.0])
 def test_a_registry_is_asked_once_however_long_it_takes(answer_s: float) -> None:
     async def scene(zone: Zone) -> None:
@@ -169,6 +170,7 @@ def test_another_node_asks_if_the_leader_does_not_renew() -> None:
     play(Registry(answer_s=60.0), scene)
 
 
+@pytest.mark.slow
 def test_nodes_that_waited_too_long_ask_for_themselves_a_few_at_a_time() -> None:
     async def scene(zone: Zone) -> None:
         leading = asyncio.create_task(zone.ask("node00"))

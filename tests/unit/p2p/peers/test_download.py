@@ -89,6 +89,7 @@ async def test_a_silent_peer_is_left(ask):
         assert health.verdict("bob", asyncio.get_running_loop().time()) is Verdict.SLOW
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chunk_bytes", "source_s", "answers", "options"),
     [
@@ -112,6 +113,7 @@ async def test_a_silent_uploader_is_asked_about_the_position_in_the_blob():
     assert heard == [10**9 + 1000] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chunk_bytes", "source_s", "reader_s", "expected"),
     [(1000, 0.005, 0.0, True), (2**20, 0.0, 0.03, False)],

@@ -50,6 +50,7 @@ def test_slices_shrink_so_that_each_upload_sends_one_per_round(bytes_per_s: int)
         assert rate.turn_bytes == TURN_BYTES_MIN or rate.turn_bytes * rate.uploads <= bytes_per_s * ROUND_S
 
 
+@pytest.mark.slow
 async def test_several_uploads_together_keep_to_the_rate_and_share_it_evenly(tmp_path: Path) -> None:
     bytes_per_s = 12 * MEGABYTE
     rate = UploadRate(bytes_per_s)

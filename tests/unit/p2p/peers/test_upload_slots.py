@@ -171,6 +171,7 @@ async def test_a_downloader_that_has_waited_gets_an_extra_slot() -> None:
             answer.close()
 
 
+@pytest.mark.slow
 async def test_the_number_of_slots_may_exceed_the_limit_on_open_responses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.unit.p2p.peers.test_upload_slots.SLOTS", ANSWERS_MAX + 1)
     async with (
@@ -290,6 +291,7 @@ async def test_in_a_small_zone_each_downloader_is_referred_to_the_previous_one()
             await response.read()
 
 
+@pytest.mark.slow
 async def test_a_member_that_reads_several_ranges_counts_once() -> None:
     store = Slow()
     async with node(store, Metrics()) as url, aiohttp.ClientSession() as session:

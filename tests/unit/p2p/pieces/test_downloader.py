@@ -71,6 +71,7 @@ async def test_a_piece_that_breaks_off_does_not_make_others_seem_late(tmp_path: 
     assert pace.seconds(SIZE) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_a_fast_one", [False, True])
 async def test_the_first_piece_of_a_rollout_is_not_abandoned_for_being_slow(tmp_path, after_a_fast_one):
     async def slowly(heard, writer):

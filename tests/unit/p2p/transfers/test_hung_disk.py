@@ -87,6 +87,7 @@ async def pull(here: Place, source: FakeRegistry, request: Request) -> bytes:
     return await read_all(resuming(source, request, await here.open(source, request)).body, len(source.data))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pieces", [False, True])
 @pytest.mark.parametrize("start", [0, len(DATA) // 2])
 async def test_a_client_continues_from_another_source_when_a_write_hangs(

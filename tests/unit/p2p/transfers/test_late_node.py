@@ -4,6 +4,8 @@ import asyncio
 import random
 from dataclasses import dataclass, field
 
+import pytest
+
 from mirror.core.content.source import FirstOf, read_chunks
 from mirror.core.oci import Digest
 from mirror.p2p.transfers.single_flight import InFlight
@@ -26,6 +28,7 @@ class CountingRegistry(FakeRegistry):
         return content
 
 
+@pytest.mark.slow
 async def test_the_registry_sends_large_layers_once_although_a_node_starts_late(tmp_path):
     registry = CountingRegistry(LAYER, open_until=len(LAYER) // 2, chunk_bytes=1_000_000)
     halfway = asyncio.Barrier(len(LAYERS) + 1)

@@ -142,6 +142,7 @@ async def test_a_reader_whose_first_piece_comes_last_is_not_sent_to_a_source_of_
     await transfer.aclose()
 
 
+@pytest.mark.slow
 async def test_only_a_peer_gets_the_last_piece_of_a_hashed_blob_before_the_hash(tmp_path, monkeypatch):
     monkeypatch.setattr("mirror.p2p.transfers.transfer.QUEUED_S", 0.01)
     file = Spool(tmp_path, 2 * len(DATA)).take(Digest.of(b"another blob"), len(DATA), verify=True)

@@ -59,6 +59,7 @@ async def test_a_late_node_finds_the_first_byte_of_three_layers_that_together_ex
             await late.body.aclose()
 
 
+@pytest.mark.slow
 async def test_a_finished_layer_makes_room_for_the_next(tmp_path):
     registry = FakeRegistry(LAYER, len(LAYER))
     async with place(tmp_path, len(LAYER) + 2 * WINDOW_BYTES_MIN) as here:
@@ -104,6 +105,7 @@ async def test_the_spool_promises_no_more_than_the_disk_has(tmp_path, disk):
     assert taken == [True, True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1_000_000, len(DATA)], ids=["verified first", "large"])
 @pytest.mark.parametrize("fault", ["full", "no inodes", "not a directory"])
 @pytest.mark.parametrize("has_memory", [True, False])

@@ -96,6 +96,7 @@ REQUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_middleware_sees_every_request(tmp_path: Path, name: str) -> None:
     request, status = REQUESTS[name]
@@ -157,6 +158,7 @@ async def test_a_response_ends_when_its_client_leaves(tmp_path: Path) -> None:
         assert not writer.is_closing()
 
 
+@pytest.mark.slow
 async def test_a_connection_stays_open_while_it_is_used_and_is_closed_when_idle(tmp_path, monkeypatch):
     monkeypatch.setattr("mirror.core.http_server.listener.KEEP_ALIVE_S", 1)
     face = Face(tmp_path)

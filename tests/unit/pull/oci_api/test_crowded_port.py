@@ -45,6 +45,7 @@ def descriptors() -> Generator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("descriptors")
 async def test_a_hanging_registry_blocks_neither_health_probes_nor_local_images() -> None:
     app = create_registry(Node(), Journal().face("client", Metrics("").face("client")))

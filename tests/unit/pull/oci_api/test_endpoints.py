@@ -107,6 +107,7 @@ CHALLENGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("challenge", CHALLENGES.values(), ids=CHALLENGES.keys())
 @pytest.mark.parametrize("path", ["blobs/" + str(DIGEST), "manifests/v1", "tags/list"])
 async def test_a_challenge_is_relayed_byte_for_byte(challenge: bytes, path: str) -> None:

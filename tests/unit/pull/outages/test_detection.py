@@ -188,6 +188,7 @@ def test_the_tag_is_left_to_the_runtime_when(name: str) -> None:
     assert play(NO_OUTAGE[name])[0] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OUTAGE)
 def test_an_outage_is_served_and_only_its_first_pull_waits_long(name: str) -> None:
     async def scene(machine: Machine) -> None:
@@ -304,6 +305,7 @@ def test_a_request_that_failed_once_is_repeated() -> None:
     assert play(Machine(EOF, answers_probe=True), scene)[0] == NEW
 
 
+@pytest.mark.slow
 def test_probes_get_rarer_as_an_outage_lasts_and_the_next_failure_is_checked_at_once() -> None:
     async def scene(machine: Machine) -> None:
         for _ in range(360):

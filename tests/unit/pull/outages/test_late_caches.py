@@ -65,6 +65,7 @@ def test_a_cache_with_hung_storage_before_a_working_registry_is_left_to_the_runt
     play(scene, has_cache=True, challenge=challenge)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("registry", ["refused", "dropped", 503])
 @pytest.mark.parametrize(("cache", "ping"), [(FOREVER, None), *((each, each) for each in SILENCES)])
 def test_a_late_cache_before_a_failing_registry_is_an_outage(cache, ping, registry) -> None:

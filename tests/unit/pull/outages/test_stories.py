@@ -118,6 +118,7 @@ def test_a_slow_answer_right_after_a_black_hole_is_waited_for() -> None:
     play(scene)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("challenge", [BEARER, ""])
 @pytest.mark.parametrize("trouble", [FOREVER, (15, 504)])
 def test_a_registry_that_answers_only_probes_is_down_until_a_real_answer(challenge, trouble) -> None:
