@@ -27,7 +27,6 @@ from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, NO_MIRROR, Ordina
 from tests.lab import Image, Lab, Node
 from tests.lab.fetch_containerd import fetch
 from tests.lab.links import limit
-from tests.lifecycle.versions import V0_7
 
 MB = 1_000_000
 RANGES = {"concurrent_layer_fetch_buffer": 8 * 2**20, "max_concurrent_downloads": 8}
@@ -38,7 +37,6 @@ SIDES = {
     "mirror, 8 ranges": {"side": CHECKOUT, **RANGES},
     "mirror, 30 layers": {"side": CHECKOUT, "max_concurrent_downloads": 30},
     "last release": {"side": LAST_RELEASE},
-    "0.7.0": {"side": V0_7},
 }
 
 
@@ -55,7 +53,7 @@ class Scene(NamedTuple):
 
 
 WITH_RANGES = ("direct", "direct, 8 ranges", "mirror", "mirror, 8 ranges")
-BESIDE_THE_RELEASE = ("direct", "direct, 8 ranges", "0.7.0", "mirror")
+BESIDE_THE_RELEASE = ("direct", "direct, 8 ranges", "last release", "mirror")
 SCENES = {
     "one": Scene((128,), 4, WITH_RANGES),
     "three": Scene((128,), 4, WITH_RANGES, nodes=3),
