@@ -9,7 +9,7 @@ import os
 import random
 import sys
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import aiohttp
@@ -92,11 +92,11 @@ async def test_a_manifest_of_ten_megabytes_gets_503_so_that_the_runtime_falls_ba
     lab, agents = pair
 
     async def huge(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.oci.image.manifest.v1+json\r\n"
-        writer.write(f"{head}Content-Length: {LARGE_MANIFEST_BYTES}\r\n\r\n".encode())
-        writer.write(b"x" * LARGE_MANIFEST_BYTES)
-        writer.close()
+        with closing(writer), suppress(asyncio.IncompleteReadError):  # a TLS handshake has no empty line
+            await reader.readuntil(b"\r\n\r\n")
+            head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.oci.image.manifest.v1+json\r\n"
+            writer.write(f"{head}Content-Length: {LARGE_MANIFEST_BYTES}\r\n\r\n".encode())
+            writer.write(b"x" * LARGE_MANIFEST_BYTES)
 
     server = await asyncio.start_server(huge, lab.gateway, 6000)
     async with server:
