@@ -50,6 +50,8 @@ async def test_one_layer_downloads_at_a_time_and_pulls_that_bypass_the_mirror_ar
 async def test_after_an_interruption_only_the_rest_of_the_layer_is_fetched(lab: Lab, wanted: str) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
+    # The agent counts bytes as served once they are in a socket, and an interruption discards those.
+    await node.run("sysctl", "-qw", "net.ipv4.tcp_rmem=4096 131072 524288", "net.ipv4.tcp_wmem=4096 16384 524288")
     bulk = await registry.publish("lib/bulk:v1", LAYERS[:2])
     small = await registry.publish("lib/small:v1", [50_000])
     agent, file = await started(node, registry)
