@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import selectors
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor, Future
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -27,6 +28,18 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def jump(self, seconds: float) -> None:
         """Advance the clock."""
         self._now += seconds
+
+    def run_in_executor(self, _executor: Executor | None, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        """Do blocking work at once. The clock would not wait for a thread, so results would depend on the machine.
+
+        The loop must have no default executor either, because asyncio starts a thread to shut it down.
+        """
+        result: Future[T] = Future()
+        try:
+            result.set_result(work(*args))
+        except Exception as error:  # noqa: BLE001
+            result.set_exception(error)
+        return asyncio.wrap_future(result, loop=self)
 
 
 class _Jumping(selectors.DefaultSelector):
