@@ -180,6 +180,7 @@ async def test_every_kind_of_manifest_is_served_with_its_own_media_type(
         assert await response.read() == data
 
 
+@pytest.mark.slow
 async def test_objects_are_found_by_sha512_too(face: Face) -> None:
     objects = [(f"{NAME}/manifests", face.manifest), *((f"{NAME}/blobs", digest) for digest, _ in face.layers)]
     for path, digest in objects:

@@ -182,6 +182,7 @@ async def test_a_subscription_replaces_an_earlier_one_with_the_same_name(end: Ca
     assert listener.published == [[b"E", b"present"]]
 
 
+@pytest.mark.slow
 async def test_a_broken_connection_is_reported_and_reconnects(end: Callable[..., End]) -> None:
     speaker, listener = await started(end, 2)
     await listener.listen_to(speaker)
@@ -193,6 +194,7 @@ async def test_a_broken_connection_is_reported_and_reconnects(end: Callable[...,
     await listener.hears(again)
 
 
+@pytest.mark.slow
 async def test_a_subscription_without_a_handshake_is_not_reported_as_connected(end: Callable[..., End]) -> None:
     [listener] = await started(end, 1)
     with socket.create_server((HOST, 0)) as mute:
@@ -270,6 +272,7 @@ async def test_a_reply_to_a_disconnected_client_is_dropped_without_harm(end: Cal
     await until(lambda: other.asked == [[b"R", b"another"]])
 
 
+@pytest.mark.slow
 async def test_a_node_that_comes_back_at_its_address_is_reached_again(end: Callable[..., End]) -> None:
     server, asker = await started(end, 2)
     asker.transport.send(server.router, [b"R", b"before"])
@@ -296,6 +299,7 @@ async def test_the_queue_to_an_unreachable_address_is_bounded_and_drops_are_repo
     assert asker.counts["dropped"] >= 10
 
 
+@pytest.mark.slow
 async def test_requests_beyond_the_connection_limit_are_dropped_until_a_connection_can_be_replaced(
     end: Callable[..., End], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -318,6 +322,7 @@ async def test_requests_beyond_the_connection_limit_are_dropped_until_a_connecti
 # Authentication.
 
 
+@pytest.mark.slow
 async def test_each_of_the_clusters_keys_is_accepted_and_no_other(end: Callable[..., End]) -> None:
     server = end(CURRENT, PREVIOUS)
     former, foreign, keyless = end(PREVIOUS), end(FOREIGN), end()

@@ -160,6 +160,7 @@ def test_the_estimate_of_a_deltas_size_is_not_less_than_half(delta: Interval | L
     assert 2 * content_bytes(delta) >= len(frames[2])
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=64), max_size=6))
 def test_any_frames_raise_only_the_decode_error(frames: list[bytes]) -> None:
     with suppress(DecodeError):

@@ -106,6 +106,7 @@ MUTANTS = (
 )
 
 
+@pytest.mark.slow
 def test_every_edit_fits_the_code() -> None:
     for mutant in MUTANTS:
         compile(edited(ROOT / FILE, mutant.before, mutant.after), mutant.fault, "exec")

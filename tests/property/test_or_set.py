@@ -205,6 +205,7 @@ TestShortLog.settings = TestHistories.settings
 operations = st.lists(st.tuples(st.booleans(), keys), min_size=1, max_size=20)
 
 
+@pytest.mark.slow
 @given(operations, st.data())
 def test_a_delta_applies_at_every_version_of_its_interval(
     history: list[tuple[bool, bytes]], data: st.DataObject

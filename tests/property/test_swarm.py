@@ -263,6 +263,7 @@ def test_a_node_offers_pieces_while_it_has_a_free_upload_slot():
     assert contacts.has_free_slot
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_urgent_piece_goes_first_however_often_it_was_uploaded(seed):
     rng = random.Random(seed)

@@ -43,6 +43,7 @@ def leaves(values: dict[str, Any], prefix: str = "") -> set[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", [*VALUES_FILES, VALUES], ids=lambda file: file.stem)
 def test_values_files_use_only_known_values_and_match_the_schema(file: Path) -> None:
     values = yaml.safe_load(file.read_text())

@@ -82,6 +82,7 @@ def test_every_command_and_every_flag_exists(page: Path) -> None:
     assert wrong == []
 
 
+@pytest.mark.slow
 @every_page
 def test_every_setting_variable_metric_and_port_exists(page: Path) -> None:
     text = page.read_text()
@@ -132,6 +133,7 @@ def test_the_page_of_commands_has_every_command_with_its_flags() -> None:
     assert table() in COMMANDS_PAGE.read_text(), "run `python -m tests.manual_pages.commands`"
 
 
+@pytest.mark.slow
 def test_the_page_of_values_has_every_value_of_the_chart() -> None:
     assert values_page.table() in values_page.PAGE.read_text(), "run `python -m tests.manual_pages.values`"
     ports = {f"ports.{name}" for name in DEFAULTS["ports"]}  # they share one row

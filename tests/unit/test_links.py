@@ -53,6 +53,7 @@ def test_the_navigation_and_the_index_list_every_page() -> None:
     assert set(local_links(DOCS / "index.md")) == pages - {"index.md"} | {"images/rollout.svg"}
 
 
+@pytest.mark.slow
 def test_messages_alerts_and_the_chart_refer_to_existing_pages() -> None:
     files = [path for part in ("gossip", "k8s", "mirror", ".github") for path in (ROOT / part).rglob("*.*")]
     texts = [path.read_text() for path in files if path.suffix in {".json", ".py", ".tpl", ".txt", ".yaml", ".yml"}]

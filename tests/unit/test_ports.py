@@ -5,9 +5,12 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from tests.support.ports import free_ports
 
 
+@pytest.mark.slow
 def test_threads_get_different_ports():
     with ThreadPoolExecutor(8) as threads:
         ports = [port for found in threads.map(free_ports, [4] * 40) for port in found]

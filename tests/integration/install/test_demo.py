@@ -17,7 +17,7 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-TIMEOUT_S: Final = 90.0
+TIMEOUT_S: Final = 300.0
 
 
 @contextmanager

@@ -60,6 +60,7 @@ async def view(client, name):
     return json.loads((await client.send("GET", f"/-/api/{name}")).body)
 
 
+@pytest.mark.slow
 async def test_late_labels_reach_all_parts_of_the_agent_and_its_peers(tmp_path, api, started):
     async with agents(tmp_path, 2, prefetch_copies_selector="pool=system", prefetch_copies_nodes="n1") as [client, _]:
         (agent, sources), (peer, _) = started
@@ -79,6 +80,7 @@ async def test_a_configured_zone_wins(tmp_path, api, started):
         await until(lambda: lasting(started[0][0]) == {"n0": "rack-1"})
 
 
+@pytest.mark.slow
 async def test_an_agent_restarts_with_its_labels_and_serves_while_the_api_server_hangs(tmp_path, api, started):
     api.labels["n0"] = {ZONE_LABEL: "a", "pool": "system"}
     settings, file = {"epoch_file": tmp_path / "epoch", "prefetch_copies_selector": "pool"}, tmp_path / "epoch.labels"

@@ -70,6 +70,7 @@ def test_the_input_is_never_in_memory_as_a_whole(piped, filler):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "width"), [(NAMES_MAX + 1, 1), (5000, 2000)])
 def test_an_oversized_list_is_refused(piped, count, width):
     with pytest.raises(InvalidReferenceError, match="split the list"):

@@ -55,6 +55,7 @@ async def test_a_node_without_the_taint_is_not_written_to() -> None:
         assert api.patches == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "is_warm"),
     [
@@ -81,6 +82,7 @@ async def test_a_node_without_an_agent_is_not_warm() -> None:
     assert "to become ready" in await _obstacle(f"http://127.0.0.1:{free_port()}", prefetched=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefetched", [False, True])
 async def test_an_agent_with_push_on_holds_no_node(tmp_path, prefetched):
     async with agents(tmp_path, commands_need_secret=True) as [agent]:

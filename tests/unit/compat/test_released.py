@@ -104,6 +104,7 @@ def test_no_name_is_exported_by_accident():
     assert today - names(EXPORTS) == set(), "to keep them for ever, run `python -m tests.unit.compat.exports`"
 
 
+@pytest.mark.slow
 def test_every_released_function_accepts_the_arguments_that_it_did():
     assert [reason for reason in map(refusal, SIGNATURES) if reason] == []
 

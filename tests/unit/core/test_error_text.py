@@ -44,6 +44,7 @@ async def test_a_refused_connection_and_an_unknown_host_have_plain_messages() ->
     assert await failure("http://registry.invalid/") == "the name registry.invalid cannot be resolved"
 
 
+@pytest.mark.slow
 async def test_a_disconnect_a_timeout_and_a_tls_failure_have_plain_messages() -> None:
     async def speak_plainly(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)

@@ -157,6 +157,7 @@ def first_release(content: bytes) -> list[bytes]:
     return materials if len(materials) <= SECRETS_MAX and all(len(each) >= 32 for each in materials) else []
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.binary(min_size=30, max_size=70)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ ROOT, LAYER = Digest.of(b"root"), Digest.of(b"layer")
 IMAGES = {ROOT: {ROOT, LAYER}}
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=1), st.integers(1, 5), st.sets(places, max_size=8), st.sets(places, max_size=8))
 def test_the_chosen_nodes_make_enough_copies_and_no_more(
     image: bytes, wanted: int, holders: set[LiveMember], others: set[LiveMember]

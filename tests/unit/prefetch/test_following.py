@@ -173,6 +173,7 @@ def test_a_newer_prediction_replaces_the_earlier_one(machine):
     assert [second.following.is_needed(pinned(use)) for use in (NEW, NEWER)] == [False, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("confirmed", "most"), [(False, guesses.MISSES_MAX + 1), (True, guesses.HOURLY_MAX)])
 def test_hundreds_of_tags_are_not_all_fetched(machine, clock, confirmed, most):
     announcing, second, fetched = ClusterUpdates(machine().node), machine(OLD), []
@@ -206,6 +207,7 @@ class Herd:
         return replace(self.part, leaders=("leader",)) if self.part and name == "leader" else Part(leaders=("leader",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["holder", "leader", "timeout"])
 async def test_a_blob_is_asked_for_only_when_some_node_can_serve_it(machine, clock, monkeypatch, end):
     monkeypatch.setattr(following, "HOLDER_POLL_S", 0)

@@ -38,6 +38,7 @@ async def test_a_missing_image_is_pulled_and_a_present_one_is_not(scene):
     assert scene.counted.results == ["pulled", "present"]
 
 
+@pytest.mark.slow
 async def test_a_pull_yields_to_a_pod_and_resumes_after_the_quiet_period(scene):
     scene.images.gate.clear()
     async with scene.working():
@@ -245,6 +246,7 @@ async def test_staging_ends_when_a_pod_pulls_the_same_image_by_its_tag(scene):
     assert scene.staged.cancelled == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("arrived", "crawls"), [(None, True), (Arrived(1, 1000), True), (Arrived(1000, 1000), False)])
 async def test_a_very_slow_download_lets_other_jobs_go_first(scene, monkeypatch, arrived, crawls):
     monkeypatch.setattr(worker_module, "TURN_S", 0.05)

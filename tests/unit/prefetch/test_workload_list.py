@@ -83,6 +83,7 @@ def test_a_malformed_name_is_skipped_and_reported_as_short_plain_text():
     assert listed == WorkloadList((f"{HUB}a:1",), malformed=("${IMAGE}", "?[2J?", "X" * 100))
 
 
+@pytest.mark.slow
 def test_the_oldest_revisions_are_cut_first():
     owners = NAMES_MAX // 2 - 1
     listed = list_of(*(replica_set(f"a{owner}", n, f"a{owner}:{n}") for owner in range(owners) for n in (1, 2, 3)))
@@ -90,6 +91,7 @@ def test_the_oldest_revisions_are_cut_first():
     assert [name[-1] for name in listed.earlier] == ["2"] * owners + ["1"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [140, 250])
 def test_a_list_of_long_names_fits_into_a_configmap(length):
     listed = WorkloadList.of([f"r.test/{n:0{length}}@sha256:{n:064}" for n in range(NAMES_MAX + 1)], [], 0)
@@ -105,6 +107,7 @@ def test_an_unchanged_list_is_written_rarely_but_before_it_is_stale():
     assert [stored.is_stale(100_000 + age) for age in (1.5 * REFRESH_S, STALE_S + 1)] == [False, True]
 
 
+@pytest.mark.slow
 @given(st.lists(st.text("aB1./:@ \ufeff\r\0", max_size=8)), st.lists(st.text("ab:", max_size=3)))
 def test_a_list_is_read_as_it_was_written_also_with_a_byte_order_mark_and_crlf(current, earlier):
     listed = WorkloadList.of(current, earlier, 7)
@@ -117,12 +120,14 @@ def test_other_bytes_are_an_error_and_not_an_empty_list(data):
         WorkloadList.parse(data)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["earlier", "cut", "written_at", "malformed", "future"]), VALUES))
 def test_any_other_field_is_read_or_refused(fields):
     with suppress(WorkloadListError):
         assert WorkloadList.parse(json.dumps({"current": ["a:1"]} | fields).encode()).current == (f"{HUB}a:1",)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["containers", "volumes", "os", "nodeSelector", "affinity"]), VALUES), VALUES)
 def test_a_controller_revision_of_any_shape_does_not_stop_the_listing(pod, number):
     odd = {"kind": "ControllerRevision", "revision": number, "data": {"spec": {"template": {"spec": pod}}}}

@@ -34,6 +34,7 @@ async def ask(agent, challenge, method, password):
         return response.status, await response.json()
 
 
+@pytest.mark.slow
 async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong_password_is_sent_once(
     tmp_path, monkeypatch
 ):
@@ -49,6 +50,7 @@ async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong
             assert answer == {"token": registry.url, "access_token": registry.url, "expires_in": 77}
 
 
+@pytest.mark.slow
 async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agent(tmp_path, monkeypatch):
     statuses = [403, 405]
 
@@ -99,6 +101,7 @@ async def test_with_keep_an_expired_secret_fails_unless_its_retry_shows_that_the
         assert await statuses("expired", "expired") == [401, 200], "the login service is down"
 
 
+@pytest.mark.slow
 async def test_with_keep_a_refused_password_fails_no_pull_while_the_registry_fails_too(tmp_path, monkeypatch):
     monkeypatch.setattr(Upstream, "probe", lambda *_: asyncio.sleep(0, UnavailableError("500")))
     async with relaying(tmp_path, "Bearer", 'refused = "keep"') as (agent, registry, challenge):

@@ -102,6 +102,7 @@ async def test_a_login_is_checked_and_a_client_without_one_still_pulls(agent):
         assert (await agent.send("GET", path, token=anonymous)).status == 200
 
 
+@pytest.mark.slow
 async def test_the_token_and_pushed_names_never_reach_a_registry(tmp_path, registry):
     places = " ".join(f"{name}={registry.location}" for name in ("real.test", "skvaller.internal", "vendor.test"))
     async with agents(tmp_path, registries=places, push_registries="vendor.*") as (agent,):
@@ -120,6 +121,7 @@ async def test_the_token_and_pushed_names_never_reach_a_registry(tmp_path, regis
         assert {each.headers.get("Authorization") for each in registry.requests} == {None}
 
 
+@pytest.mark.slow
 async def test_a_push_cannot_claim_a_protected_blob(tmp_path, registry):
     rules = f"private.test={registry.location},authorize=upstream"
     async with agents(tmp_path, registries=rules) as (agent,):
@@ -172,6 +174,7 @@ async def test_every_node_serves_a_push_also_when_all_registries_are_protected_o
         assert {(await each.send("GET", f"{APP}/manifests/v1")).status for each in cluster} == {404}
 
 
+@pytest.mark.slow
 async def test_a_cluster_of_one_says_so_and_keeps_images_and_removals_over_a_restart(tmp_path):
     async with agents(tmp_path) as (agent,):
         assert "only copy" in (await agent.push("kept", LAYER)).headers["Warning"]
@@ -199,6 +202,7 @@ async def test_the_manifests_of_an_index_go_with_it(agent):
     assert agent.files("blobs") == []
 
 
+@pytest.mark.slow
 async def test_a_full_node_refuses_and_drops_no_image_but_frees_replaced_layers(tmp_path):
     async with agents(tmp_path, push_bytes_max=700_000) as (agent,):
         for number in range(3):
@@ -231,6 +235,7 @@ async def test_an_alias_of_a_registry_that_takes_no_pushes_is_refused(tmp_path, 
         assert (await agent.push("v1", LAYER, repository="/v2/index.docker.io/library/app")).status == 403
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["\ud800", 2**64], ids=["surrogate", "number"])
 async def test_one_referrer_cannot_break_the_list_of_its_subject(agent, value):
     await agent.push("v1", LAYER)
@@ -243,6 +248,7 @@ async def test_one_referrer_cannot_break_the_list_of_its_subject(agent, value):
     assert answer.error.startswith("MANIFEST_INVALID")
 
 
+@pytest.mark.slow
 async def test_an_upload_may_be_larger_and_slower_than_other_requests(agent, monkeypatch):
     monkeypatch.setattr(upload, "WRITE_BYTES", 1000)
     connections, set_deadline = [], request_limits.LimitedProtocol._set_deadline
@@ -298,6 +304,7 @@ async def test_a_broken_upload_leaves_nothing(tmp_path, monkeypatch, end):
         assert (await agent.send("GET", location)).status == 404
 
 
+@pytest.mark.slow
 async def test_bad_requests_get_the_error_of_the_specification(agent):
     await agent.push("v1", LAYER)
     wrong_size = manifest(layers=[descriptor(LAYER) | {"size": 1}])

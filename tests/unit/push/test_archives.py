@@ -148,6 +148,7 @@ def test_the_longest_report_fits_into_a_gossip_key():
     assert len(Report(State.DECLINES, "n" * 253, record, "r" * 1000).key) <= 1024
 
 
+@pytest.mark.slow
 def test_an_archive_whose_indexes_repeat_each_other_is_refused_quickly():
     *inner, root = nested_repeats(50)
     with pytest.raises(ArchiveError, match="more than 4,096 manifests"):

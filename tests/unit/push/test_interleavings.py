@@ -88,6 +88,7 @@ async def test_a_push_whose_client_gave_up_does_not_replace_a_later_one(tmp_path
         assert (await agent.send("GET", f"{APP}/manifests/v1")).body == manifest(NEW)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slower", ["removal", "push"])
 async def test_removing_a_digest_spares_a_tag_that_is_pushed_again_meanwhile(tmp_path, monkeypatch, slower):
     async with agents(tmp_path) as (agent,):

@@ -161,6 +161,7 @@ def test_saving_a_manifest_that_arrives_cut_off_says_so(monkeypatch):
         RegistryClient("").read("skvaller.internal/app", Kind.MANIFEST, Digest.of(manifest(BASE)))
 
 
+@pytest.mark.slow
 async def test_push_is_off_by_default(tmp_path, capsys):
     async with agents(tmp_path, push=Settings().push) as (agent,):
         assert await agent.command("images") == 0
@@ -181,6 +182,7 @@ def test_the_token_command_needs_a_secret_or_the_token(tmp_path):
     assert token(SKVALLER_PUSH_TOKEN="skvaller-push-1\r\n").stdout == "skvaller-push-1\n"
 
 
+@pytest.mark.slow
 async def test_save_reads_each_manifest_once_however_often_it_is_listed(tmp_path):
     first, *indexes = manifests = nested_repeats(50)
     async with agents(tmp_path) as (agent,):
@@ -242,6 +244,7 @@ async def test_simultaneous_loads_for_two_platforms_are_merged(tmp_path, monkeyp
         assert await listed(agent, "v1") == digests(*images.values())
 
 
+@pytest.mark.slow
 async def test_an_index_that_the_cluster_refuses_is_trimmed_and_still_merged(tmp_path, load, monkeypatch):
     push = RegistryClient.push_manifest  # an agent of 0.2.0 ignores ?partial
     monkeypatch.setattr(RegistryClient, "push_manifest", lambda self, name, data, **_: push(self, name, data))
@@ -289,6 +292,7 @@ async def test_a_nodes_export_is_loaded_whole_or_in_part(tmp_path, load):
         }
 
 
+@pytest.mark.slow
 async def test_no_image_takes_the_place_of_another_unnoticed(tmp_path, load):
     vendor = Vendor()
     one, other = vendor.image(BASE), vendor.image(TOP)
@@ -300,6 +304,7 @@ async def test_no_image_takes_the_place_of_another_unnoticed(tmp_path, load):
         assert f"replaced {str(Digest.of(one))[:19]}" in await load(agent, second)
 
 
+@pytest.mark.slow
 async def test_a_piped_archive_is_sent_in_chunks_and_serves_a_second_repository(tmp_path, load, monkeypatch):
     vendor, layer = Vendor(), random.Random(3).randbytes(100_000)
     image = vendor.image(layer)
@@ -310,6 +315,7 @@ async def test_a_piped_archive_is_sent_in_chunks_and_serves_a_second_repository(
         assert (await agent.send("GET", f"{APP}/blobs/{Digest.of(layer)}")).body == layer
 
 
+@pytest.mark.slow
 async def test_load_prints_a_name_that_works_without_containerd(tmp_path, load):
     async with agents(tmp_path) as (agent,):
         name = f"localhost:{agent.settings.client_port}/skvaller.internal/app:dev"
@@ -345,6 +351,7 @@ def test_images_says_what_is_wrong():
     assert problem.endswith("push_dir is read-only")
 
 
+@pytest.mark.slow
 async def test_an_index_keeps_its_digest_and_gets_its_platforms_from_several_archives(tmp_path, load, capsys):
     vendor = Vendor()
     own, foreign = vendor.image(BASE), vendor.image(TOP, FOREIGN)
@@ -386,6 +393,7 @@ async def test_referrers_are_loaded_saved_and_removed_with_their_subject(tmp_pat
         assert await agent.images() == {}
 
 
+@pytest.mark.slow
 async def test_a_build_that_no_node_can_run_is_merged_with_a_warning(tmp_path, load):
     vendor = Vendor()
     own, foreign = (vendor.archive(("app:dev", vendor.image(*each))) for each in ((BASE, OWN), (TOP, FOREIGN)))
@@ -439,6 +447,7 @@ async def test_one_pattern_saves_all_that_a_new_cluster_needs(tmp_path, load):
     assert len(found[0]) == 5
 
 
+@pytest.mark.slow
 async def test_save_writes_where_a_link_leads_and_keeps_the_mode(tmp_path, load):
     private, link, stdout = tmp_path / "private.tar", tmp_path / "link", tmp_path / "stdout"
     private.touch()
@@ -472,6 +481,7 @@ def test_an_archive_of_docker_25_gives_the_image_that_docker_loads(fault):
     assert image.has_own_digest == (fault == "none")
 
 
+@pytest.mark.slow
 async def test_a_digest_that_an_archive_names_outlives_its_tag_also_after_a_merge(tmp_path, load):
     vendor = Vendor()
     pinned, other = vendor.image(b"pinned"), vendor.image(b"other", FOREIGN)

@@ -14,6 +14,7 @@ from tests.unit.push.agents import agents
 from tests.waiting import until
 
 
+@pytest.mark.slow
 async def test_a_registry_is_listed_from_its_first_push_until_the_setting_no_longer_covers_it(tmp_path):
     epoch = tmp_path / "epoch"
     file = registries_file(epoch)

@@ -53,6 +53,7 @@ def test_a_repository_has_no_tag():
         select_names(VIEW, [], ["app:v1"], None)
 
 
+@pytest.mark.slow
 async def test_a_dry_run_removes_nothing_and_warns_of_an_image_in_use(tmp_path, capsys, monkeypatch):
     def in_use(options, ask=remove.pushed_view):
         view = ask(options)
@@ -74,6 +75,7 @@ async def test_a_dry_run_removes_nothing_and_warns_of_an_image_in_use(tmp_path, 
         assert not await agent.images()
 
 
+@pytest.mark.slow
 async def test_a_pattern_says_which_registries_it_skips(tmp_path, capsys):
     async with agents(tmp_path, push_registries="vendor.test") as (agent,):
         await agent.push("v1", b"one", repository="/v2/vendor.test/app")

@@ -88,6 +88,7 @@ async def test_objects_that_a_client_skipped_stay_while_their_image_is_removed(t
         await put(other, new, "v2")
 
 
+@pytest.mark.slow
 async def test_a_pull_of_a_replaced_image_goes_on_but_a_push_of_it_is_not_skipped(agent):
     await agent.push(str(Digest.of(ONE)), b"one")
     await put(agent, index(ONE), "dev")
@@ -99,6 +100,7 @@ async def test_a_pull_of_a_replaced_image_goes_on_but_a_push_of_it_is_not_skippe
     assert await statuses(agent, ONE) == (404, 404)
 
 
+@pytest.mark.slow
 async def test_referrers_go_when_their_subject_leaves_the_repository(agent):
     signature, of_child = manifest(subject=descriptor(index(ONE))), manifest(subject=descriptor(ONE))
     await agent.push(str(Digest.of(ONE)), b"one")
@@ -124,6 +126,7 @@ async def test_a_manifest_that_only_an_earlier_release_accepted_can_be_pulled(ag
         assert (answer.status, answer.body) == (200, ONE)
 
 
+@pytest.mark.slow
 async def test_a_skipped_push_renews_the_expiry_and_a_pull_does_not(tmp_path):
     async with agents(tmp_path, push_expiry_days=30) as (agent,):
         agent.replica.now = lambda: time.time() - 86400
@@ -149,6 +152,7 @@ async def test_containerd_is_asked_to_log_in_at_its_first_head_unless_it_pulls_t
         assert (await agent.send("HEAD", f"/v2/{path}", headers=containerd, token="")).status == 200
 
 
+@pytest.mark.slow
 async def test_the_name_that_was_pushed_to_resolves_to_the_newest_push(tmp_path):
     async with agents(tmp_path, push_registries="vendor.test") as (agent,):
         own = f"localhost:{agent.settings.client_port}"
@@ -162,6 +166,7 @@ async def test_the_name_that_was_pushed_to_resolves_to_the_newest_push(tmp_path)
             assert registries.find(Repository(registry, name)) is None
 
 
+@pytest.mark.slow
 async def test_a_short_name_of_docker_hub_is_in_library_also_if_version_0_2_recorded_it(tmp_path):
     async with agents(tmp_path, registries="docker.io=http://127.0.0.1:1", push_registries="docker.io") as (agent,):
         await agent.push("new", b"one", repository="/v2/docker.io/busybox")
@@ -174,6 +179,7 @@ async def test_a_short_name_of_docker_hub_is_in_library_also_if_version_0_2_reco
         assert await agent.images() == {}
 
 
+@pytest.mark.slow
 async def test_an_image_can_be_removed_after_its_registry_has_left_the_setting(tmp_path):
     async with agents(tmp_path, push_registries="vendor.test") as (agent,):
         await agent.push("v1", b"one", repository="/v2/vendor.test/app")
@@ -200,6 +206,7 @@ async def test_an_index_may_list_layers_as_buildkits_cache_does(agent):
     assert await statuses(agent, ONE) == (404, 404)  # it was not checked as a manifest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protected", [False, True])
 async def test_an_index_may_lack_platforms_on_request_unless_a_registry_is_protected(tmp_path, protected):
     rules = "private.test=http://127.0.0.1:1" + ",authorize=upstream" * protected

@@ -185,6 +185,7 @@ async def test_only_the_named_nodes_keep_copies(tmp_path):
         assert (await entry.images())[str(NAME)]["holders"] == ["n1"]
 
 
+@pytest.mark.slow
 async def test_the_event_loop_makes_no_file_call_in_push_dir(tmp_path, monkeypatch):
     threads = set()
 
@@ -204,6 +205,7 @@ async def test_the_event_loop_makes_no_file_call_in_push_dir(tmp_path, monkeypat
     assert threads == {"push"}
 
 
+@pytest.mark.slow
 async def test_a_rebuild_on_a_full_disk_waits_until_replaced_builds_are_deleted(tmp_path, monkeypatch):
     def available(*_):
         return Space(25_000 - sum(on_disk.values()), 99)

@@ -85,6 +85,7 @@ async def test_a_client_that_is_logged_in_to_the_agent_gets_an_anonymous_token_o
     assert not [each for each in registry.seen if "skvaller-push" in each]
 
 
+@pytest.mark.slow
 async def test_other_clients_get_what_the_token_server_gives_them(agent):
     for url in agent.ways:
         assert await log_in(agent, url, "", "", post=False) == "anonymous"
@@ -94,6 +95,7 @@ async def test_other_clients_get_what_the_token_server_gives_them(agent):
     assert (await agent.send("GET", f"/v2/real.test/{PATH}", token="of-alice")).body == BLOB
 
 
+@pytest.mark.slow
 async def test_no_form_of_a_challenge_shows_a_client_the_registrys_realm(agent, registry):
     realm = f"{registry.location}/token"
     for registry.challenge, expected in [
@@ -107,6 +109,7 @@ async def test_no_form_of_a_challenge_shows_a_client_the_registrys_realm(agent, 
         assert re.sub(f'{agent.url}/-/registry-token/[^"]+', "OURS", relayed) == expected
 
 
+@pytest.mark.slow
 async def test_a_client_cannot_name_a_token_server(agent, registry):
     challenge = (await agent.send("GET", f"/v2/real.test/{PATH}", token="")).headers["WWW-Authenticate"]
     signed = challenge.split('"')[1].removeprefix(agent.url).rpartition("/")[0]

@@ -74,6 +74,7 @@ async def test_very_many_objects_are_reported_with_the_newest_last(
         assert await anext(changes) == [ContentAdded(digest) for digest in digests]
 
 
+@pytest.mark.slow
 async def test_a_directory_in_which_nothing_changed_is_not_listed_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +187,7 @@ async def test_a_download_in_progress_is_not_reported(tmp_path: Path) -> None:
         assert await told_until(changes, ContentAdded(digest)) == [ContentAdded(digest)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "existing", ["", "above/it", "above/it/root", "above/it/root/blobs", "above/it/root/blobs/sha512"]
 )
@@ -202,6 +204,7 @@ async def test_directories_that_do_not_exist_yet_are_followed_once_they_do(tmp_p
         assert await told_until(changes, ContentAdded(second)) == [ContentAdded(second)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "warnings"), [("root/content", 1), ("content", 0)])
 async def test_a_missing_root_causes_one_warning_and_a_missing_content_directory_none(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, path: str, warnings: int
@@ -249,6 +252,7 @@ async def test_a_directory_that_is_removed_and_created_again_is_watched_again(tm
             assert await told_until(changes, ContentAdded(digest)) == [ContentAdded(digest)]
 
 
+@pytest.mark.slow
 async def test_after_an_overflow_of_the_queue_the_difference_is_reported(tmp_path: Path) -> None:
     queued_max = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
     doomed = add(tmp_path, b"doomed")

@@ -344,6 +344,7 @@ async def test_a_lease_without_an_expiry_is_taken_over_and_no_failure_leaves_a_p
     assert all(each == layers for each in pinned)
 
 
+@pytest.mark.slow
 async def test_a_new_layer_is_pinned_before_a_renewal_has_copied_the_old_ones(tmp_path: Path) -> None:
     old = [add(tmp_path, bytes([number])) for number in range(5 * pin_lease.CALLS_MAX)]
     new, pins, copied = add(tmp_path, b"new"), pins_on(tmp_path), []
@@ -363,6 +364,7 @@ async def test_a_new_layer_is_pinned_before_a_renewal_has_copied_the_old_ones(tm
     assert copied[0] == pin_lease.CALLS_MAX + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", [1, 2, 5, 9])
 async def test_pinning_recovers_from_failed_calls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: int
@@ -396,6 +398,7 @@ async def test_a_deleted_lease_is_created_again(tmp_path: Path, monkeypatch: pyt
             await until(lambda: leases.held == in_both(*digests))
 
 
+@pytest.mark.slow
 async def test_without_containerd_new_content_is_still_reported_and_one_warning_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -411,6 +414,7 @@ async def test_without_containerd_new_content_is_still_reported_and_one_warning_
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "held"), [("1K", True), ("3", False), ("0", False)])
 async def test_the_setting_decides_how_much_is_held(tmp_path: Path, size: str, held: bool) -> None:
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
@@ -497,6 +501,7 @@ async def test_pins_in_use_give_way_last_but_before_the_kubelet_acts(tmp_path, m
     await settle(tmp_path, monkeypatch, others, kept_layers, age_s=3600, in_use=3, **arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("others", "wait_s", "count"), [(730, 30, 10), (730, 0, 8), (800, 30, 3)])
 async def test_after_a_restart_only_the_kubelet_takes_pins_until_the_containers_are_listed(
     tmp_path, monkeypatch, others, wait_s, count
@@ -608,6 +613,7 @@ async def test_layers_that_vanish_with_their_manifest_are_no_reason_to_warn(
     assert lost() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("labelled", [False, True])
 async def test_layers_of_a_failed_or_repeated_pull_are_no_reason_to_warn(
     tmp_path: Path, lost: Callable[[], int], labelled: bool

@@ -39,6 +39,7 @@ async def test_a_blob_is_held_before_it_is_served_and_the_limit_applies_when_it_
         assert leases.held == in_both(small)
 
 
+@pytest.mark.slow
 async def test_a_blob_that_never_arrives_is_released(tmp_path, monkeypatch):
     monkeypatch.setattr(pin_first, "EXPECTED_S", 0.3)
     pins, never = pins_on(tmp_path), Digest.of(b"never")

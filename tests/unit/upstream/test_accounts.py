@@ -91,6 +91,7 @@ async def test_a_wrong_password_is_logged_and_paused_for_all_its_users(tmp_path,
         assert scene.upstream.bypasses.describe() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["Basic", "401", "403", "Harbor"])
 async def test_a_password_that_expires_is_paused_and_is_tried_again_after_the_pause(tmp_path, monkeypatch, server):
     async with logging_in(tmp_path, server, "right") as scene:

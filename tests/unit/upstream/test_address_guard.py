@@ -55,6 +55,7 @@ def test_private_and_public_networks_are_allowed(address: str) -> None:
     assert not is_refused(address)
 
 
+@pytest.mark.slow
 @given(st.ip_addresses(network="127.0.0.0/8") | st.ip_addresses(network="169.254.0.0/16"))
 def test_a_refused_address_is_also_refused_inside_an_ipv6_address(address: object) -> None:
     assert is_refused(str(address))
@@ -62,6 +63,7 @@ def test_a_refused_address_is_also_refused_inside_an_ipv6_address(address: objec
         assert is_refused(f"{prefix}{address}")
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([48, 56, 64, 96]),
     st.ip_addresses(v=4)

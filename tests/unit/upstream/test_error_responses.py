@@ -41,6 +41,7 @@ def test_retry_after_is_read_as_seconds_or_as_a_date_up_to_an_hour(text: str, se
     assert read_retry_s({"Retry-After": text, "Date": DATE}) == seconds
 
 
+@pytest.mark.slow
 @given(st.text(max_size=50), st.text(max_size=50))
 def test_any_retry_after_can_be_read(text: str, date: str) -> None:
     assert 0 < (read_retry_s({"Retry-After": text, "Date": date}) or 1) <= RETRY_S_MAX

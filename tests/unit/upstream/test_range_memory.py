@@ -77,10 +77,12 @@ def pull(monkeypatch):
     return lambda **options: run(scene(**options))
 
 
+@pytest.mark.slow
 def test_more_memory_speeds_up_a_distant_store(pull):
     assert pull(limit_mib=192)[0] > 1.5 * pull()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layers", [1, 3])
 def test_all_layers_together_stay_within_the_maximum(pull, layers):
     _, peak_bytes = pull(layers=layers, latency_s=0.2, limit_mib=4096)

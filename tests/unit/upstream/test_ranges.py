@@ -187,6 +187,7 @@ def test_a_slow_reader_gets_one_stream():
     assert registry.parts == [None]
 
 
+@pytest.mark.slow
 def test_layers_share_the_memory(monkeypatch):
     monkeypatch.setattr(ranges, "MEMORY_BYTES", 12 * 2**20)
 
@@ -268,6 +269,7 @@ def test_ranges_are_used_only_where_they_are_cheap_or_wanted(redirects, in_range
     assert (len(registry.parts) > 1) == is_split
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redirects", [True, False])
 def test_a_configured_mirror_gets_ranges_only_if_it_redirects(redirects):
     registry = RangedRegistry(BLOB, RATE, redirects=redirects)
@@ -275,6 +277,7 @@ def test_a_configured_mirror_gets_ranges_only_if_it_redirects(redirects):
     assert (len(registry.parts) > 1) == redirects
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "is_split"), [("/downloads/abc", True), ("/cache/v2/app/blobs/sha256:abc", False)])
 def test_a_redirect_on_the_same_host_gets_ranges_if_it_leaves_the_registry_api(path, is_split):
     registry = RangedRegistry(BLOB, RATE, own_path=path)
@@ -311,6 +314,7 @@ def test_a_download_whose_ranges_are_slower_than_its_stream_returns_to_one_strea
     assert registry.sent < 1.1 * len(BLOB)
 
 
+@pytest.mark.slow
 def test_ranges_are_kept_when_they_slow_down_because_peers_take_the_link(caplog):
     caplog.set_level("INFO")
     registry = RangedRegistry(BLOB, RATE)
@@ -348,6 +352,7 @@ def test_urls_that_work_only_once_lead_back_to_one_stream():
     assert registry.api_requests < 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redirects", [True, False])
 def test_an_expired_token_for_a_public_image_is_replaced(redirects):
     registry = expiring(RangedRegistry(BLOB, RATE, token="t", redirects=redirects), token=True)

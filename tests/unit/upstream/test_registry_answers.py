@@ -148,6 +148,7 @@ async def test_a_blob_whose_head_leads_to_a_link_for_get_is_described_by_its_fir
             assert (await upstream.resolve(blob(LAYER))).size == len(LAYER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["x-gzip", "gzip", "aws-chunked"])
 @pytest.mark.parametrize("data", [LAYER, LARGE], ids=["small", "large"])
 async def test_the_digest_decides_whether_a_layer_is_encoded(encoding: str, data: bytes) -> None:
@@ -155,6 +156,7 @@ async def test_the_digest_decides_whether_a_layer_is_encoded(encoding: str, data
         assert await read(upstream, blob(data, size=len(data))) == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [LAYER, LARGE], ids=["small", "large"])
 async def test_a_layer_that_was_encoded_on_its_way_is_refused(data: bytes) -> None:
     encoded = giving(gzip.compress(data), "Content-Encoding: gzip")
@@ -164,6 +166,7 @@ async def test_a_layer_that_was_encoded_on_its_way_is_refused(data: bytes) -> No
                 await read(upstream, blob(data, size=size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [LAYER, LARGE], ids=["small", "large"])
 async def test_an_empty_response_is_refused_for_an_object_that_has_bytes(data: bytes) -> None:
     async with scripted(giving(b"")) as server, at(server.url) as upstream:
@@ -211,6 +214,7 @@ async def test_the_next_endpoint_is_asked_after_a_caches_bad_response(cache: Cal
             assert await read(upstream, blob(LAYER, hashes=hashes, size=len(LAYER))) == LAYER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache", [name for name in BAD_CACHES if name != "wrong bytes"])
 async def test_the_next_endpoint_is_asked_after_a_caches_bad_response_for_a_large_layer(cache: str) -> None:
     async with scripted(BAD_CACHES[cache](LARGE)) as bad, scripted(giving(LARGE)) as good:
@@ -374,6 +378,7 @@ def tags(count: int) -> bytes:
     ).encode()
 
 
+@pytest.mark.slow
 async def test_a_list_of_80_000_tags_comes_whole() -> None:
     async with scripted(giving(tags(80_000), "Content-Type: application/json")) as server, at(server.url) as upstream:
         assert (await upstream.list(ListingRequest(REPOSITORY))).body == tags(80_000)

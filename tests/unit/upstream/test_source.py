@@ -201,6 +201,7 @@ UNUSABLE: dict[str, Script] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", UNUSABLE.values(), ids=UNUSABLE.keys())
 async def test_an_unusable_answer_is_unavailable(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upstream_module, "READ_TIMEOUT_S", 0.5)
@@ -411,6 +412,7 @@ async def test_tls_is_verified_against_the_configured_ca(tmp_path: Path) -> None
             assert await read_all(content.body, 1000) == BLOB
 
 
+@pytest.mark.slow
 async def test_a_client_certificate_is_sent_and_is_reloaded_with_the_settings(tmp_path: Path) -> None:
     authority = trustme.CA()
     ca_file, certificate, key = (tmp_path / name for name in ("ca.pem", "client.pem", "client.key"))

@@ -22,6 +22,7 @@ def test_no_agent_is_an_error_that_says_what_to_do(capsys: pytest.CaptureFixture
     assert "no agent answers" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "url", ["nonsense", "127.0.0.1:29990", "file:///etc/passwd", "http://[", "http://a:b", "http://"]
 )

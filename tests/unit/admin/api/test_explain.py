@@ -377,6 +377,7 @@ async def test_a_client_without_ns_is_journalled_under_the_registry_in_its_path(
     assert entry.status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("question", "status"),
     [("explain", 400), ("explain?image=UPPER/Case", 400), ("explain?image=registry.test/a:v1", 404), ("other", 404)],

@@ -60,6 +60,7 @@ async def test_a_request_without_proof_or_from_a_web_page_is_refused(client):
     assert await get(client, rollouts="") == {"rollouts": []}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "said"),
     [

@@ -128,6 +128,7 @@ async def test_the_status_counts_containers_whose_image_was_present(tmp_path: Pa
     assert "containers: 3 started on this node, of which 1 waited for an image pull" in status_lines(after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["nginx:1.27", f"{NGINX}:1.27", f"{NGINX}@{DIGEST}", str(DIGEST), "nginx:1.2"])
 async def test_an_image_is_found_by_its_name_its_digest_or_a_unique_part(tmp_path: Path, what: str) -> None:
     async with shown(tmp_path) as agent:
@@ -147,6 +148,7 @@ async def test_a_part_of_several_names_lists_them(tmp_path: Path) -> None:
     assert found["holders"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("question", ["find", "find?what=%20", "find?what=sha256:x", "pulls?after=x", "pulls?limit=-1"])
 async def test_an_invalid_query_is_refused_with_a_message(tmp_path: Path, question: str) -> None:
     async with shown(tmp_path) as agent:

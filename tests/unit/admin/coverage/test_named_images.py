@@ -29,6 +29,7 @@ def discarded(image):
     return [*stored(image)[:-1], incomplete_key(image.use.digest)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 async def test_exactly_the_named_images_are_judged_however_they_are_written(scene, encoding):
     nginx = scene.build("docker.io/library/nginx:latest")
@@ -39,6 +40,7 @@ async def test_exactly_the_named_images_are_judged_however_they_are_written(scen
     assert (code, "2 of 2 named images" in out) == (0, True)
 
 
+@pytest.mark.slow
 async def test_unknown_images_are_at_risk_also_if_they_need_several_requests(scene):
     names = [f"r.test/team/app-{number}@sha256:{number:064}" for number in range(200)] + ["typo:1"]
     code, out, _ = await scene.run("images", "--at-risk", "--json", *names)
@@ -46,6 +48,7 @@ async def test_unknown_images_are_at_risk_also_if_they_need_several_requests(sce
     assert (code, report["total"], report["covered"], report["images"][-1]["risk"]) == (1, 201, 0, "image_unknown")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("images", "--at-risk"), ("prefetch", "--restore")])
 async def test_empty_input_and_malformed_names_are_errors(scene, command):
     scene.add("a", stored(scene.build(APP)))
@@ -108,6 +111,7 @@ async def test_the_agents_images_are_left_out_but_not_a_workload_from_their_repo
     assert (code, "0 of 1 named" in out) == (1, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2 * AT_ONCE])
 async def test_one_printed_command_restores_all_images_although_a_node_fails(scene, count):
     images = {each.use.image: each for each in (scene.build("r.test/app") for _ in range(count))}

@@ -58,6 +58,7 @@ async def test_the_first_copies_are_announced_without_advice_to_turn_them_on(sce
     assert (level, "--wait" in text) == (Level.HINT, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("obstacle", "text"), [(Obstacle.NO_SPACE, "no space for a copy on me"), (Obstacle.FAILED, "has failed on me")]
 )
@@ -122,6 +123,7 @@ async def test_a_deleted_image_is_at_risk_only_if_a_current_workload_needs_it(sc
     assert (code, "registry does not have" in out, await alerted(scene)) == (1, True, {"unservable_listed_image"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "code"), [("job", 0), ("job:1", 0), ("*:1", 1)])
 async def test_a_placeholder_stops_counting_only_if_a_rule_excludes_it_by_name(scene, pattern, code):
     scene.copy(scene.app)
@@ -134,6 +136,7 @@ async def test_a_placeholder_stops_counting_only_if_a_rule_excludes_it_by_name(s
     assert (result, f"not counted: {JOB}" in out, await alerted(scene)) == (code, not code, set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["a" * 240 + ":" + "t" * 128, "r" * 300 + ".test/a", "[::1]:1/a", "r.test:0/a", "a@sha512:" + "0" * 128]
 )
@@ -198,6 +201,7 @@ async def test_waiting_after_an_installation_ends_only_with_the_last_copy(scene)
         assert text in line
 
 
+@pytest.mark.slow
 async def test_a_single_holder_passes_the_check_but_not_a_wait_for_its_second_copy(scene):
     scene.configure(prefetch_copies_nodes=())
     assert (await scene.run("images", "--at-risk"))[0] == 0

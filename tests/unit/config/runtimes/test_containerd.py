@@ -102,6 +102,7 @@ SITUATIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", SITUATIONS.values(), ids=SITUATIONS.keys())
 def test_the_mirror_comes_first_and_all_else_stays(tmp_path: Path, text: str) -> None:
     file = put(tmp_path, "reg.example/hosts.toml", without_mirror(text))

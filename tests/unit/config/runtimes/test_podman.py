@@ -131,6 +131,7 @@ SITUATIONS: dict[str, tuple[str, list[str], list[dict[str, Any]]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "registries", "after"), SITUATIONS.values(), ids=SITUATIONS.keys())
 def test_the_drop_in_repeats_the_tables_in_effect_with_the_mirror_first(
     tmp_path: Path, before: str, registries: list[str], after: list[dict[str, Any]]
@@ -176,6 +177,7 @@ def test_a_prefix_in_a_later_file_is_reported_and_not_repeated(tmp_path: Path) -
     assert [table["prefix"] for table in written] == ["a.io", "quay.io"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ports", [(), (RegistryPort("docker.io", 29996),)], ids=["no ports", "a port"])
 @pytest.mark.parametrize("mode", Mode)
 def test_a_review_detects_that_the_other_files_have_changed(
@@ -285,6 +287,7 @@ def run(arguments: list[str]) -> int:
     return exit_.value.code
 
 
+@pytest.mark.slow
 def test_the_command_configures_both_runtimes_and_cleans_up_after_both(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

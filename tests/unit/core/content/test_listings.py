@@ -90,6 +90,7 @@ async def test_an_invalid_request_is_not_forwarded(path: str, status: int) -> No
     assert server.heard == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "status"),
     [

@@ -45,6 +45,7 @@ def test_a_silent_connection_to_the_registry_is_kept_while_no_other_can_be_opene
     run(scene())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failures", [0, 20])
 def test_a_silent_connection_is_left_as_soon_as_another_delivers(failures: int) -> None:
     registry = FakeRegistry(open_until=STALLS_AT)

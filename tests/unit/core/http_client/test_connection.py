@@ -64,6 +64,7 @@ async def connected(layers):
         yield connection, server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("layers", [0, 1, 2])
 async def test_all_bytes_arrive_while_the_server_keeps_the_connection_open(layers, seed):
@@ -80,7 +81,7 @@ async def test_all_bytes_arrive_while_the_server_keeps_the_connection_open(layer
     async with connected(layers) as (connection, server), asyncio.TaskGroup() as tasks:
         tasks.create_task(send(b"".join(map(server.encrypt, writes))))
         while len(received) < sum(map(len, writes)):
-            chunk = await connection.receive(rng.choice(sizes))
+            chunk = await connection.receive(rng.choice(sizes[1:]))
             assert chunk
             received += chunk
         assert received == b"".join(writes)

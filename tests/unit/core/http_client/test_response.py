@@ -47,6 +47,7 @@ async def sent(*parts, pause_s=0.002, has_tls=False, closes=False):
             yield client, await client.request("GET", url, (), tls=client_side)
 
 
+@pytest.mark.slow
 @with_and_without_tls
 async def test_a_slow_body_is_read_in_few_steps_and_to_its_end(has_tls):
     parts = [DATA[start : start + PART] for start in range(0, len(DATA), PART)]
@@ -62,6 +63,7 @@ async def test_a_body_of_unknown_length_is_not_gathered(monkeypatch):
         assert await read_all((await response.open(BLOB, "upstream", 5)).body, 4) == b"abcd"
 
 
+@pytest.mark.slow
 @with_and_without_tls
 @pytest.mark.parametrize("head", [HEAD, b"HTTP/1.1 200 OK\r\n\r\n"], ids=["with a length", "until closed"])
 async def test_a_slow_reader_gets_the_end_of_a_body_after_which_the_server_closes(head, has_tls):

@@ -8,6 +8,7 @@ import ssl
 from contextlib import ExitStack, asynccontextmanager
 
 import aiohttp
+import pytest
 import trustme
 from starlette.responses import PlainTextResponse
 
@@ -49,6 +50,7 @@ async def test_waiting_clients_are_served_in_a_few_iterations_of_the_event_loop(
     assert served_at[-1] - served_at[0] < CLIENTS / 6
 
 
+@pytest.mark.slow
 async def test_waiting_tls_clients_are_served_beside_clients_whose_handshake_fails() -> None:
     authority, server_tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     client_tls = ssl.create_default_context()

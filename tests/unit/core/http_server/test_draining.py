@@ -50,6 +50,7 @@ async def test_only_further_ranges_are_served(monkeypatch):
         assert await get("/v2/app/blobs/a", "bytes=4-") == 200
 
 
+@pytest.mark.slow
 async def test_the_port_closes_after_the_grace_period_although_a_range_is_expected(monkeypatch):
     monkeypatch.setattr(draining, "LAST_RANGES_S", 60)
     async with client_port(grace_s=1) as (server, get):

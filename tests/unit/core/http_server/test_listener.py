@@ -45,6 +45,7 @@ async def test_each_response_has_the_current_date(monkeypatch: pytest.MonkeyPatc
                 assert response.headers.getall("Date") == [formatdate(int(now), usegmt=True)]
 
 
+@pytest.mark.slow
 async def test_an_idle_server_does_not_wake_up(monkeypatch: pytest.MonkeyPatch) -> None:
     ticks = 0
 

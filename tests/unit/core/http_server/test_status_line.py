@@ -11,6 +11,7 @@ from mirror.pull.oci_api.response import ErrorResponse
 from tests.support.serving import serving
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "message", "reason"),
     [

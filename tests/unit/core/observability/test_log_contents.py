@@ -88,6 +88,7 @@ def test_text_without_credentials_is_unchanged() -> None:
 SECRET = "c2VjcmV0LXRva2Vu"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", ["200 OK", "401 Unauthorized", "429 Too Many", "500 Oops", "307 Moved", "nonsense"])
 async def test_a_clients_credentials_are_in_no_log_and_no_answer(caplog: pytest.LogCaptureFixture, status: str) -> None:
     caplog.set_level(logging.DEBUG)

@@ -97,6 +97,7 @@ async def test_a_fallback_to_the_registry_is_counted_as_aside_and_a_refusal_is_n
     }
 
 
+@pytest.mark.slow
 async def test_the_number_of_registry_labels_is_limited() -> None:
     metrics = Metrics()
     await fetch(FakeSource(), metrics, *(path(f"r{number}.test") for number in range(REGISTRIES_MAX + 3)))
@@ -131,6 +132,7 @@ def test_a_steps_message_depends_on_its_source() -> None:
     assert str(Step(StepKind.LED, "upstream")) == "this node fetched it for others"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("header", ["a b", "x" * 65, "ä", '"', "a,b"])
 async def test_an_id_that_is_not_short_and_plain_is_replaced(header: str) -> None:
     source = FakeSource()
@@ -183,6 +185,7 @@ async def test_the_upload_gauge_counts_a_slot_only_while_it_is_in_use() -> None:
     assert samples(metrics, "skvaller_uploads") == {}
 
 
+@pytest.mark.slow
 async def test_bytes_are_counted_while_a_large_object_is_being_sent(tmp_path: Path) -> None:
     metrics, size = Metrics(), 64 * 1024 * 1024
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)

@@ -434,6 +434,7 @@ def test_requests_beyond_the_serving_limit_get_busy() -> None:
     assert isinstance(replies(deliver(replica, Compare(others[-1], bytes(16)), 4.0, member=others[-1]))[0], Buckets)
 
 
+@pytest.mark.slow
 def test_a_transfer_takes_the_slot_of_a_member_that_only_compared() -> None:
     replica = started(*(b"%04d" % number for number in range(3000)))
     others = [replace(BEN, name=f"member{number}") for number in range(SERVED_MAX + 2)]
@@ -669,6 +670,7 @@ def test_a_joiner_that_lost_its_epoch_learns_it_from_the_reply() -> None:
     assert replies(deliver(replica, Join(BEN), 0.2)) == [Members((Claim(higher),))]
 
 
+@pytest.mark.slow
 def test_a_repeated_pull_does_not_restart_a_running_transfer() -> None:
     replica = started(*(b"%04d" % number for number in range(3000)))
     deliver(replica, Join(BEN), 0.0)
@@ -734,6 +736,7 @@ def test_a_long_isolated_node_forgets_all_members() -> None:
     assert isinstance(replica.join()[1], Join), "it joins anew"
 
 
+@pytest.mark.slow
 def test_a_large_set_is_rebased_in_steps_without_a_pull() -> None:
     keys = [number.to_bytes(2) for number in range(4 * SORTED_KEYS)]
     replica, his = knowing_ben(*keys)

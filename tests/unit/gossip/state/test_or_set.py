@@ -224,6 +224,7 @@ def test_an_epoch_starts_with_the_current_keys_if_most_former_ones_were_removed(
     assert sorted(key for _, key in writer.elements("owner")) == former[:left]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["a removal", "an addition", "a new cell"])
 def test_a_set_that_changes_while_it_is_sorted_is_not_rebased(change: str) -> None:
     writer, reader = holding(*many_keys()), fresh()

@@ -44,6 +44,7 @@ def test_the_number_of_rings_grows_slowly(count: int, expected: int) -> None:
     assert rings(count) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [10, 50, 200, 500])
 def test_being_neighbours_is_mutual_and_each_has_about_two_a_ring(count: int) -> None:
     links = graph(names(count))
@@ -70,6 +71,7 @@ def test_neighbours_do_not_depend_on_the_order_in_which_members_are_known() -> N
     assert outcome(neighbours("me", others)) == outcome(neighbours("me", shuffled))
 
 
+@pytest.mark.slow
 def test_all_members_are_reached_in_a_few_hops_and_stay_connected_after_a_third_fail() -> None:
     links = graph(names(500))
     steps = reached(links, "node0")

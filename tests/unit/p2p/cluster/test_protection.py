@@ -114,6 +114,7 @@ def test_a_member_with_the_same_rules_gets_no_new_rules_and_no_warning(caplog: p
     assert not caplog.records
 
 
+@pytest.mark.slow
 def test_a_node_with_a_full_store_can_advertise_its_rules() -> None:
     node = Node(Config("node"), group_of=group_of)
     switch = 1

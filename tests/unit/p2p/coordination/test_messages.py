@@ -73,6 +73,7 @@ def test_bytes_of_any_kind_are_read_or_refused(data: bytes) -> None:
     refused_or_read(data)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(["Claim", "Renewal", "Release", "Lead", "Follow", "Wait", "Given", "Noted", "else"]), anything)
 @example("Claim", {})
 @example("Given", {"small": None})

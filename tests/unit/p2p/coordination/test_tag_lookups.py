@@ -146,6 +146,7 @@ def test_the_failures_of_other_nodes_decide_nothing(failure, is_known) -> None:
     play(Registry(failure=failure), scene)
 
 
+@pytest.mark.slow
 def test_the_leader_waits_out_a_short_backoff_for_an_unknown_tag_and_shares_the_answer() -> None:
     async def scene(zone: Zone) -> None:
         asyncio.get_running_loop().call_later(3, setattr, zone.registry, "failure", None)
@@ -155,6 +156,7 @@ def test_the_leader_waits_out_a_short_backoff_for_an_unknown_tag_and_shares_the_
     play(Registry(failure=OverQuotaError("429", 4)), scene)
 
 
+@pytest.mark.slow
 def test_another_node_asks_if_the_leader_does_not_renew() -> None:
     async def scene(zone: Zone) -> None:
         leading = asyncio.create_task(zone.ask("node00"))
@@ -195,6 +197,7 @@ def test_an_anonymous_client_does_not_get_the_answer_of_clients_with_credentials
     play(Registry(private=True), scene)
 
 
+@pytest.mark.slow
 def test_waiting_nodes_poll_the_coordinator_ever_less_often_and_at_different_times() -> None:
     async def scene(zone: Zone) -> None:
         await asyncio.gather(*(zone.ask(name) for name in NAMES))

@@ -14,6 +14,7 @@ from tests.support.ports import free_port
 from tests.waiting import until
 
 
+@pytest.mark.slow
 async def test_an_unchanged_reason_is_logged_periodically(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

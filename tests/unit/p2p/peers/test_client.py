@@ -209,6 +209,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", BAD.values(), ids=BAD.keys())
 async def test_an_invalid_response_is_rejected(answer: bytes) -> None:
     async with peer(answer) as server, client(first_bytes_s=0.3) as http:

@@ -82,6 +82,7 @@ def saying(*answers):
     return ask, heard
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ask", [None, saying(None)[0], saying(True)[0]], ids=["not asked", "no answer", "has bytes"])
 async def test_a_silent_peer_is_left(ask):
     async with download(1000, 30, ask) as (content, health):
@@ -106,6 +107,7 @@ async def test_a_download_goes_on(chunk_bytes, source_s, answers, options):
         assert await read_for(content, 1.2, **options) is None
 
 
+@pytest.mark.slow
 async def test_a_silent_uploader_is_asked_about_the_position_in_the_blob():
     ask, heard = saying(False, True, True)
     async with download(1000, 30, ask, start=10**9) as (content, _):
@@ -135,6 +137,7 @@ async def test_a_steady_rate_is_reported_with_the_side_that_limits_it(chunk_byte
     assert expected or not any(reports)
 
 
+@pytest.mark.slow
 async def test_a_peer_that_sends_in_bursts_is_reported_with_its_average_rate(monkeypatch):
     reports = []
 
@@ -152,6 +155,7 @@ async def test_a_peer_that_sends_in_bursts_is_reported_with_its_average_rate(mon
     assert all(rate > 0 and waits_for_peer for rate, waits_for_peer in reports)
 
 
+@pytest.mark.slow
 async def test_a_closed_download_is_no_longer_watched():
     ask, heard = saying(False)
     async with download(1000, 30, ask) as (content, _):
@@ -161,6 +165,7 @@ async def test_a_closed_download_is_no_longer_watched():
     assert not heard
 
 
+@pytest.mark.slow
 async def test_the_resume_loop_leaves_a_silent_peer_and_names_it_to_the_next_source():
     registry, request = FakeRegistry(), replace(BLOB, trace=RequestTrace())
     async with download(1000, 30, size=len(DATA)) as (content, _):

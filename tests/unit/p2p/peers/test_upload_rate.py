@@ -83,6 +83,7 @@ async def test_a_range_has_the_same_bytes_when_it_is_sent_in_slices(tmp_path: Pa
             assert await response.read() == DATA[1000:1500001]
 
 
+@pytest.mark.slow
 async def test_a_closed_upload_releases_its_share(tmp_path: Path) -> None:
     rate = UploadRate(MEGABYTE)
     app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().face("peer"))

@@ -99,6 +99,7 @@ def blob(url: str) -> str:
     return f"{url}/v2/lib/app/blobs/{DIGEST}?ns=registry.test"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limited", "arrivals"),
     [
@@ -154,6 +155,7 @@ async def test_a_full_node_answers_503_with_its_load_and_names_others() -> None:
     assert metrics.refused.labels("peer", "slots")._value.get() == 1
 
 
+@pytest.mark.slow
 async def test_a_downloader_that_has_waited_gets_an_extra_slot() -> None:
     store = Slow()
     async with node(store, Metrics(), "other") as url, aiohttp.ClientSession() as session:
@@ -186,6 +188,7 @@ async def test_the_number_of_slots_may_exceed_the_limit_on_open_responses(monkey
             response.close()
 
 
+@pytest.mark.slow
 async def test_only_blobs_need_a_slot() -> None:
     async with node(Slow(), Metrics()) as url, aiohttp.ClientSession() as session:
         busy = [await session.get(blob(url)) for _ in range(SLOTS)]
@@ -247,6 +250,7 @@ async def test_the_only_reader_of_a_blob_gets_the_header_and_is_named_last() -> 
             assert later.headers[ONLY_READER_HEADER] == "1"
 
 
+@pytest.mark.slow
 async def test_a_member_in_the_lineage_gets_404_at_once() -> None:
     store = Slow()
     async with node(store, Metrics(), lineage=["dad", "granny"]) as url, aiohttp.ClientSession() as session:
@@ -258,6 +262,7 @@ async def test_a_member_in_the_lineage_gets_404_at_once() -> None:
             response.close()
 
 
+@pytest.mark.slow
 async def test_a_slot_is_reserved_for_nodes_in_the_same_zone() -> None:
     store = Slow()
     async with node(store, Metrics()) as url, aiohttp.ClientSession() as session:
@@ -313,6 +318,7 @@ def at(*urls: str) -> Listed:
     return Listed([Holder(Target(f"n{number}", "1"), url, str(number)) for number, url in enumerate(urls)])
 
 
+@pytest.mark.slow
 async def test_a_full_peer_is_left_for_the_one_that_it_names_and_is_not_blamed() -> None:
     full, free, metrics = Slow(), Slow(), Metrics()
     request = replace(BLOB, trace=RequestTrace())
@@ -331,6 +337,7 @@ async def test_a_full_peer_is_left_for_the_one_that_it_names_and_is_not_blamed()
             response.close()
 
 
+@pytest.mark.slow
 async def test_when_all_are_full_peers_are_unavailable() -> None:
     ranking = PeerRanking("0", random.Random(1), asyncio.get_running_loop().time)
     async with node(Slow(), Metrics()) as url, aiohttp.ClientSession() as session:
@@ -376,6 +383,7 @@ async def test_the_first_reader_of_a_blob_that_is_still_downloading_takes_no_slo
     assert (app.load.uploads, app._blobs) == (0, {})
 
 
+@pytest.mark.slow
 async def test_a_member_takes_one_slot_for_all_its_blobs() -> None:
     async with node(Slow(), Metrics()) as url, aiohttp.ClientSession() as session:
         answers = [

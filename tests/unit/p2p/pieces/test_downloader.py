@@ -121,6 +121,7 @@ async def test_a_piece_whose_offset_did_not_fit_into_the_request_is_accepted_fro
         assert not pieces.lacks(BEGUN_MAX)
 
 
+@pytest.mark.slow
 async def test_a_node_without_free_descriptors_pauses_between_requests(tmp_path, monkeypatch):
     asked_at = []
     asked_often = asyncio.Event()

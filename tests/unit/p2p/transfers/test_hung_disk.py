@@ -102,6 +102,7 @@ async def test_a_client_continues_from_another_source_when_a_write_hangs(
         await here.over()
 
 
+@pytest.mark.slow
 async def test_a_follower_is_sent_away_when_a_write_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with node(tmp_path, monkeypatch) as (here, disk):
         disk.hang_writes(len(DATA) // 2)
@@ -113,6 +114,7 @@ async def test_a_follower_is_sent_away_when_a_write_hangs(tmp_path: Path, monkey
         await client.body.aclose()
 
 
+@pytest.mark.slow
 async def test_blobs_avoid_a_hung_disk_and_block_only_one_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +126,7 @@ async def test_blobs_avoid_a_hung_disk_and_block_only_one_thread(
         assert disk.blocked == 1
 
 
+@pytest.mark.slow
 async def test_the_disk_is_used_again_when_it_responds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = Spool(tmp_path, 10**9)
     async with node(tmp_path, monkeypatch) as (_, disk):

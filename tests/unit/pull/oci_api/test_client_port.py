@@ -131,6 +131,7 @@ async def test_requests_on_one_connection_are_answered_in_order(tmp_path: Path) 
             assert [(await answered(reader))[1] for _ in range(3)] == [BLOB, MANIFEST, b"{}"]
 
 
+@pytest.mark.slow
 async def test_an_idle_connection_stays_open_after_an_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mirror.core.http_server.request_limits.REQUEST_S_MAX", 0.2)
     async with Face(tmp_path).client() as (reader, writer):

@@ -90,6 +90,7 @@ async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
         assert "within 0 s" in await response.text()
 
 
+@pytest.mark.slow
 async def test_lag_does_not_shorten_the_time_for_a_tag(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry_module, "ANSWER_S_MAX", 0.6)
     app = create_registry(Source(None), Metrics().face("client"), lag_s=lambda: 0.5)
@@ -119,6 +120,7 @@ async def test_a_challenge_is_relayed_byte_for_byte(challenge: bytes, path: str)
     assert values == [challenge.strip()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("header", ["Location: http://[\xff", "Location: http://\xff\xff:x/"])
 @pytest.mark.parametrize("path", ["blobs/" + str(DIGEST), "manifests/v1", "tags/list"])
 async def test_a_redirect_with_invalid_utf8_is_a_503(header: str, path: str) -> None:

@@ -11,6 +11,7 @@ from tests.unit.pull.oci_api.test_endpoints import mirror_of
 PAGE = b'{"mediaType": "text/html", "a": "<script>alert(1)</script>"}'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "media_type", "path"),
     [

@@ -17,6 +17,7 @@ NO_DNS = TimeoutError("the name servers do not answer")
 SILENCES = [FOREVER, "dropped", NO_DNS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_s", [2.0, 6.0, 12.0, 19.0])
 def test_a_slow_cache_resolves_every_tag(late_s) -> None:
     async def scene(world: World) -> None:
@@ -27,6 +28,7 @@ def test_a_slow_cache_resolves_every_tag(late_s) -> None:
     play(scene, has_cache=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", SILENCES)
 def test_a_short_silence_does_not_lead_past_the_cache(trouble) -> None:
     async def scene(world: World) -> None:
@@ -38,6 +40,7 @@ def test_a_short_silence_does_not_lead_past_the_cache(trouble) -> None:
     play(scene, has_cache=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", SILENCES)
 def test_only_the_first_pull_waits_for_a_silent_cache_which_is_used_again_when_it_answers(trouble, caplog) -> None:
     async def scene(world: World) -> None:

@@ -42,6 +42,7 @@ def test_each_pull_of_an_outage_tries_as_often_as_containerd_but_does_not_flood_
     play(scene, challenge="")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", [503, "refused", "dropped"])
 def test_an_outage_stays_known_between_rare_pulls_until_a_rare_probe_is_answered(trouble) -> None:
     async def scene(world: World) -> None:
@@ -73,6 +74,7 @@ def test_probes_end_where_they_cannot_help_a_later_pull(has_cache) -> None:
     play(scene, has_cache=has_cache)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kinds", [(), ("tag", "digest", "probe"), ("token",)], ids=["black hole", "backend", "token server"]
 )
@@ -175,6 +177,7 @@ def test_a_distant_proxys_404_for_the_last_known_digest_is_no_answer_of_the_regi
     play(scene, challenge="")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["tag", "cache"])
 def test_a_cache_that_copies_for_40_seconds_after_each_push_never_causes_an_old_image(kind) -> None:
     async def scene(world: World) -> None:
@@ -212,6 +215,7 @@ def test_a_cache_that_never_accepted_the_agent_is_no_outage_even_with_the_rule(s
     play(scene, has_cache=True, refused=rule)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", [503, "refused", "dropped", FOREVER])
 @pytest.mark.parametrize("has_proxy", [False, True])
 def test_a_token_server_is_down_only_if_it_fails_the_runtime_too(trouble, has_proxy) -> None:
@@ -233,6 +237,7 @@ def test_a_token_server_is_down_only_if_it_fails_the_runtime_too(trouble, has_pr
     play(scene)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("apart_s", "tests_max"), [(0, 1), (0.5, 1), (2, TESTS_BURST + 70 / TEST_INTERVAL_S)])
 def test_a_working_token_server_is_rarely_tested(apart_s, tests_max) -> None:
     async def scene(world: World) -> None:
@@ -308,6 +313,7 @@ def test_one_lost_request_does_not_make_a_later_delay_an_outage() -> None:
     play(scene)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("authorize", Authorize)
 @pytest.mark.parametrize(
     ("kind", "troubles", "answer"),

@@ -73,6 +73,7 @@ def test_if_probes_are_answered_only_a_failure_behind_the_login_is_an_outage(fai
     assert (decide(replace(seen, answers_others=True)) is Verdict.OUTAGE) is (failure in {"eof", "5xx"})
 
 
+@pytest.mark.slow
 def test_no_observation_makes_an_outage_of_a_failure_that_has_not_lasted() -> None:
     failures = [*FAILURES.values(), Outcome.RATE_LIMIT]
     for last, agent, runtime, flags in product(failures, Outcome, Result, product((False, True), repeat=7)):
