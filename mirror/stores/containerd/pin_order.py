@@ -29,7 +29,7 @@ class Rule(Enum):
     EVICTION = auto()
     """The kubelet is about to evict pods. This rule spares nothing."""
     TOTAL_LIMIT = auto()
-    """All pins together exceed their limit. This rule spares the needed and the recent ones."""
+    """All pins together exceed their limit, or too many are unneeded. This rule spares needed and recent pins."""
     HEADROOM = auto()
     """The agent's other files are short of space. This rule spares needed pins, recent copies and the newest others.
 
@@ -64,6 +64,7 @@ class Limits:
 
     layers_max: int
     total_max: int
+    unneeded_count_max: int | None = None
     over_eviction: int = 0
     """How much `Rule.EVICTION` must free. The next two are the same for their rules. A negative number means none."""
     into_headroom: int = 0
@@ -105,6 +106,10 @@ class PinOrder:
             released.update({pin: Rule.LAYER_LIMIT for pin in self._layers if pin.size > limits.layers_max})
             release(Rule.LAYER_LIMIT, excess, self._layers)
         release(Rule.EVICTION, limits.over_eviction, self._all)
+        if limits.unneeded_count_max is not None:
+            left = [pin for pin in self._unneeded if pin not in released] if released else self._unneeded
+            surplus = left[: max(0, len(left) - limits.unneeded_count_max)]
+            released.update({pin: Rule.TOTAL_LIMIT for pin in surplus if not limits.is_recent(pin)})
         release(Rule.TOTAL_LIMIT, self.size - limits.total_max, self._unneeded, limits.is_recent)
         older = self._unneeded_without_newest(limits.newest)
         release(Rule.HEADROOM, limits.into_headroom, older, lambda pin: pin.is_copy and limits.is_recent(pin))

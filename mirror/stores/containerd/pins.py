@@ -82,6 +82,12 @@ COPIES_SHARE: Final = Share(25)
 COPIES_MARGIN: Final = Share(2)
 """How far a new copy must stay from the disk usage at which it would be released, so that no node fetches in a loop."""
 
+UNNEEDED_PINS_MAX: Final = 10_000
+"""How many pins of images that neither run nor are listed a node keeps.
+
+Each pin costs memory, CPU and a key in every agent's index. Small builds take years to reach a limit in bytes.
+"""
+
 IMAGE_GC_PERCENT: Final = 85
 """The kubelet's default imageGCHighThresholdPercent."""
 IMAGE_GC_MARGIN_PERCENT: Final = 1.3
@@ -396,6 +402,7 @@ class Pins:
         limits = Limits(
             layers_max=self._bytes_of(self._bytes_max),
             total_max=self._total_max,
+            unneeded_count_max=UNNEEDED_PINS_MAX if self._is_ranked else None,
             newest=self._bytes_of(NEWEST),
             keeps_copies=keeps_copies,
             pulled_since=time.time() - FRESH_S,

@@ -1,4 +1,4 @@
-"""Runs an agent with short timers, which writes a census of its memory to $CENSUS at SIGUSR2.
+"""Runs an agent with short timers and few pins, which writes a census of its memory to $CENSUS at SIGUSR2.
 
 Pass it to `tests.integration.agents.Agent` as the command prefix `within`.
 """
@@ -17,6 +17,7 @@ from cachetools import Cache
 from mirror.cli import main
 from mirror.p2p.discovery import election, kubernetes
 from mirror.prefetch import automatic, copies, in_use, worker
+from mirror.stores.containerd import pins
 
 
 def count(tasks: int) -> dict:
@@ -51,6 +52,7 @@ def write_census(*_) -> None:
 
 
 if __name__ == "__main__":
+    pins.UNNEEDED_PINS_MAX = 24  # the copies of four rounds
     copies.PATIENCE_S = in_use.LIST_INTERVAL_S_MIN = 1.0
     election.RENEW_S = worker.EXPIRE_S = automatic.COPIES_S = automatic.POLL_INTERVAL_S = float(os.environ["CHORES_S"])
     init, account = kubernetes.KubernetesApi.__init__, Path(os.environ["ACCOUNT"])

@@ -101,3 +101,17 @@ async def test_copies_make_way_by_their_last_use_but_not_for_an_equal_or_in_vain
         await until(lambda: roots[0] not in node.content())
         pins.keep_copies(None)
         await until(lambda: not node.content())
+
+
+async def test_small_copies_do_not_pile_up_on_a_disk_with_space(lab, monkeypatch):
+    node, images = await node_with_copies(lab, *[Need.LISTED] * 4)
+    monkeypatch.setattr("mirror.stores.containerd.pins.UNNEEDED_PINS_MAX", len(images[0].objects()))
+    monkeypatch.setattr("mirror.stores.containerd.pins.GRACE_S", 0)
+    async with pins_of(node) as pins:
+        for count in (3, 2):
+            await node.collect_garbage()
+            assert all(whole(node, images))
+            pins.keep_copies({image.root.digest: Need.LISTED for image in images[:count]})
+            await pins.pin(())
+        await node.collect_garbage()
+        assert node.content() == set().union(*(image.objects() for image in images[:3]))

@@ -53,6 +53,15 @@ def test_a_needed_copy_stays_unless_pods_need_its_space(pins, layers_max, total_
     assert size_of(each for each in pins if not each.is_copy and each not in gone) <= layers_max
 
 
+@given(PINS, st.integers(0, 4))
+def test_only_the_most_recently_used_unneeded_pins_stay_however_small_they_are(pins, count):
+    gone = released(pins, unneeded_count_max=count)
+    last_use = {each: max(each.committed_at, each.used_at) for each in pins if not each.need}
+    assert len(last_use) - len(gone) == min(count, len(last_use))
+    assert all(last_use[each] <= at for each in gone for other, at in last_use.items() if other not in gone)
+    assert not released(pins, unneeded_count_max=count, pulled_since=-1, needed_since=-1)
+
+
 @given(PINS, SIZES, TIMES)
 def test_pods_get_their_space_from_the_least_needed_pins(pins, size, since):
     gone = released(pins, over_eviction=size, keeps_copies=True, pulled_since=since, needed_since=since)
