@@ -46,9 +46,9 @@ def kubernetes_version() -> str:
 
 
 def containerd() -> Path:
-    """The directory of a containerd that the kubelet supports: a 2.x on PATH, or else the newest, which is built."""
+    """The directory of the containerd on PATH if it has a default `config_path`, or else of the newest, built here."""
     found = installed("containerd")
-    return found if found and not version(found).startswith("1.") else fetch(NEWEST)
+    return found if found and not version(found).startswith(("1.", "2.0.", "2.1.")) else fetch(NEWEST)
 
 
 def coredns() -> Path:
