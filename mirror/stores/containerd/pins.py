@@ -99,7 +99,7 @@ The kubelet rounds the disk's usage up, so with a threshold of 85 % it acts just
 SPACE_INTERVAL_S: Final = 1.0
 """How often the agent measures the free space. A kubelet measures every ten seconds, and the agent must react first."""
 FILLING_INTERVAL_S: Final = 0.1
-"""The same for a node with spare copies, while its disk fills so fast that it reaches the limit within `FILLING_S`."""
+"""`SPACE_INTERVAL_S` on a node with spare copies, while its disk would reach the limit within `FILLING_S`."""
 FILLING_S: Final = 5.0
 
 FRESH_S: Final = 600.0

@@ -78,7 +78,7 @@ async def test_needed_copies_outlast_garbage_and_yield_to_pods_in_their_order_ri
     assert not node.content()
 
 
-async def test_copies_make_way_by_their_last_use_but_not_for_an_equal_or_in_vain(lab):
+async def test_copies_make_way_by_their_last_use_but_not_for_an_equal_or_for_an_image_that_cannot_fit(lab):
     node, images = await node_with_copies(lab, *[Need.LISTED] * 4)
     roots, new = [image.root.digest for image in images], Digest.of(b"new")
     async with pins_of(node) as pins:

@@ -71,7 +71,7 @@ def test_pods_get_their_space_from_the_least_needed_pins(pins, size, since):
 
 
 @given(PINS, SIZES, NEEDS, st.integers(0, 3))
-def test_a_copy_displaces_only_less_needed_pins_and_none_in_vain(pins, size, need, shared):
+def test_a_copy_displaces_only_less_needed_pins_and_only_if_it_then_fits(pins, size, need, shared):
     gone = PinOrder(pins).make_way(size, need, {each.digest for each in pins[:shared]})
     lesser = {each for each in pins[shared:] if each.need < need or not each.need}
     assert lesser.issuperset(gone)
