@@ -51,9 +51,11 @@ class Life:
                 self.worker().run(image)
 
     def check_fetches(self):
-        """A release or a full disk can displace a copy. Without either, no node may fetch a copy a second time."""
-        assert max(self.cluster.fetches.values(), default=0) <= 1, "a node fetches a copy in a loop"
+        """Between releases and full disks, a node may fetch a copy again only if a more needed one displaced it."""
+        fetches = self.cluster.fetches - self.cluster.displaced
+        assert max(fetches.values(), default=0) <= 1, "a node fetches a copy in a loop"
         self.cluster.fetches.clear()
+        self.cluster.displaced.clear()
 
     def release(self):
         self.check_fetches()
