@@ -107,7 +107,7 @@ class World:
         self.fetches = Counter()
         """The number of copies by node and digest."""
         self.displaced = Counter()
-        """How often a needed copy gave way to one that was needed more, by node and digest."""
+        """How often a copy gave way to one that was needed more, by node and digest."""
         self._numbers = iter(range(1_000_000))
 
     def publish(self, name, size=10 * MB, *, is_private=False):
@@ -240,8 +240,9 @@ class Machine:
         sizes = self.world.images[root].sizes
         displaced = self._order().make_way(self._shortage(sizes), need, sizes)
         self._pins = {each: Pin(each, sizes[each], time.time(), is_copy=True) for each in sizes} | self._pins
-        lost = {pin.digest for pin in displaced if Need.NONE < pin.need < need}
-        self.world.displaced.update((self.name, each) for each in self.needs if lost & {*self.world.images[each].sizes})
+        lost = {pin.digest for pin in displaced if pin.need < need}
+        copies = self._pins.keys() & self.world.images.keys()
+        self.world.displaced.update((self.name, each) for each in copies if lost & self.world.images[each].sizes.keys())
         self.needs[root] = need
         self._release(displaced)
 

@@ -144,7 +144,7 @@ def test_an_aged_cluster_serves_every_running_and_listed_image_that_fits(tmp_pat
                 await life.check_outage()
             await sleep(HOUR)  # the pause of a copy that was lost twice
             life.check_fetches()
-            await sleep(HOUR / 3)
-            assert not cluster.fetches
+            await sleep(3 * HOUR)
+            assert not cluster.fetches, "copies keep displacing each other"
 
     run(scene())
