@@ -8,6 +8,7 @@ from asyncio import sleep
 import pytest
 
 from mirror.p2p.cluster.copy_obstacles import Obstacle
+from mirror.prefetch.jobs import RETRIES_S
 from tests.simulation.cover_world import HOUR, MB, MINUTE, world
 from tests.support.simulated_time import run
 
@@ -144,7 +145,7 @@ def test_an_aged_cluster_serves_every_running_and_listed_image_that_fits(tmp_pat
                 await life.check_outage()
             await sleep(HOUR)  # the pause of a copy that was lost twice
             life.check_fetches()
-            await sleep(3 * HOUR)
+            await sleep(max(RETRIES_S) + HOUR)
             assert not cluster.fetches, "copies keep displacing each other"
 
     run(scene())
