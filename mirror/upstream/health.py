@@ -201,6 +201,14 @@ class RegistryHealth:
         if name in self.cut_off:
             self.report(name, State.UP)
 
+    def end_cut_off(self, name: str) -> None:
+        """Record that the runtime fails as the agent does. The registry has no state until the next verdict."""
+        if name in self.cut_off:
+            self._record(name).state = None
+            server = self._server(name, Server.REGISTRY)
+            if server.contact is not Contact.ANSWERING:
+                server.contact = Contact.FAILED  # an earlier outage must not shorten the wait for this failure
+
     def download_limited(self, name: str, why: str) -> None:
         """Record that a rate limit has prevented the download of a manifest."""
         self.report(name, State.RATE_LIMITED, why)

@@ -13,6 +13,7 @@ from mirror.core.errors import RefusedError, UnavailableError
 from mirror.p2p.cluster.keys import TagStatus
 from mirror.pull.outages.probes import Probes, PullFailure
 from mirror.pull.outages.token_servers import TEST_INTERVAL_S, TESTS_BURST
+from mirror.pull.outages.verdict import Result
 from mirror.pull.policy import Authorize, Refused
 from mirror.upstream.challenge import NO_LOGIN
 from mirror.upstream.health import LATELY_S, SHORT_WAIT_S, WAIT_S
@@ -40,6 +41,79 @@ def test_each_pull_of_an_outage_tries_as_often_as_containerd_but_does_not_flood_
             assert 6 <= world.requests.pop("tag") <= tries_max
 
     play(scene, challenge="")
+
+
+@pytest.mark.parametrize("late_s", [1.5, 3.0, 4.5])
+@pytest.mark.parametrize("how", [503, "reset"])
+def test_slow_errors_leave_a_pull_enough_attempts_and_cause_no_more_requests_than_fast_ones(late_s, how) -> None:
+    async def scene(world: World) -> None:
+        world.meets("tag", *[(late_s, how)] * 7)
+        assert await world.pull() == NEW
+        await asyncio.sleep(WAIT_S)
+        world.requests.clear()
+        world.fails((late_s, how), "tag")
+        assert await world.pull() == OLD
+        assert world.requests["tag"] + world.requests["digest"] <= 12
+        assert world.took_s < WAIT_S / 2 + late_s + 1.1
+
+    play(scene, challenge="")
+
+
+def test_one_fast_error_causes_no_more_requests_for_a_slow_tag() -> None:
+    async def scene(world: World) -> None:
+        world.meets("tag", 503, *[12.0] * 20)
+        assert (await world.pull(), world.requests["tag"]) == (NEW, 4)
+
+    play(scene, challenge="")
+
+
+async def cut_off(world: World, trouble) -> None:
+    world.has_proxy = True
+    world.fails(trouble)
+    assert await world.pull() == LEFT
+    await asyncio.sleep(15)
+    assert world.condition.cut_off
+
+
+@pytest.mark.parametrize("trouble", [503, "reset"])
+def test_an_agent_that_was_cut_off_asks_for_the_tag_before_it_finds_an_outage(trouble) -> None:
+    async def scene(world: World) -> None:
+        await cut_off(world, trouble)
+        world.has_proxy = False
+        world.fails(trouble, "probe")
+        assert await world.pull() == NEW
+        assert not world.condition.cut_off
+
+    play(scene, challenge="")
+
+
+@pytest.mark.parametrize("trouble", [503, "refused", "dropped"])
+@pytest.mark.parametrize("had_outage", [False, True])
+def test_a_short_failure_of_the_runtime_is_no_outage_for_an_agent_that_is_cut_off(trouble, had_outage) -> None:
+    async def scene(world: World) -> None:
+        async def pull(after_s: float):
+            await asyncio.sleep(after_s)
+            return await world.pull(), now() - begun_at
+
+        async def ask(probe, _url) -> Result:
+            probe.has_begun = True
+            await asyncio.sleep(world.latency_s)
+            return Result.FAILED if now() - begun_at < 7 else Result.ANSWERED
+
+        if had_outage:
+            world.fails(trouble)
+            assert await world.pull() == OLD
+            await asyncio.sleep(WAIT_S)
+        await cut_off(world, trouble)
+        now = asyncio.get_running_loop().time
+        world.ask, begun_at = ask, now()
+        images, ends_s = zip(*await asyncio.gather(*map(pull, (0, 0.5, 3, 11))), strict=True)
+        assert images == (LEFT,) * 4
+        assert ends_s[-1] < 11.5, "the pull after the failure waits for no timeout"
+        await asyncio.sleep(15)
+        assert world.condition.cut_off
+
+    play(scene)
 
 
 @pytest.mark.slow
