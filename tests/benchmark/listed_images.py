@@ -20,9 +20,9 @@ from mirror.prefetch.automatic import COPIES_S
 from tests.benchmark.figures import figure
 from tests.benchmark.idle import resident_bytes, share_of_core
 from tests.integration.agents import start_agents
-from tests.integration.outage.test_listed_images import write_list
 from tests.lab import Lab
 from tests.lab.images import HERE
+from tests.support.workload_lists import write_list
 
 ARCHIVE_IMAGES = 50
 BUSY_SHARE = 0.02

@@ -1,6 +1,6 @@
 """Runs an agent that makes extra copies of an image after seconds instead of minutes.
 
-Pass it to `tests.integration.agents.Agent` as the command prefix `within`.
+Pass `IMPATIENT` to `tests.integration.agents.Agent` as the command prefix `within`.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ import sys
 
 from mirror.cli import main
 from mirror.prefetch import automatic, copies, in_use, worker
+
+IMPATIENT = (sys.executable, "-m", "tests.integration.impatient")
 
 if __name__ == "__main__":
     copies.PATIENCE_S, automatic.COPIES_S, in_use.LIST_INTERVAL_S_MIN = 3.0, 1.0, 1.0

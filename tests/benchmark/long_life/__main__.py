@@ -25,7 +25,6 @@ from tests.benchmark.long_life.builds import Builds
 from tests.benchmark.long_life.members import come_and_go
 from tests.benchmark.slow_motion import clock
 from tests.integration.agents import COMMAND, ROUTER_PORT, Agent, all_met
-from tests.integration.outage.test_listed_images import write_list
 from tests.lab import Lab
 from tests.lab.api.pods_pb2 import Done, PodRequest
 from tests.lab.credential_provider import CredentialProvider
@@ -33,6 +32,7 @@ from tests.lab.failing_server import FailingServer
 from tests.lab.hosted_registry import LOGIN
 from tests.lab.pods import create_container, pod, publish_pause
 from tests.lab.registry import Login
+from tests.support.workload_lists import write_list
 from tests.unit.p2p.discovery.test_bootstrap import Api
 from tests.waiting import until
 

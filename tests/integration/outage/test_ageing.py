@@ -13,13 +13,14 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined
-from tests.integration.outage.test_listed_images import IMPATIENT, write_list
+from tests.integration.impatient import IMPATIENT
 from tests.lab.api.pods_pb2 import Done, PodRequest
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.disk import fill_disk, mount_disk, used_percent
 from tests.lab.hosted_registry import LOGIN
 from tests.lab.pods import create_container, pod, publish_pause
 from tests.lab.registry import Login
+from tests.support.workload_lists import write_list
 from tests.waiting import until
 
 MB = 1_000_000

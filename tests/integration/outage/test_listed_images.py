@@ -1,25 +1,16 @@
 """Private images that no node has ever run are pulled by tag in an outage, because they are listed."""
 
 import json
-import sys
-import time
 
 import pytest
 
-from mirror.prefetch.workload_list import WorkloadList
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined, all_see_image
+from tests.integration.impatient import IMPATIENT
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.hosted_registry import LOGIN
 from tests.lab.registry import Login
+from tests.support.workload_lists import write_list
 from tests.waiting import until
-
-IMPATIENT = (sys.executable, "-m", "tests.integration.impatient")
-
-
-def write_list(file, current, earlier=()):
-    new = file.with_suffix(".new")
-    new.write_text(WorkloadList.of(current, earlier, int(time.time())).text())
-    new.replace(file)
 
 
 @pytest.mark.timeout(600)

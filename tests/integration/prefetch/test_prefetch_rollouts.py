@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
@@ -11,6 +10,7 @@ import pytest
 
 from tests.benchmark.rolling_update import limit_registry
 from tests.integration.agents import ROUTER_PORT, Agent, all_met
+from tests.integration.impatient import IMPATIENT
 from tests.integration.prefetch.progress import WITHIN_S, has, leases, staged, write
 from tests.lab import Login, PullError
 from tests.lab.pods import create_container, pod, publish_pause
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeout(300)
 LOGIN = Login("ann", "secret")
 AUTH = (LOGIN.username, LOGIN.password)
-IMPATIENT = (sys.executable, "-m", "tests.integration.impatient")
 
 
 def downloading(node):
