@@ -28,7 +28,9 @@ async def test_old_copies_survive_an_upgrade_and_only_a_restored_image_makes_way
     await lasting.start()
     await publish_pause(registry, user.directory / "pause")
     public, secret = await registry.publish("lib/app:1", [500_000]), await private.publish("lib/secret:1", [500_000])
-    idle, tool = await registry.publish("lib/idle:1", [8_000_000]), await registry.publish("lib/tool:1")
+    # `tool` takes 2 MB with its snapshot. If that is written between two checks of the disk, its job expects 4 MB more.
+    # Releasing `idle` must free those 6 MB, and the 3 MB by which the disk will be above the limit.
+    idle, tool = await registry.publish("lib/idle:1", [12_000_000]), await registry.publish("lib/tool:1")
     flags = ["--prefetch-copies=2", f"--prefetch-copies-nodes={lasting.name}"]
     flags += [f"--containerd-pin-bytes-max={pin_limit}", "--prefetch-disk-percent-max=75"]
     seed, copies = f"{user.address}:{ROUTER_PORT}", public.objects() | secret.objects()
