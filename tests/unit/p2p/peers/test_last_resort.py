@@ -1,4 +1,4 @@
-"""A peer that could not be reached is tried once more when the registry does not answer either."""
+"""A peer that could not be reached is tried again when the registry does not answer either."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,7 @@ from mirror.core.content.source import Request, read_all
 from mirror.core.errors import NotFoundError, OverQuotaError, SourceError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
+from mirror.p2p.peers import source as peer_source
 from mirror.p2p.peers.health import FAILURES_IN_A_ROW, Health, Timing
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import LastResort, Peers
@@ -20,10 +22,18 @@ from tests.support.fakes import FakeRegistry
 from tests.support.herds import Listed
 from tests.support.ports import free_port
 from tests.support.serving import answering, scripted
+from tests.waiting import until
 
 DATA = b"0123456789" * 10
 REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))
 GOOD = answering("200 OK", [f"Content-Length: {len(DATA)}"], DATA)
+HEAD = answering("200 OK", [f"Content-Length: {len(DATA)}"])
+
+
+@pytest.fixture
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_source, "SILENT_REGISTRY_S", 0.05)
+    monkeypatch.setattr(peer_source, "TIMING", Timing(reprobe_s_min=0.005))
 
 
 @asynccontextmanager
@@ -57,9 +67,14 @@ async def test_the_registrys_error_is_raised_when_no_peer_can_be_reached(failure
         assert raised.value is failure
 
 
-@pytest.mark.parametrize("was", ["down", "distrusted", "unknown"])
-async def test_a_holder_that_becomes_usable_during_the_wait_for_the_registry_is_asked(was: str) -> None:
-    async with scripted(GOOD) as server, closed(server.url) as peers:
+@pytest.mark.usefixtures("short_waits")
+@pytest.mark.parametrize("method", ["open", "resolve"])
+@pytest.mark.parametrize("fails_after_s", [0.01, 600.0], ids=["fails", "silent"])
+@pytest.mark.parametrize("was", ["down", "distrusted", "unknown", "not yet found down"])
+async def test_a_holder_that_becomes_usable_during_the_wait_for_the_registry_is_asked(
+    was: str, fails_after_s: float, method: str
+) -> None:
+    async with scripted(GOOD if method == "open" else HEAD) as server, closed(server.url) as peers:
         health, holders = peers.paths.health, peers._index.everything
         if was != "down":
             health.probe_passed("peer")
@@ -68,17 +83,48 @@ async def test_a_holder_that_becomes_usable_during_the_wait_for_the_registry_is_
                 health.probe_failed(f"other-{number}", "refused", 0.0)
         if was == "unknown":
             peers._index.everything = []
-        source = LastResort(FakeRegistry(failure=UnavailableError("away")), peers)
-        opening = asyncio.create_task(source.open(REQUEST))
-        await asyncio.sleep(0)  # the request reaches the registry
+        request = replace(REQUEST, missed={"peer"} if was == "not yet found down" else set())
+        source = LastResort(FakeRegistry(failure=UnavailableError("away"), first_byte_s=fails_after_s), peers)
+        asking = asyncio.create_task(getattr(source, method)(request))
+        await asyncio.sleep(0)  # the request is on its way to the registry
         health.probe_passed("peer")
         peers._index.everything = holders
-        assert await read_all((await opening).body, 1000) == DATA
+        answer = await asyncio.wait_for(asking, 20)
+        assert (await read_all(answer.body, 1000) == DATA) if method == "open" else (answer.size == len(DATA))
 
 
+@pytest.mark.usefixtures("short_waits")
 async def test_a_holder_that_was_usable_all_the_time_is_not_asked_again() -> None:
     async with scripted(GOOD) as server, closed(server.url) as peers:
         peers.paths.health.probe_passed("peer")
+        registry = FakeRegistry(failure=UnavailableError("away"), first_byte_s=0.2)
         with pytest.raises(UnavailableError, match="away"):
-            await LastResort(FakeRegistry(failure=UnavailableError("away")), peers).open(REQUEST)
+            await LastResort(registry, peers).open(replace(REQUEST, missed=set()))
         assert not server.heard
+
+
+async def test_a_holder_that_has_just_failed_does_not_delay_the_registrys_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(peer_source, "TIMING", Timing(reprobe_s_min=600.0))
+    async with scripted(GOOD) as server, closed(server.url) as peers:
+        peers.paths.health.probe_passed("peer")
+        with pytest.raises(UnavailableError, match="away"):
+            await LastResort(FakeRegistry(failure=UnavailableError("away")), peers).open(
+                replace(REQUEST, missed={"peer"})
+            )
+        assert not server.heard
+
+
+@pytest.mark.usefixtures("short_waits")
+async def test_a_late_registry_still_serves_if_the_returned_holder_fails_and_that_holder_is_asked_once() -> None:
+    class Late(FakeRegistry):
+        async def open(self, request: Request):
+            await until(lambda: server.heard)
+            return await super().open(request)
+
+    async with scripted(answering("404 Not Found", ["Content-Length: 0"])) as server, closed(server.url) as peers:
+        peers.paths.health.probe_passed("peer")
+        registry = Late(objects={REQUEST.digest: DATA}, first_byte_s=0.2)
+        content = await LastResort(registry, peers).open(replace(REQUEST, missed={"peer"}))
+        assert (content.origin, await read_all(content.body, 1000), len(server.heard)) == ("upstream", DATA, 1)
