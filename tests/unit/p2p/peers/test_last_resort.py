@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
+import weakref
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 import pytest
 
-from mirror.core.content.source import Request, read_all
-from mirror.core.errors import NotFoundError, OverQuotaError, SourceError, UnavailableError
+from mirror.core.content.source import FirstOf, Request, read_all
+from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.peers import source as peer_source
@@ -70,7 +72,7 @@ async def test_the_registrys_error_is_raised_when_no_peer_can_be_reached(failure
 @pytest.mark.usefixtures("short_waits")
 @pytest.mark.parametrize("method", ["open", "resolve"])
 @pytest.mark.parametrize("fails_after_s", [0.01, 600.0], ids=["fails", "silent"])
-@pytest.mark.parametrize("was", ["down", "distrusted", "unknown", "not yet found down"])
+@pytest.mark.parametrize("was", ["down", "distrusted", "unknown"])
 async def test_a_holder_that_becomes_usable_during_the_wait_for_the_registry_is_asked(
     was: str, fails_after_s: float, method: str
 ) -> None:
@@ -83,9 +85,8 @@ async def test_a_holder_that_becomes_usable_during_the_wait_for_the_registry_is_
                 health.probe_failed(f"other-{number}", "refused", 0.0)
         if was == "unknown":
             peers._index.everything = []
-        request = replace(REQUEST, missed={"peer"} if was == "not yet found down" else set())
         source = LastResort(FakeRegistry(failure=UnavailableError("away"), first_byte_s=fails_after_s), peers)
-        asking = asyncio.create_task(getattr(source, method)(request))
+        asking = asyncio.create_task(getattr(source, method)(REQUEST))
         await asyncio.sleep(0)  # the request is on its way to the registry
         health.probe_passed("peer")
         peers._index.everything = holders
@@ -99,32 +100,65 @@ async def test_a_holder_that_was_usable_all_the_time_is_not_asked_again() -> Non
         peers.paths.health.probe_passed("peer")
         registry = FakeRegistry(failure=UnavailableError("away"), first_byte_s=0.2)
         with pytest.raises(UnavailableError, match="away"):
-            await LastResort(registry, peers).open(replace(REQUEST, missed=set()))
+            await LastResort(registry, peers).open(replace(REQUEST, missed={"peer"}))
         assert not server.heard
 
 
-async def test_a_holder_that_has_just_failed_does_not_delay_the_registrys_error(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(peer_source, "TIMING", Timing(reprobe_s_min=600.0))
+@pytest.mark.usefixtures("short_waits")
+async def test_a_holder_whose_probe_ends_after_the_registry_was_asked_is_asked_again() -> None:
     async with scripted(GOOD) as server, closed(server.url) as peers:
-        peers.paths.health.probe_passed("peer")
-        with pytest.raises(UnavailableError, match="away"):
-            await LastResort(FakeRegistry(failure=UnavailableError("away")), peers).open(
-                replace(REQUEST, missed={"peer"})
-            )
-        assert not server.heard
+        holder = peers._index.everything[0]
+        peers._index.everything = [
+            replace(holder, target=Target("other", "1.1"), url=f"http://127.0.0.1:{free_port()}")
+        ]
+
+        class Silent(FakeRegistry):
+            async def open(self, request: Request):
+                await until(lambda: peers.paths.health.reason("other"))
+                peers._index.everything = [replace(holder, target=Target("other", "1.1"))]
+                peers.paths.answered("other")
+                await asyncio.Future()
+
+        async with asyncio.timeout(20):
+            content = await FirstOf([peers, LastResort(Silent(), peers)]).open(REQUEST)
+        assert await read_all(content.body, 1000) == DATA
 
 
 @pytest.mark.usefixtures("short_waits")
 async def test_a_late_registry_still_serves_if_the_returned_holder_fails_and_that_holder_is_asked_once() -> None:
     class Late(FakeRegistry):
         async def open(self, request: Request):
+            peers.paths.health.probe_passed("peer")
             await until(lambda: server.heard)
             return await super().open(request)
 
     async with scripted(answering("404 Not Found", ["Content-Length: 0"])) as server, closed(server.url) as peers:
-        peers.paths.health.probe_passed("peer")
         registry = Late(objects={REQUEST.digest: DATA}, first_byte_s=0.2)
-        content = await LastResort(registry, peers).open(replace(REQUEST, missed={"peer"}))
+        content = await LastResort(registry, peers).open(REQUEST)
         assert (content.origin, await read_all(content.body, 1000), len(server.heard)) == ("upstream", DATA, 1)
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_the_registrys_answer_is_freed_without_the_garbage_collector(is_refused: bool) -> None:
+    alive = weakref.WeakSet()
+
+    class Buffer:
+        pass
+
+    class Registry:
+        async def open(self, request: Request):
+            await asyncio.sleep(0.001)
+            alive.add(buffer := Buffer())
+            if is_refused:
+                raise RefusedError(401)
+            return buffer
+
+    async with closed(f"http://127.0.0.1:{free_port()}") as peers:
+        gc.disable()
+        try:
+            with suppress(RefusedError):
+                await LastResort(Registry(), peers).open(REQUEST)
+            await asyncio.sleep(0)
+            assert not alive
+        finally:
+            gc.enable()
