@@ -57,6 +57,8 @@ class FormerPaths(MetaPathFinder, Loader):
             # A name in `_names` is not copied, so that `__getattr__` finds it at its new place.
             if (name == "__all__" or not name.startswith("__")) and path not in self._names:
                 vars(module)[name] = value
+        if not hasattr(module, "__path__"):
+            module.__class__ = _StandIn
 
     def names_of(self, former: str) -> Callable[[str], object]:
         """Return the module-level `__getattr__` that resolves the former names of the module `former`."""
@@ -70,6 +72,15 @@ class FormerPaths(MetaPathFinder, Loader):
             return getattr(import_module(module), new)
 
         return find
+
+
+class _StandIn(ModuleType):
+    """A former module. A program that assigns to one of its constants changes the successor's constant too."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.isupper() and name in vars(self):
+            setattr(sys.modules[self.__name__], name, value)
+        super().__setattr__(name, value)
 
 
 def is_special(module: str, name: str) -> bool:

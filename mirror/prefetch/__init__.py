@@ -1,7 +1,7 @@
 """Fetches images onto this node before a pod needs them.
 
 Prefetch jobs (`jobs`) are created by a command, by a list in the settings, for a new node, for a detected rollout, and
-for images with too few copies. One worker runs the jobs one at a time, and pauses while pods pull.
+for images with too few copies (`cover`). One worker runs the jobs one at a time, and pauses while pods pull.
 
 A job either *pulls* or *stages* its image. A pulled image has its name in the runtime, so a pod starts without a pull.
 A staged image has its content on the node but no name, so a pod still has to pull it with its own credentials. That

@@ -15,7 +15,7 @@ from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import ClusterUses
 from mirror.p2p.cluster.keys import UseFlag, content_key
 from mirror.prefetch.automatic import COPIES_S
-from mirror.prefetch.copies import Copies
+from mirror.prefetch.cover.copies import Copies
 from tests.support.repetitions import first_in_ci
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 

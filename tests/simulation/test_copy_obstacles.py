@@ -4,7 +4,7 @@ from asyncio import sleep
 
 from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.p2p.cluster.keys import content_key
-from mirror.prefetch.copies import MANY_HOLDERS
+from mirror.prefetch.cover.copies import MANY_HOLDERS
 from mirror.pull.policy import Policy
 from mirror.stores.spare_copies import Need
 from tests.simulation.cover_world import MINUTE, world

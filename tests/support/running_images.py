@@ -18,8 +18,8 @@ from mirror.core.errors import NotFoundError
 from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest
 from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.keys import TagFact, TagKey, Use, UseFlag, content_key, group_of
-from mirror.prefetch.listed import ListedImages
-from mirror.prefetch.workload_list import WorkloadList
+from mirror.prefetch.cover.listed import ListedImages
+from mirror.prefetch.cover.workload_list import WorkloadList
 from mirror.pull.policy import Policy
 
 AMD, ARM = "linux/amd64", "linux/arm64"

@@ -2,7 +2,7 @@
 
 import time
 
-from mirror.prefetch.workload_list import WorkloadList
+from mirror.prefetch.cover.workload_list import WorkloadList
 
 
 def write_list(file, current, earlier=()):

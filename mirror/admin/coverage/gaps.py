@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from mirror.config.settings.settings import Settings
-    from mirror.prefetch.listed import ListedImages
+    from mirror.prefetch.cover.listed import ListedImages
 
 FIRST_LIST_S_MAX: Final = 600.0
 """The time after an agent's start in which a missing list is normal. The job must run, and a kubelet mount its list."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
     from mirror.core.oci import Digest
-    from mirror.prefetch.copies import Copies
+    from mirror.prefetch.cover.copies import Copies
     from mirror.stores.containerd.content import ContentDirectory
 
 

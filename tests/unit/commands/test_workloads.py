@@ -7,7 +7,7 @@ import pytest
 
 from mirror.cli import run
 from mirror.p2p.discovery.kubernetes import ApiError, MissingError
-from mirror.prefetch.workload_list import FILE_NAME, WorkloadList
+from mirror.prefetch.cover.workload_list import FILE_NAME, WorkloadList
 from tests.support.workloads import replica_set
 
 COMMAND = ["workloads", "--name", "list"]
@@ -45,7 +45,7 @@ class FakeApi:
 @pytest.fixture
 def api(monkeypatch):
     api = FakeApi()
-    monkeypatch.setattr("mirror.prefetch.workload_job.PAGE_RETRY_S", 0)
+    monkeypatch.setattr("mirror.prefetch.cover.workload_job.PAGE_RETRY_S", 0)
     monkeypatch.setattr("mirror.p2p.discovery.kubernetes.KubernetesApi", lambda _environment: api)
     return api
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from mirror.prefetch.copy_jobs import CopyJobs
+from mirror.prefetch.cover.copy_jobs import CopyJobs
 from mirror.prefetch.jobs import ENDED_MAX, JobQueue, JobRequest, Source
 from mirror.stores.spare_copies import Need
 

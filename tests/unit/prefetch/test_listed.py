@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from mirror.config.settings.settings import Settings
-from mirror.prefetch.listed import ListedImages, ListOrigin
-from mirror.prefetch.workload_list import WorkloadList
+from mirror.prefetch.cover.listed import ListedImages, ListOrigin
+from mirror.prefetch.cover.workload_list import WorkloadList
 
 OWN, APP, OLD = (f"registry.test/{name}:1" for name in ("own", "app", "old"))
 

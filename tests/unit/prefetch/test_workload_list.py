@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mirror.prefetch.workload_images import RESOURCES, WorkloadImages
-from mirror.prefetch.workload_list import (
+from mirror.prefetch.cover.workload_images import RESOURCES, WorkloadImages
+from mirror.prefetch.cover.workload_list import (
     FILE_BYTES_MAX,
     NAMES_MAX,
     REFRESH_S,

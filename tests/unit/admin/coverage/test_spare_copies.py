@@ -11,7 +11,7 @@ from mirror.admin.doctor.running_images import check_running_images
 from mirror.commands.await_cover import await_cover
 from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
 from mirror.p2p.cluster.keys import UseFlag, agent_image_key
-from mirror.prefetch.first_copies import FULL_NODES_MAX
+from mirror.prefetch.cover.first_copies import FULL_NODES_MAX
 from mirror.pull.policy import Policy, RegistryPolicy
 from tests.support.running_images import AMD, ARM
 

@@ -1,7 +1,7 @@
 """The *listed* images, which get spare copies although no container uses them.
 
 Their names come from the setting `prefetch_copies_images` and from the file that `skvaller workloads` writes
-(`mirror.prefetch.workload_list`). If that file vanishes or becomes invalid, its last list still applies.
+(`mirror.prefetch.cover.workload_list`). If that file vanishes or becomes invalid, its last list still applies.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from mirror.core.threads import in_thread_or_here
-from mirror.prefetch.workload_list import FILE_BYTES_MAX, WorkloadList, WorkloadListError
+from mirror.prefetch.cover.workload_list import FILE_BYTES_MAX, WorkloadList, WorkloadListError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -18,8 +18,8 @@ from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.keys import agent_image_key, content_key
 from mirror.p2p.cluster.recalls import is_recalled
 from mirror.p2p.cluster.tags import ClusterTags
+from mirror.prefetch.cover.listed import ListOrigin
 from mirror.prefetch.jobs import CopyLogins, JobRequest, Source
-from mirror.prefetch.listed import ListOrigin
 from mirror.stores.spare_copies import Need
 
 if TYPE_CHECKING:
