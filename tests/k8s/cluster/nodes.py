@@ -175,6 +175,8 @@ class KubeNode:
             "cgroupDriver": "cgroupfs",
             "cgroupRoot": self._cgroups.create(),
             "makeIPTablesUtilChains": False,
+            # A kubelet that needs another sysctl than those in `_MOUNTS` fails, and does not change the machine.
+            "protectKernelDefaults": True,
             # The default thresholds for disks. There is none for memory, which all nodes share with the machine.
             "evictionHard": {
                 "nodefs.available": "10%",
@@ -273,6 +275,13 @@ mount --bind opt /opt
 mount --bind cni /opt/cni/bin
 mount --bind cni /etc/cni/net.d
 mount --bind run /run
+# A kubelet needs these values, which apply to the whole machine. It finds them in plain files instead.
+for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
+    kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
+  file=$(mktemp /run/sysctl.XXXXXX)
+  echo "${setting#*=}" > "$file"
+  mount --bind "$file" "/proc/sys/${setting%=*}"
+done
 mount --make-rshared /
 touch /run/mounted
 exec sleep infinity
