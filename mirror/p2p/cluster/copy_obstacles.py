@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 ANY_IMAGE: Final = ""
-"""Stands for any image. A node advertises `Obstacle.NO_SPACE` for it while it lacks the space for some copy."""
+"""Stands for any image. A node advertises `NO_SPACE` and `PIN_LIMIT` for it while they apply to some copy."""
 
 
 class Obstacle(Enum):
-    """Why a node does not make a copy."""
+    """Why a node does not make a copy. Agents of 0.8.0 know only the first four, so the others come with `general`."""
 
     NO_SPACE = b"s"
     """The copy does not fit, or the node had to release it. The key names the digest."""
@@ -34,7 +34,22 @@ class Obstacle(Enum):
     OTHER_PLATFORM = b"p"
     """The image does not exist for the node's platform."""
     FAILED = b"f"
-    """The last attempt failed for another reason, such as a missing login."""
+    """The last attempt failed for another reason."""
+    PIN_LIMIT = b"l"
+    """The copy would exceed `containerd_pin_bytes_max`, so free disk space does not help."""
+    REFUSED = b"r"
+    """The registry refuses the node's login, or requires one."""
+    UNAVAILABLE = b"u"
+    """Neither the registry nor a peer could deliver the image."""
+    PULL_LIMIT = b"q"
+    """Half of the registry's pull limit is used, and the rest is left to pods."""
+
+    @property
+    def general(self) -> Obstacle:
+        """The obstacle of which this one is a special case, or else this one. A node advertises both."""
+        if self is Obstacle.PIN_LIMIT:
+            return Obstacle.NO_SPACE
+        return Obstacle.FAILED if self in {Obstacle.REFUSED, Obstacle.UNAVAILABLE, Obstacle.PULL_LIMIT} else self
 
     def key(self, image: str | Digest) -> bytes:
         """Return the key for this obstacle to an image."""
@@ -55,7 +70,7 @@ class OwnObstacles:
 
     def advertise(self, obstacles: Iterable[tuple[Obstacle, str | Digest]]) -> None:
         """Advertise these obstacles, and withdraw all others."""
-        keys = {obstacle.key(image) for obstacle, image in obstacles}
+        keys = {each.key(image) for obstacle, image in obstacles for each in (obstacle, obstacle.general)}
         for key in sorted(self._keys - keys):
             self._node.remove(key)
         self._node.add_all(sorted(keys - self._keys))

@@ -29,6 +29,8 @@ class ListOrigin(Enum):
     SETTING = "setting"
     CURRENT = "current"
     """A workload would start the image now."""
+    GUESSED = "guessed"
+    """A container's arguments name the image."""
     EARLIER = "earlier"
     """Only a rollback needs the image."""
 
@@ -54,7 +56,11 @@ class ListedImages:
         """The full names, with the most wanted first. The operator's filters have not been applied."""
         images = dict.fromkeys(self._settings().prefetch_copies_images, ListOrigin.SETTING)
         workloads = self.workloads or WorkloadList()
-        for origin, names in ((ListOrigin.CURRENT, workloads.current), (ListOrigin.EARLIER, workloads.earlier)):
+        for origin, names in (
+            (ListOrigin.CURRENT, workloads.current),
+            (ListOrigin.GUESSED, workloads.guessed),
+            (ListOrigin.EARLIER, workloads.earlier),
+        ):
             for name in names:
                 images.setdefault(name, origin)
         return images

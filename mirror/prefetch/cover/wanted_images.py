@@ -39,6 +39,7 @@ RESOLVED_S: Final = 3600.0
 _TERMS: Final = {
     ListOrigin.SETTING: (Need.LISTED, CopyLogins.OPERATOR),
     ListOrigin.CURRENT: (Need.LISTED, CopyLogins.NODE),
+    ListOrigin.GUESSED: (Need.LISTED, CopyLogins.NODE),
     ListOrigin.EARLIER: (Need.EARLIER, CopyLogins.NODE),
 }
 
