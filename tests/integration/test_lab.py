@@ -14,7 +14,7 @@ import pytest
 from mirror.commands.demo.image_builder import build_image
 from tests.lab import Lab, Login, PullError, require
 from tests.lab.images import HERE
-from tests.lab.network import RUNS_MAX
+from tests.lab.network import RUNS_MAX, claim
 from tests.lab.node import Client
 from tests.lab.process import run
 from tests.waiting import HANG_S
@@ -112,6 +112,17 @@ async def test_nodes_have_addresses_of_their_own_and_reach_each_other(lab: Lab) 
     async with asyncio.timeout(10):
         while "hello" not in await two.run(sys.executable, "-c", f"try: {connect}\nexcept OSError: pass"):
             await asyncio.sleep(0.05)
+
+
+async def test_a_run_with_another_temporary_directory_leaves_a_running_lab_alone(tmp_path, monkeypatch):
+    number = RUNS_MAX - 4  # if this test fails, it must not destroy the lab of another
+    async with Lab.open(number) as lab:
+        [node] = await lab.add_machines(1)
+        monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+        with claim(number) as other:
+            assert other.directory.parent == tmp_path
+            assert other.gateway != lab.gateway
+        assert node.address in await node.run("ip", "addr")
 
 
 async def test_a_run_that_is_killed_leaves_no_process_and_the_next_one_cleans_up(lab: Lab) -> None:

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 RUNS_MAX = 64
 NODES_MAX = 200
 COMMAND_TIMEOUT_S = 20.0
+LOCKS = Path("/tmp")
+"""Links and namespaces have one name on the whole machine, so their locks must not follow TMPDIR."""
 
 
 class Network:
@@ -32,7 +34,7 @@ class Network:
     def __init__(self, number: int) -> None:
         self._prefix = f"skvlab{number}"
         self._subnet = f"10.213.{number}"
-        self.directory = _temporary(number, "d")
+        self.directory = Path(tempfile.gettempdir(), f"skvaller-lab-{number}.d")
         """A temporary directory that is deleted with the network."""
 
     @property
@@ -86,7 +88,7 @@ class Network:
 def claim(first: int = 0) -> Iterator[Network]:
     """Claim the lowest free network from `first` on. It starts clean and is removed on exit."""
     for number in range(first, RUNS_MAX):
-        with _temporary(number, "lock").open("w") as lock:
+        with (LOCKS / f"skvaller-lab-{number}.lock").open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -100,10 +102,6 @@ def claim(first: int = 0) -> Iterator[Network]:
                 network.tear_down()
             return
     raise RuntimeError(f"{RUNS_MAX} runs of the lab are under way on this machine")
-
-
-def _temporary(number: int, ending: str) -> Path:
-    return Path(tempfile.gettempdir(), f"skvaller-lab-{number}.{ending}")
 
 
 def _ip(*arguments: str) -> str:
