@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -34,10 +35,11 @@ def cached(name: str, make: Callable[[Path], Path]) -> Path:
     target = place(name)
     if not target.exists():
         target.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as work:
-            made = make(Path(work))
-            if not target.exists():  # another test process may have been faster
-                made.rename(target)
+        with target.with_name(f".{target.name}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # test processes that start together would each build it
+            if not target.exists():
+                with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as work:
+                    make(Path(work)).rename(target)
     return target
 
 

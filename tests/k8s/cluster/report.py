@@ -1,8 +1,9 @@
-"""Writes the page that describes the last run in which all of these tests passed."""
+"""Writes and reads the page that describes the last run in which all of these tests passed."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
@@ -43,6 +44,16 @@ def write_report(seconds: Mapping[str, float]) -> None:
         "",
         "| what was shown | seconds |",
         "|---|---|",
-        *(f"| {name.removeprefix('test_').replace('_', ' ')} | {took:.0f} |" for name, took in seconds.items()),
+        *(f"| {_claim(name)} | {took:.0f} |" for name, took in seconds.items()),
     ]
     REPORT.write_text("\n".join(lines) + "\n")
+
+
+def last_duration_s(name: str) -> int | None:
+    """How long a test took, or None if the page does not have it."""
+    row = re.search(rf"(?m)^\| {re.escape(_claim(name))} \| (\d+) \|$", REPORT.read_text())
+    return int(row[1]) if row else None
+
+
+def _claim(name: str) -> str:
+    return name.removeprefix("test_").replace("_", " ")
