@@ -134,6 +134,11 @@ class Cri:
         answer = await self._call("RuntimeService/ListPodSandbox", ListPodSandboxRequest(), ListPodSandboxResponse)
         return {each.id: each.created_at for each in answer.items}
 
+    async def stopped_pods(self) -> set[str]:
+        """The IDs of the pods that the kubelet has stopped, such as those of finished Jobs."""
+        answer = await self._call("RuntimeService/ListPodSandbox", ListPodSandboxRequest(), ListPodSandboxResponse)
+        return {each.id for each in answer.items if each.state}
+
     async def pull(
         self, image: str, login: tuple[str, str] | None, lease: str, timeout_s: float | None, server: str = ""
     ) -> None:
