@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.core.disk import Share
 from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards, pin_lease, pins
@@ -31,8 +30,8 @@ PLENTY = 10**9
 @pytest.fixture(autouse=True)
 def _free_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the fill level of the machine's disk from releasing pins."""
-    monkeypatch.setattr(pins, "FREE_SHARE_MIN", 0)
-    monkeypatch.setattr(pins, "NEWEST", Share(100))
+    monkeypatch.setattr("mirror.core.disk_levels.PINS_FREE_SHARE", 0)
+    monkeypatch.setattr("mirror.core.disk_levels.NEWEST", 1)
 
 
 @asynccontextmanager
@@ -121,7 +120,7 @@ async def test_over_the_limit_the_oldest_pins_are_released_and_deleted(lab: Lab)
 async def test_the_oldest_are_released_and_deleted_before_the_disk_is_full(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pins, "FREE_SHARE_MIN", 0.2)
+    monkeypatch.setattr("mirror.core.disk_levels.PINS_FREE_SHARE", 0.2)
     monkeypatch.setattr(pins, "SPACE_INTERVAL_S", 0.2)
     registry = await lab.add_registry()
     old = await registry.publish("lib/old:v1", layer_bytes=[6_000_000])
