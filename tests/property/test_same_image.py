@@ -82,3 +82,12 @@ def test_in_any_series_of_pulls_only_those_in_a_lasting_outage_get_the_last_know
             assert await world.pull() in ({OLD, NEW} if kind == "lasting" else {NEW, LEFT})
 
     play(scene, challenge=BEARER)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stories", first_in_ci(1, [150, 1000]))
+@pytest.mark.parametrize(("how", "late_s", "percent_max"), [(503, 0, 0.1), (503, 3, 2), ("hang", 0, 2)])
+def test_pods_rarely_get_an_old_image_if_a_third_of_the_requests_fail_at_random(how, late_s, percent_max, stories):
+    trouble = Trouble("all", how, late_s, every=3, is_private=True)
+    seeds = [seed for seed in range(stories) if OLD in images_of_pods(trouble, seed, 2)]
+    assert 100 * len(seeds) <= percent_max * stories, seeds
