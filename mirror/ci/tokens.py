@@ -134,7 +134,7 @@ class AuthenticatedRegistries:
             log.info(advice, registry, challenge.realm)
             raise RefusedError(401)
         try:
-            return await self._get_token(registry, challenge, login)
+            token = await self._get_token(registry, challenge, login)
         except OutageError:  # an outage says nothing about the password
             raise
         except UnavailableError as error:
@@ -143,7 +143,9 @@ class AuthenticatedRegistries:
             else:
                 self._accounts.of(registry, login).back_off(LOGIN_PAUSE_S)
             log.warning(
-                "cannot log in to %s, so downloads are anonymous for %.0f s: %s. Check the login in job_auth_file",
+                "cannot log in to %s, so downloads are anonymous for up to %.0f s: %s. Check job_auth_file",
                 *(registry, LOGIN_PAUSE_S, error),
             )
             raise RefusedError(401) from error  # makes `_ask` continue anonymously
+        self._accounts.of(registry, login).accept()
+        return token
