@@ -1,14 +1,15 @@
-"""Builds the image of k8s/Dockerfile as for a release (k8s/build-image), on a local Debian base without a registry.
+"""Builds the images of k8s/Dockerfile as for a release (k8s/build-image), on a local base without a registry.
 
-debootstrap creates the base once, and it stays in buildah's storage. The image is removed when the tests end.
+Images and their layers stay in a storage of their own in the tests' cache, until someone deletes that directory. A tag
+is the hash of the build's inputs, so all processes and tox environments share one build of the same sources.
 """
 
 from __future__ import annotations
 
+import fcntl
+import hashlib
 import json
-import os
 import shutil
-import subprocess
 import tempfile
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,70 +17,125 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from tests.k8s.tools import ROOT, require
+from tests.lab.cache import BUILD_TIMEOUT_S, FetchError, place, run
+from tests.lifecycle.versions import source
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
-BASE: Final = "localhost/skvaller-tests/python:bookworm-without-bytecode"
-IMAGE: Final = f"localhost/skvaller-tests/skvaller:{os.getpid()}"
-"""Each test process builds and removes its own image."""
-PACKAGES: Final = "ca-certificates,python3,python3-venv"
-CERTIFICATES: Final = Path("/etc/ssl/certs/ca-certificates.crt")
-STEP_S_MAX: Final = 900
+DEBIAN: Final = "trixie"
+INPUTS: Final = "k8s/Dockerfile* k8s/build-image k8s/requirements* k8s/shrink.py pyproject.toml README.md LICENSE"
+STORAGE: Final = (f"--root={place('images')}", "--runroot=/run/skvaller-tests-images")
+"""The flags with which buildah and podman find the images."""
+OPTIONS: Final = (*STORAGE, "--isolation=chroot", "--pull-never", "--layers", "--force-rm")
+"""Without systemd and cgroups of its own, buildah can only change the root directory."""
 
 
 @dataclass(frozen=True)
 class Image:
     """A built image, mounted at `root`, with what its configuration says."""
 
+    name: str
     root: Path
     entrypoint: list[str]
     environment: list[str]
 
 
-@contextmanager
-def built_image() -> Iterator[Image]:
-    """Build the image and mount it."""
+def build_image(target: str | None = "slim", commit: str | None = None) -> str:
+    """Build a target of the working tree or of a commit, and return the image's name. Raises `FetchError`."""
+    with tempfile.TemporaryDirectory() as work:
+        context = copy_inputs(source(commit, Path(work)) if commit else ROOT, Path(work, "context"))
+        return build_context(context, target)
+
+
+def copy_inputs(root: Path, context: Path) -> Path:
+    """Copy the files that a build reads, so that they cannot change while it runs. Return `context`."""
+    (context / "k8s").mkdir(parents=True)
+    for file in (file for pattern in INPUTS.split() for file in root.glob(pattern)):
+        shutil.copy(file, context / file.relative_to(root))
+    for package in ("gossip", "mirror"):
+        shutil.copytree(root / package, context / package, ignore=shutil.ignore_patterns("__pycache__"))
+    return context
+
+
+def build_context(context: Path, target: str | None) -> str:
+    """Build a target from the result of `copy_inputs`, and return the image's name. Raises `FetchError`."""
+    base = build_base()
+    options = (*OPTIONS, f"--build-arg=BASE={base}", *([f"--target={target}"] if target else []))
+    return _once(
+        f"skvaller:{target or 'default'}-{_hash(context, base)}",
+        lambda name: run(context / "k8s" / "build-image", name, *options, timeout_s=BUILD_TIMEOUT_S),
+    )
+
+
+def build_base() -> str:
+    """Build the substitute for the official Python image, and return its name. Raises `FetchError`."""
     require(buildah="apt-get install buildah", debootstrap="apt-get install debootstrap")
-    if subprocess.run(["buildah", "inspect", "--type", "image", BASE], capture_output=True, check=False).returncode:
-        _build_base()
-    # Without systemd and cgroups of its own, buildah can only change the root directory.
-    options = ("--isolation", "chroot", "--quiet", "--build-arg", f"BASE={BASE}")
-    _run(str(ROOT / "k8s" / "build-image"), IMAGE, *options)
-    configuration = json.loads(_run("buildah", "inspect", "--type", "image", IMAGE))["OCIv1"]["config"]
-    container = _run("buildah", "from", "--pull-never", IMAGE)
+    debian = _once(f"debian:{DEBIAN}", _build_debian)
+    with tempfile.TemporaryDirectory() as context:
+        shutil.copy(Path(__file__).with_name("base.Dockerfile"), Path(context, "Dockerfile"))
+        shutil.copy("/etc/ssl/certs/ca-certificates.crt", Path(context, "pip.pem"))
+        return _once(
+            f"python:{_hash(Path(context), debian)}",
+            lambda name: buildah("build", *OPTIONS, f"--build-arg=DEBIAN={debian}", f"--tag={name}", context),
+        )
+
+
+@contextmanager
+def built_image(target: str | None = "slim", commit: str | None = None) -> Iterator[Image]:
+    """Build an image and mount it. Changes to its files last until the block ends."""
+    name = build_image(target, commit)
+    configuration = json.loads(buildah("inspect", "--type", "image", name))["OCIv1"]["config"]
+    container = buildah("from", "--pull-never", name)
     try:
-        root = Path(_run("buildah", "mount", container))
-        yield Image(root, configuration["Entrypoint"], configuration["Env"])
+        yield Image(name, Path(buildah("mount", container)), configuration["Entrypoint"], configuration["Env"])
     finally:
-        _run("buildah", "rm", container)
-        _run("buildah", "rmi", IMAGE)
+        buildah("rm", container)
 
 
-def export_image(layout: Path) -> None:
-    """Write the built image into an OCI image layout, as `agent`. Compressing it would take longer than a test."""
-    _run("buildah", "push", "--quiet", "--disable-compression", IMAGE, f"oci:{layout}:agent")
+def export_image(layout: Path, name: str, *, compressed: bool = False) -> int:
+    """Write an image into an OCI image layout, as `agent`, and return the bytes of its layers."""
+    buildah("push", "--quiet", f"--disable-compression={not compressed}", name, f"oci:{layout}:agent")
+    return sum(
+        layer["size"] for layer in json.loads(run("skopeo", "inspect", "--raw", f"oci:{layout}:agent"))["layers"]
+    )
 
 
-def _build_base() -> None:
-    """A Debian with Python, in which pip trusts what this machine trusts. Like the official image, without bytecode."""
-    directory = Path(tempfile.mkdtemp(prefix="skvaller-base-"))
+def buildah(*arguments: str | Path) -> str:
+    """Run buildah on the tests' storage, and return its output. Raises `FetchError`."""
+    return run("buildah", *STORAGE, *arguments, timeout_s=BUILD_TIMEOUT_S).strip()
+
+
+def _once(short_name: str, build: Callable[[str], object]) -> str:
+    """Return an image's full name, after calling `build` with it if the image is missing. Builds take turns."""
+    name = f"localhost/skvaller-tests/{short_name}"
+    if not _exists(name):
+        with place("images.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not _exists(name):
+                build(name)
+    return name
+
+
+def _exists(name: str) -> bool:
     try:
-        _run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", str(directory))
-        for bytecode in directory.rglob("*.pyc"):
-            bytecode.unlink()
-        shutil.copy(CERTIFICATES, directory / CERTIFICATES.relative_to("/"))
-        (directory / "etc" / "pip.conf").write_text(f"[global]\ncert = {CERTIFICATES}\n")
-        container = _run("buildah", "from", "scratch")
-        _run("buildah", "copy", "--quiet", container, str(directory), "/")
-        _run("buildah", "config", "--env", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", container)
-        _run("buildah", "commit", "--quiet", "--rm", container, BASE)
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        buildah("inspect", "--type", "image", name)
+    except FetchError:
+        return False
+    return True
 
 
-def _run(*command: str) -> str:
-    """Run a command, and return its output."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=STEP_S_MAX, check=False)
-    assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout}{done.stderr}"
-    return done.stdout.strip()
+def _hash(context: Path, base: str) -> str:
+    files = sorted(path for path in context.rglob("*") if path.is_file())
+    lines = [f"{hashlib.sha256(file.read_bytes()).hexdigest()} {file.relative_to(context)}" for file in files]
+    return hashlib.sha256("\n".join([base, *lines]).encode()).hexdigest()[:16]
+
+
+def _build_debian(name: str) -> None:
+    with tempfile.TemporaryDirectory() as work:
+        root = Path(work, "root")
+        packages = "--include=ca-certificates,netbase,tzdata"
+        run("debootstrap", "--variant=minbase", packages, DEBIAN, root, timeout_s=BUILD_TIMEOUT_S)
+        container = buildah("from", "scratch")
+        buildah("copy", "--quiet", container, root, "/")
+        buildah("commit", "--quiet", "--rm", container, name)

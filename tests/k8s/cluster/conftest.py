@@ -13,7 +13,7 @@ from tests.k8s.cluster.cluster import AGENT, Cluster, Start
 from tests.k8s.cluster.control_plane import ControlPlane
 from tests.k8s.cluster.nodes import Cgroups, publish_pause
 from tests.k8s.cluster.report import write_report
-from tests.k8s.image import built_image, export_image
+from tests.k8s.image import build_image, export_image
 from tests.k8s.tools import require
 from tests.lab.cache import FetchError
 from tests.lab.process import Process
@@ -46,11 +46,9 @@ async def control_plane(lab: Lab, kubernetes_programs: Path, tmp_path: Path) -> 
 
 @pytest.fixture(scope="session")
 def agent_image(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An OCI image layout with the agent's image, named `agent`."""
+    """An OCI image layout with the agent's slim image, named `agent`."""
     layout = tmp_path_factory.mktemp("agent")
-    with built_image() as image:
-        assert image.entrypoint == ["skvaller"]
-        export_image(layout)
+    export_image(layout, build_image())
     return layout
 
 
