@@ -59,15 +59,15 @@ class Pod:
         for name in sorted(self._running):
             await self.stop(name)
 
-    async def initialize(self) -> str:
-        """Run the init containers, and return their output. Raises `CommandError`."""
-        return "".join([await self._run_one(container, "--rm") for container in self._spec["initContainers"]])
-
     async def start(self, name: str, command: list[str] | None = None) -> None:
         """Start the container of that name, with `command` when one is given instead of its own."""
         container = next(container for container in self._spec["containers"] if container["name"] == name)
         await self._run_one(container, "--detach", "--log-uri", f"file://{self._log(name)}", command=command)
         self._running.add(name)
+
+    def has_configured(self) -> bool:
+        """Whether the container `hosts` has reported that containerd is configured."""
+        return Path(self._volumes["startup"], "configured").exists()
 
     async def ready(self) -> bool:
         """Whether the agent's readiness probe succeeds, made on the node as its kubelet makes it."""
@@ -91,10 +91,10 @@ class Pod:
         root = str(self._image.root)
         return await self._ctr(*words, "--rootfs", root, self._id(container["name"]), *(command or own))
 
-    async def stop(self, name: str) -> None:
-        """Let a container end as a kubelet does: SIGTERM, and SIGKILL when the grace period is over."""
+    async def stop(self, name: str, signal: str = "SIGTERM") -> None:
+        """Let a container end as a kubelet does: `signal`, and SIGKILL when the grace period is over."""
         with suppress(CommandError):  # it has ended by itself
-            await self._ctr("tasks", "kill", "--signal", "SIGTERM", self._id(name))
+            await self._ctr("tasks", "kill", "--signal", signal, self._id(name))
         try:
             await self.ended(name, self._spec["terminationGracePeriodSeconds"])
         except TimeoutError:

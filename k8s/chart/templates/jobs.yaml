@@ -61,6 +61,7 @@ spec:
       {{- if include "skvaller.makesSecret" . }}
       initContainers:
         - {{ include "skvaller.secretContainer" . | indent 10 | trim }}
+          args: [secret, --name, {{ include "skvaller.name" . }}, --key, {{ .Values.secret.key }}, --output, {{ include "skvaller.secretFile" . }}]
           securityContext:
             {{- include "skvaller.unprivileged" . | nindent 12 }}
       {{- end }}
