@@ -1,6 +1,6 @@
-"""Runs the commands of "See it work on two nodes" on two Docker hosts.
+"""Runs the commands of "See it work on two nodes" on two Docker hosts, and then the examples of other pages.
 
-`python -m tests.integration.install.two_nodes` writes their output into the page.
+`python -m tests.integration.install.two_nodes` writes their output into the pages.
 """
 
 from __future__ import annotations
@@ -9,42 +9,69 @@ import asyncio
 import re
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from tests.integration.agents import CLIENT_PORT, READY_TIMEOUT_S
 from tests.integration.install.docker_hosts import join, two_hosts
-from tests.integration.install.machines import MEGABYTE, SKVALLER, works
-from tests.lab import Image, Lab
+from tests.integration.install.machines import MEGABYTE, SKVALLER, start_containerd, works
+from tests.lab import Image, Lab, Login
 from tests.lab.booted import Booted
 from tests.lab.docker import CONTAINERD_STORE
 from tests.manual_pages.paths import DOCS
 from tests.waiting import until
 
-PAGE = DOCS / "getting-started" / "two-nodes.md"
 STEP = re.compile(r"^root@(\w+)# (.+)\n((?:(?!root@|```).*\n)*)", re.MULTILINE)
 """A prompt with its machine and command, and the output below it."""
 
 
 @dataclass
 class Session:
-    """What each command printed, and how often the registry sent the image's layers."""
+    """What the commands of each page printed, and how often the registry sent the first image's layers."""
 
-    outputs: list[str]
+    outputs: dict[Path, list[str]]
     copies: float
 
 
-async def follow_page(lab: Lab) -> Session:
-    """Install Skvaller on two machines, and run each command of the page on the machine that its prompt names."""
+async def follow_pages(lab: Lab) -> Session:
+    """Install Skvaller on two machines, prepare what each page describes, and run its commands."""
     async with two_hosts(lab, CONTAINERD_STORE) as (hub, first, second):
-        image = await hub.publish("library/nginx:1.27", [20 * MEGABYTE, 8 * MEGABYTE])
+        corp = await lab.add_registry("registry.corp", Login("user", "password"))
+        nginx = await hub.publish("library/nginx:1.27", [20 * MEGABYTE, 8 * MEGABYTE])
+        redis, private = await hub.publish("library/redis:7", [12 * MEGABYTE]), await corp.publish("team/app:1")
+        machines, outputs = {machine.node.name: machine for machine in (first, second)}, {}
+
+        async def follow(page: str) -> None:
+            printed = outputs[DOCS / page] = []
+            for name, command, _ in STEP.findall((DOCS / page).read_text()):
+                printed.append(await machines[name].run(f"DIGEST={private.root.digest}; {command} || true"))
+                if command.startswith("docker pull --quiet nginx"):
+                    await _wait_for_gossip(second, nginx, holder=name)
+
+        for machine in machines.values():
+            await start_containerd(machine, corp)
         await first.run(f"{SKVALLER} install --restart-containerd --reload-docker")
         await join(second, first, "--restart-containerd --reload-docker")
-        machines = {machine.node.name: machine for machine in (first, second)}
-        outputs = []
-        for name, command, _ in STEP.findall(PAGE.read_text()):
-            outputs.append(await machines[name].run(command))
-            if command.startswith("docker pull"):
-                await _wait_for_gossip(second, image, holder=name)
-        return Session(outputs, sum(map(hub.bytes_sent, image.layers())) / image.size())
+        await follow("getting-started/two-nodes.md")
+        await follow("concepts/pull.md")
+        await follow("troubleshooting.md")
+
+        for machine in machines.values():
+            await machine.run(f"{SKVALLER} install --push --reload-docker")
+        await first.run("docker pull redis:7 && docker pull app:v1 && docker tag app:v1 app:dev")
+        await first.run(f"ctr images pull --hosts-dir /etc/containerd/certs.d --user user:password {private.name}")
+        for image in (redis, private):
+            await _wait_for_gossip(second, image, holder="n1")
+        await follow("concepts/security.md")
+
+        rule = (DOCS / "guides/private-registries.md").read_text().partition("```toml")[2].partition("```")[0]
+        for machine in machines.values():
+            await machine.run(f"echo '{rule}' >> /etc/skvaller/skvaller.toml")
+        with hub.refusing(503, {}):
+            await follow("concepts/tags.md")
+        await until(partial(works, second, "journalctl -u skvaller | grep 'read again'"), READY_TIMEOUT_S)
+        await follow("guides/private-registries.md")
+        await follow("concepts/pushed-images.md")
+        return Session(outputs, sum(map(hub.bytes_sent, nginx.layers())) / nginx.size())
 
 
 async def _wait_for_gossip(machine: Booted, image: Image, holder: str) -> None:
@@ -54,13 +81,19 @@ async def _wait_for_gossip(machine: Booted, image: Image, holder: str) -> None:
         await until(partial(works, machine, find), READY_TIMEOUT_S)
 
 
-async def write_page() -> None:
-    """Replace the output on the page with that of a new run."""
+def write_page(page: Path, outputs: list[str]) -> None:
+    """Replace the output below each command of a page."""
+    remaining = iter(outputs)
+    text = STEP.sub(lambda step: f"root@{step[1]}# {step[2]}\n{next(remaining).rstrip()}\n", page.read_text())
+    page.write_text(re.sub(r"(?m) +$", "", text))
+
+
+async def main() -> None:
+    """Replace the output on the pages with that of a new run."""
     async with Lab.open() as lab:
-        outputs = iter((await follow_page(lab)).outputs)
-    text = STEP.sub(lambda step: f"root@{step[1]}# {step[2]}\n{next(outputs).rstrip()}\n", PAGE.read_text())
-    PAGE.write_text(re.sub(r"(?m) +$", "", text))
+        for page, outputs in (await follow_pages(lab)).outputs.items():
+            write_page(page, outputs)
 
 
 if __name__ == "__main__":
-    asyncio.run(write_page())
+    asyncio.run(main())
