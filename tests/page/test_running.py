@@ -25,6 +25,7 @@ async def test_running_images_at_risk_come_first_with_their_remedies(tmp_path, s
         assert "corp.test is protected" in protected
         assert "depends on one node" in single
         assert safe.count("node-00, node-01, node-02 and 9 more") == 2
+        assert not await visit.page.get_by_text("they lower the savings").is_visible()
         await visit.look(screenshots, "running")
         await visit.page.fill("#image-text", "cilium")
         await visit.until("document.querySelectorAll('#running tbody tr').length === 2")
@@ -36,17 +37,32 @@ async def test_listed_images_and_gaps_in_the_spare_copies_are_shown(tmp_path, sc
     shop = scene.build("registry.test/team/shop:1.4")
     scene.list_workloads(["registry.test/backup:1", "<b>${IMAGE}</b>"], age_s=5 * 3600)
     scene.add("worker", shop.running())
+    job = scene.build("registry.test/migrate:1")
+    scene.add("batch", [job.use.key, job.use.finished_key])
+    scene.space["<i>system</i>"] = 2000
     scene.add("<i>system</i>", [UseFlag.COPIES.value, *map(Obstacle.NO_SPACE.key, (ANY_IMAGE, shop.use.digest))])
     async with serving(simulated_agent(tmp_path, 3, running=scene)) as url, visiting(url) as visit:
         await visit.until("document.querySelector('#tiles .bad')")
         assert "Spare copies do not fit on <i>system</i>" in await visit.text("#problems")
         assert "it was written 5 hours ago" in await visit.text("#problems")
+        assert await visit.page.get_by_text("they lower the savings").is_visible()
+        jobs = [
+            {"image": f"r.test/{sources[0]}:1", "state": "done", "seconds": 1, "sources": sources}
+            for sources in (["copies"], ["command", "copies"])
+        ]
+        await visit.page.route("**/api/prefetch*", lambda route: route.fulfill(json={"here": jobs, "nodes": []}))
         await visit.page.click("#tab-images")
         await visit.until("document.querySelectorAll('#running tbody tr').length === 2")
         listed, running = await visit.page.locator("#running tbody tr").all_inner_texts()
         assert "listed for a workload" in listed
         assert "No lasting node has a copy" in running
         assert "<b>${IMAGE}</b>" in await visit.text("#running")
+        for text in ("kB on <i>system</i>", "the only lasting node", "not checked: registry.test/migrate:1"):
+            assert text in await visit.text("#running")
+        await visit.until("document.querySelector('#prefetching').textContent.includes('r.test/command:1')")
+        assert "r.test/copies:1" not in await visit.text("#prefetching")
+        headings = await visit.page.locator("#images h2").all_inner_texts()
+        assert headings == ["Running and listed images", "Prefetching", "Pulled tags"]
         await visit.look(screenshots, "spare-copies")
         await visit.page.fill("#image-text", "shop")
         await visit.until("document.querySelectorAll('#running tbody tr').length === 1")

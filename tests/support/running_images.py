@@ -1,5 +1,6 @@
 """A gossip node with simulated members that run and hold images, and the report on them."""
 
+import asyncio
 import json
 import time
 from dataclasses import replace
@@ -59,6 +60,12 @@ class Manifests:
         keys = {platform: list(map(content_key, (root, *each))) for platform, each in objects.items()}
         return Built(Use(name if ":" in name else f"{name}@{root}", root), keys)
 
+    def combine(self, name, *images):
+        """Build an index with one entry for amd64 from each image, as for gzip and zstd."""
+        root = self._put({"manifests": [json.loads(self._data[each.use.digest])["manifests"][0] for each in images]})
+        keys = [content_key(root), *(key for each in images for key in each.objects[AMD][1:])]
+        return Built(Use(name, root), {AMD: keys})
+
     async def open(self, request):
         self.reads += 1
         if self.failure or request.digest not in self._data:
@@ -82,7 +89,7 @@ def add_member(node, name, keys, platform=AMD, *, reports=True):
 
 
 class Scene:
-    """The view of the node `me`. A test may set its attributes. `exported` and `gaps` are the metrics."""
+    """The view of the node `me`. A test may set its attributes. `exported`, `gaps` and `result` are the metrics."""
 
     def __init__(self):
         self.node = Node(Config(name="me", attributes={PLATFORM: AMD}), group_of=group_of)
@@ -90,6 +97,7 @@ class Scene:
         self.policy, self.bypassed, self.pushed, self.exported = Policy(), set(), {}, []
         self.build, self.add = self.manifests.build, partial(add_member, self.node)
         self.settings, self.gaps, self.is_alone = Settings(), {}, False
+        self.space, self.registries = {}, None
         self.uses.tell([])
         assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get)
         self.coverage = CoverageReport(
@@ -99,17 +107,21 @@ class Scene:
             bypassing=self.bypassed.intersection,
             export=self.exported.append,
             export_gaps=self.gaps.update,
+            export_result=partial(setattr, self, "result"),
+            pins_copies=True,
             settings=lambda: self.settings,
             listed=ListedImages(lambda: self.settings),
             is_allowed=lambda _: True,
             is_alone=lambda: self.is_alone,
+            ask_space=lambda name: asyncio.sleep(0, self.space.get(name)),
+            ask_registries=lambda names: self.registries.check(names),  # noqa: PLW0108 (a test sets it later)
         )
 
     def configure(self, **settings):
         self.settings = replace(self.settings, **settings)
 
-    def list_workloads(self, current=(), earlier=(), age_s=0, cut=0):
-        listed = replace(WorkloadList.of(current, earlier, int(time.time() - age_s)), cut=cut)
+    def list_workloads(self, current=(), earlier=(), age_s=0, cut=0, guessed=()):
+        listed = replace(WorkloadList.of(current, earlier, int(time.time() - age_s)), cut=cut, guessed=tuple(guessed))
         self.settings.prefetch_workloads_file.write_text(listed.text())
 
     async def report(self):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.coverage.gaps import Gap
 from mirror.admin.coverage.risks import UNSERVABLE, Risk
+from mirror.admin.coverage.totals import is_running
 from mirror.p2p.cluster.rendezvous import by_weight
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class PersistentGaps:
         for row in report.get("images", ()):
             if row["risk"] is Risk.NO_LASTING_COPY:
                 seen.append((row["risk"], row["name"], row["resolves_to"]))
-            elif row["risk"] in UNSERVABLE and not row["running_on"]["count"]:  # running images have their own metric
+            elif row["risk"] in UNSERVABLE and not is_running(row):  # running images have their own metric
                 seen.append((UNSERVABLE_LISTED, row["name"], row["resolves_to"]))
         self._reports = {each: self._reports.get(each, 0) + 1 for each in seen}
         counts = Counter(each[0] for each, reports in self._reports.items() if reports >= REPORTS_MIN)

@@ -6,11 +6,12 @@ import time
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
+from mirror.admin.coverage.causes import DISK_ADVICE, LIMIT_ADVICE
 from mirror.admin.coverage.chart_values import with_chart_values
 from mirror.admin.coverage.totals import some_names
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Mapping
 
     from mirror.config.settings.settings import Settings
     from mirror.prefetch.cover.listed import ListedImages
@@ -47,13 +48,27 @@ def lasting_gaps(settings: Settings, lasting: Collection[str]) -> Iterator[dict[
         )
 
 
-def space_gaps(full: Collection[str]) -> Iterator[dict[str, str]]:
-    """Report the nodes on which a missing copy does not fit."""
-    if full:
+def lasting_hints(lasting: Mapping[str, Collection[str]]) -> Iterator[dict[str, str]]:
+    """Report each platform that has only one lasting node. That costs traffic and no cover, so it is no gap."""
+    for platform, names in sorted(lasting.items()):
+        if len(names) == 1:
+            yield {
+                "hint": "one_lasting_node",
+                "what": f"{some_names(names)} is the only lasting node for {platform}, so any second copy is made "
+                "again whenever its node is replaced.",
+                "remedy": "Choose two lasting nodes in two zones, each with space for all images.",
+            }
+
+
+def space_gaps(full: Collection[str], at_limit: Collection[str]) -> Iterator[dict[str, str]]:
+    """Report the nodes on which a missing copy does not fit. On those `at_limit`, free disk space would not help."""
+    if at_limit:
+        yield _gap(Gap.NO_SPACE, f"Spare copies have reached their limit on {some_names(at_limit)}.", LIMIT_ADVICE)
+    if full := set(full).difference(at_limit):
         yield _gap(
             Gap.NO_SPACE,
             f"Spare copies do not fit on {some_names(full)}, or were released there because pods needed the space.",
-            "Free or add disk space there. To give copies more than 25% of the disk, raise containerd_pin_bytes_max.",
+            DISK_ADVICE,
         )
 
 

@@ -131,6 +131,7 @@ function showTiles(status) {
   ];
   const { here: found = 0, pulled = 0 } = status.new_containers ?? {};
   if (found + pulled) tiles.push(["Containers started", numberText(found + pulled), `${numberText(pulled)} waited for an image pull`]);
+  byId("savings-note").hidden = !state.coverage?.space.length;
   byId("tiles").replaceChildren(...tiles.map(([name, value, more, kind]) => element("div", { class: kind }, element("dt", {}, name), element("dd", {}, value, " ", element("small", {}, more)))));
 }
 

@@ -7,11 +7,14 @@ const ROWS = 200; // further rows are only counted
 const HEADS = ["Node", "State", { text: "Progress", kind: "why" }];
 const ENDED = new Set(["present", "done"]);
 
+/** Jobs that only make a spare copy are left to the table of the cover. */
+const isPrefetch = (job) => job.sources.join() !== "copies";
+
 /** `view` is the response of api/prefetch, and `me` this node's name. Draws nothing if there are no jobs. */
 export function showPrefetching(place, view, me) {
   const images = new Map();
   for (const node of [{ name: me, images: view.here }, ...view.nodes]) {
-    for (const each of node.images) images.set(each.image, [...(images.get(each.image) ?? []), { ...each, node: node.name }]);
+    for (const each of node.images.filter(isPrefetch)) images.set(each.image, [...(images.get(each.image) ?? []), { ...each, node: node.name }]);
   }
   if (!images.size) return redraw(place);
   const rows = [...images.entries()].sort(([a], [b]) => (a < b ? -1 : 1)).flatMap(([image, nodes]) => {

@@ -5,10 +5,10 @@ import { table } from "./table.js";
 
 const ROWS = 100;
 const NAMES = 3; // the number of nodes that a cell names
-const LISTED = { setting: "listed in the settings", current: "listed for a workload", earlier: "listed for a rollback" };
+const LISTED = { setting: "listed in the settings", current: "listed for a workload", guessed: "named in an argument", earlier: "listed for a rollback" };
 const HEADS = [{ text: "Image", kind: "name" }, { text: "Platform", kind: "key" }, "Runs on", "Served by", { text: "Without the registry", kind: "why" }];
 
-function nodesText({ count, names }) {
+function namesText({ count, names }) {
   return names.slice(0, NAMES).join(", ") + (count > NAMES ? ` and ${numberText(count - NAMES)} more` : "");
 }
 
@@ -45,22 +45,27 @@ export function showRunning(place, report) {
   const wanted = byId("image-text").value.trim().toLowerCase().split(/\s+/);
   const found = report.images.filter((image) => wanted.every((word) => image.name.includes(word) || image.digest?.startsWith(word)));
   const shown = found.slice(0, ROWS);
+  const notes = [
+    ...report.space.map((each) => each.summary),
+    ...[...report.gaps.filter((gap) => gap.level === "hint"), ...report.hints].map((each) => `${each.what} ${each.remedy}`),
+    ...report.not_checked.map((each) => `${each.what}: ${namesText(each)}.`),
+  ];
   // Redrawing would clear the selection of a user who is copying a command.
-  const content = JSON.stringify([report.summary, report.gaps, report.command, found.length, shown]);
+  const content = JSON.stringify([report.summary, report.gaps, notes, report.command, found.length, shown]);
   if (content === drawn || place.matches(":active")) return;
   drawn = content;
-  if (!report.total && !report.gaps.length) return redraw(place);
+  if (!report.total && !report.gaps.length && !notes.length) return redraw(place);
   const rows = shown.map((image) => [
     [image.name.split("@")[0], image.digest && element("p", { class: "mono why", title: image.digest }, shortDigest(image.digest))],
     image.platform.replace("linux/", ""),
-    nodesText(image.running_on) || LISTED[image.listed],
-    nodesText(image.holders) || (image.covered ? "several nodes together" : "no node"),
+    namesText(image.running_on) || LISTED[image.listed],
+    namesText(image.holders) || (image.covered ? "several nodes together" : "no node"),
     verdict(image),
   ]);
   const more = found.length > ROWS ? element("p", { class: "empty" }, `The filter searches ${countText(found.length - ROWS, "more image")}.`) : "";
   const title = report.listed ? "Running and listed images" : "Running images";
-  const hints = report.gaps.filter((gap) => gap.level === "hint").map((gap) => element("p", { class: "about" }, `${gap.what} ${gap.remedy}`));
+  const hints = notes.map((text) => element("p", { class: "about" }, text));
   redraw(place, element("h2", {}, title), element("p", { class: "about" }, `${report.summary}.`), ...hints,
     report.command ? element("p", { class: "about" }, "To restore the images while the registry is up, run ", element("code", {}, report.command)) : "",
-    rows.length ? table(title, HEADS, rows) : "", more, element("h2", {}, "Pulled tags"));
+    rows.length ? table(title, HEADS, rows) : "", more);
 }

@@ -117,7 +117,7 @@ async def test_a_deleted_image_is_at_risk_only_if_a_current_workload_needs_it(sc
     scene.node.add(Obstacle.DELETED.key(JOB))
     scene.list_workloads(earlier=[JOB])
     code, out, _ = await scene.run("images", "--at-risk", "--wait")
-    assert (code, f"not counted: {JOB}" in out, await doctor(scene), await alerted(scene)) == (0, True, {}, set())
+    assert (code, f"not checked: {JOB}" in out, await doctor(scene), await alerted(scene)) == (0, True, {}, set())
     scene.list_workloads([JOB])
     code, out, _ = await scene.run("images", "--at-risk")
     assert (code, "registry does not have" in out, await alerted(scene)) == (1, True, {"unservable_listed_image"})
@@ -133,7 +133,7 @@ async def test_a_placeholder_stops_counting_only_if_a_rule_excludes_it_by_name(s
     assert await alerted(scene) == {"unservable_listed_image"}
     scene.policy = Policy({"r.test": RegistryPolicy(exclude=(pattern,))})
     result, out, _ = await scene.run("images", "--at-risk", "--wait")
-    assert (result, f"not counted: {JOB}" in out, await alerted(scene)) == (code, not code, set())
+    assert (result, f"not checked: {JOB}" in out, await alerted(scene)) == (code, not code, set())
 
 
 @pytest.mark.slow
@@ -188,6 +188,7 @@ async def test_waiting_after_an_installation_ends_only_with_the_last_copy(scene)
         lambda: scene.list_workloads([APP, JOB]),
         lambda: scene.copy(job),
         lambda: scene.add("second-worker", stored(job)),
+        lambda: None,
     ]
 
     async def answer(query):
@@ -196,7 +197,9 @@ async def test_waiting_after_an_installation_ends_only_with_the_last_copy(scene)
 
     scene.answer = answer
     code, out, progress = await scene.run("images", "--at-risk", "--wait")
-    assert (code, steps, out) == (0, [], "2 of 2 running and listed images can be pulled without their registry.\n")
+    assert (code, steps) == (0, [])
+    assert out.endswith("\n2 of 2 running and listed images can be pulled without their registry.\n")
+    assert f"Waiting for copies of {JOB}." in progress
     for line, text in zip(progress.splitlines(), ("joining", "not arrived yet", "1 of 2", "being made"), strict=True):
         assert text in line
 
@@ -216,7 +219,7 @@ async def test_nothing_is_awaited_that_no_agent_will_copy(scene):
 
 async def test_an_agent_that_is_starting_is_awaited_until_the_time_is_up(scene):
     scene.copy(scene.app)
-    answers = [None, None, report := await scene.report()]
+    answers = [None, None, await scene.report(), report := await scene.report()]
 
     def ask():
         if answer := answers.pop(0):
@@ -243,3 +246,131 @@ async def test_a_restore_onto_a_worker_succeeds_only_if_the_operator_chose_it(sc
     scene.fetch = lambda _, node: "no space" if node == "me" else scene.add("holder", stored(job))
     result, out, _ = await scene.run("prefetch", "--restore", JOB, "--nodes", nodes)
     assert (result, "me: no space" in out, "No lasting node" in out) == (code, bool(code), bool(code))
+
+
+async def test_the_alert_ends_with_its_gap_and_a_new_gap_counts_from_zero(scene):
+    scene.copy(scene.app)
+    scene.list_workloads([JOB])
+    assert await alerted(scene) == {"unservable_listed_image"}
+    for names in ([], [JOB]):
+        scene.list_workloads(names)
+        await scene.coverage.watch()
+        assert not any(scene.gaps.values())
+
+
+async def test_the_dashboard_gets_the_result_of_the_check(scene):
+    for change, result in (
+        (lambda: None, "copying"),
+        (lambda: scene.node.add(Obstacle.FAILED.key(APP)), "not_covered"),
+        (lambda: scene.copy(scene.app), "covered"),
+        (lambda: scene.list_workloads(cut=1), "incomplete"),
+        (lambda: scene.configure(prefetch_copies_nodes=("gone",)), "not_covered"),
+        (lambda: scene.configure(prefetch_copies=0), None),
+    ):
+        change()
+        await scene.coverage.watch()
+        assert scene.result == result
+
+
+@pytest.mark.parametrize(
+    ("need", "code"),
+    [
+        (lambda s, job: None, 0),
+        (lambda s, job: s.list_workloads(earlier=[JOB]), 0),
+        (lambda s, job: s.list_workloads([JOB]), 1),
+        (lambda s, job: s.list_workloads([f"r.test/job@{job.use.digest}"]), 1),
+        (lambda s, job: s.add("busy", [job.use.key]), 1),
+    ],
+)
+async def test_the_deleted_image_of_a_finished_job_fails_only_if_another_pod_needs_it(scene, need, code):
+    job = scene.build(JOB)
+    scene.copy(scene.app)
+    scene.uses.tell([job.use], [job.use])
+    scene.node.add_all([*stored(job)[:-1], Obstacle.DELETED.key(job.use.digest)])
+    need(scene, job)
+    result, out, _ = await scene.run("images", "--at-risk", "--wait")
+    assert (result, ("does not have the image" if code else f"not checked: {JOB}") in out) == (code, True)
+    assert bool(scene.exported[-1] or await alerted(scene)) == bool(code)
+
+
+@pytest.mark.parametrize(
+    ("origin", "obstacle", "code"),
+    [
+        ("guessed", Obstacle.DELETED, 0),
+        ("guessed", Obstacle.REFUSED, 0),
+        ("guessed", Obstacle.UNAVAILABLE, 1),
+        ("earlier", Obstacle.REFUSED, 1),
+        ("current", Obstacle.OTHER_PLATFORM, 0),
+    ],
+)
+async def test_a_listed_name_is_not_checked_if_no_pod_can_be_expected_to_pull_it(scene, origin, obstacle, code):
+    scene.copy(scene.app)
+    scene.list_workloads(**{origin: [JOB]})
+    scene.node.add_all({obstacle.key(JOB), obstacle.general.key(JOB)})
+    result, out, _ = await scene.run("images", "--at-risk")
+    assert (result, f"not checked: {JOB}" in out, bool(await alerted(scene))) == (code, not code, bool(code))
+    assert (await scene.run("images", "--at-risk", JOB))[0] == 1, "the operator asks about this very image"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("obstacle", list(Obstacle))
+async def test_waiting_continues_only_for_an_obstacle_that_may_soon_go_by_itself(scene, obstacle):
+    scene.copy(scene.app)
+    scene.list_workloads([JOB])
+    scene.add("arm", [COPIES, *{obstacle.key(JOB), obstacle.general.key(JOB)}], ARM)
+    scene.add("user", scene.build("r.test/job:2").running(ARM), ARM)
+    _, _, progress = await scene.run("images", "--at-risk", "--wait", "--timeout", "0.1", JOB)
+    assert ("within --timeout" in progress) == (obstacle is Obstacle.UNAVAILABLE)
+
+
+async def test_waiting_gives_up_on_a_setup_that_stays_wrong(scene, monkeypatch):
+    monkeypatch.setattr("mirror.commands.await_cover.SETUP_S_MAX", 0.1)
+    scene.copy(scene.app)
+    scene.configure(prefetch_copies_nodes=("typo",))
+    scene.add("podman-host", [], reports=False)
+    code, out, progress = await scene.run("images", "--at-risk", "--wait")
+    assert (code, "No node matches" in out, "within --timeout" in progress) == (1, True, False)
+
+
+async def test_waiting_does_not_end_with_a_cached_report_that_lacks_a_new_container(scene):
+    scene.copy(scene.app)
+    answers = [await scene.report()] * 3
+    scene.add("late", (job := scene.build(JOB)).running())
+    answers.append(await scene.report())
+    scene.copy(job)
+    answers += [await scene.report(), await scene.report()]
+    assert await_cover(iter(answers).__next__, 60) == (answers[-1], False)
+
+
+async def test_the_needed_space_counts_a_shared_layer_once_and_one_lasting_node_gets_a_hint(scene):
+    scene.add("a", scene.manifests.combine(JOB, scene.app).running())
+    scene.space = {"me": 5_000_000}
+    out = (await scene.run("images", "--at-risk"))[1]
+    assert "needs 3.0 kB. The lasting nodes allow 5.0 MB on me." in out
+    assert "me is the only lasting node" in out
+    scene.configure(prefetch_copies_nodes=("me", "worker"))
+    scene.list_workloads(["r.test/unknown:1"])
+    out = (await scene.run("images", "--at-risk"))[1]
+    assert "needs at least 3.0 kB. The lasting nodes allow 5.0 MB on me, an unknown amount on 1 more." in out
+    assert "only lasting node" not in out
+
+
+@pytest.mark.parametrize("is_dangling", [False, True])
+async def test_a_copy_is_complete_only_with_every_entry_for_its_platform(scene, is_dangling):
+    job = scene.manifests.combine(JOB, scene.build(JOB), scene.build(JOB))
+    scene.copy(scene.app)
+    scene.list_workloads([JOB])
+    *others, last = stored(job)
+    scene.node.add_all(others)
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, "being made" in out) == (1, True)
+    scene.node.add(Obstacle.DELETED.key(job.use.digest) if is_dangling else last)
+    assert (await scene.run("images", "--at-risk"))[0] == 0
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_a_restore_warns_that_an_unlisted_image_does_not_last(scene, is_listed):
+    scene.list_workloads([JOB] * is_listed)
+    scene.fetch = lambda *_: scene.copy(scene.build(JOB))
+    code, out, _ = await scene.run("prefetch", "--restore", JOB)
+    assert (code, "Only a listed image lasts" in out) == (0, not is_listed)

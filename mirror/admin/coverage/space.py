@@ -1,0 +1,52 @@
+"""Compares the space that the spare copies need with the space that the lasting nodes allow.
+
+    GET /-/copy-space   on the peer port: the bytes that this node's pins may take
+
+That figure changes with every write to the disk, so it is requested and not gossiped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from mirror.admin.coverage.assessment import SIZE_BYTES_MAX
+from mirror.admin.coverage.totals import SENTENCE_NAMES_MAX, name_list
+from mirror.core.observability.text import size_text
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+
+    from mirror.admin.coverage.assessment import Assessment
+
+    AskSpace = Callable[[str], Awaitable[int | None]]
+    """Returns the bytes that the node with this name allows, or None if it does not say."""
+
+
+def needed_space(platform: str, images: Iterable[Assessment], lasting: Collection[str]) -> dict[str, Any]:
+    """Add up one copy of each image. A layer that several images share counts once."""
+    blobs, unsized = dict[bytes, int](), 0
+    for image in images:
+        blobs.update(image.blobs)
+        unsized += image.size is None
+    return {
+        "platform": platform,
+        "needed_bytes": min(sum(blobs.values()), SIZE_BYTES_MAX),
+        "unsized_images": unsized,
+        "lasting_nodes": name_list(lasting, SENTENCE_NAMES_MAX),
+    }
+
+
+async def with_allowed_space(needed: Mapping[str, Any], ask: AskSpace) -> dict[str, Any]:
+    """Add what the lasting nodes allow to a result of `needed_space`, and a `summary` of both."""
+    names = needed["lasting_nodes"]["names"]
+    allowed = dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))
+    amount = "at least " * bool(needed["unsized_images"]) + size_text(needed["needed_bytes"])
+    summary = f"One copy of all images for {needed['platform']} needs {amount}."
+    if not needed["needed_bytes"]:
+        summary = f"The size of the images for {needed['platform']} is not known yet."
+    if known := [f"{size_text(size)} on {name}" for name, size in allowed.items() if size is not None]:
+        others = needed["lasting_nodes"]["count"] - len(known)
+        known += [f"an unknown amount on {others:,} more"] * bool(others)
+        summary += f" The lasting nodes allow {', '.join(known)}."
+    return {**needed, "allowed_bytes": allowed, "summary": summary}
