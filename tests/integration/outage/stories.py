@@ -9,6 +9,7 @@ import asyncio
 import copy
 import random
 import time
+from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 from math import inf
 
@@ -24,6 +25,12 @@ from tests.support.troubles import Trouble, kubelet
 
 FIRST_PORT = 14000
 NOBODY = "a-token-that-opens-nothing"
+RANDOM_FAILURES_MAX = 2
+"""How many requests of a node fail in a lasting random trouble before one for a tag passes.
+
+A pull whose attempts all fail rightly gets the old image, so chance would otherwise decide the story. A pull has at
+least four attempts. `tests/property/test_same_image.py` asserts how often all of them fail.
+"""
 
 
 class Story:
@@ -39,6 +46,7 @@ class Story:
         own.name, own.url = f"story-{number}.test", own.front.url
         self.names = [f"{own.name}/team/app-{each}:v1" for each in range(images)]
         self._begun_at, self._dice = None, random.Random(number)
+        self._failures = Counter()
 
     def connect(self, node: Node) -> None:
         node.add_registry(self.registry.name, self.registry.url)
@@ -76,21 +84,25 @@ class Story:
     async def _api(self, request, served):
         is_anonymous = NOBODY in request.headers.get("Authorization", NOBODY)
         kind = "anonymous" if is_anonymous else "tag" if request.path.endswith("/v1") else "authorized"
-        if self._meets(kind):
+        if self._meets(kind, request.remote):
             if self.trouble.how != "slow":
                 return await self._fail(request)
             await asyncio.sleep(self.trouble.late_s)
         return await self.registry._serve_api(request, served)
 
     async def _token(self, request, served):
-        if not self.trouble.at_cache and self._meets("token"):
+        if not self.trouble.at_cache and self._meets("token", request.remote):
             return await self._fail(request)
         if self.trouble.is_private and request.method == "GET" and "Authorization" not in request.headers:
             return web.json_response({"token": NOBODY})
         return await self.registry._serve_token(request, served)
 
-    def _meets(self, kind: str) -> bool:
-        return self._begun_at is not None and self.trouble.meets(kind, time.monotonic() - self._begun_at, self._dice)
+    def _meets(self, kind: str, node: str) -> bool:
+        fails = self._begun_at is not None and self.trouble.meets(kind, time.monotonic() - self._begun_at, self._dice)
+        if self.trouble.every > 1 and self.trouble.lasts_s == inf:
+            fails = fails and self._failures[node] < RANDOM_FAILURES_MAX
+            self._failures[node] = 0 if kind == "tag" and not fails else self._failures[node] + fails
+        return fails
 
     async def _fail(self, request) -> web.Response:
         await asyncio.sleep(self.trouble.late_s)
