@@ -125,7 +125,8 @@ async def docker_hub(lab: Lab, registry: Registry) -> AsyncIterator[Path]:
     finally:
         server.close()
         for writer in writers:
-            writer.transport.abort()
+            with suppress(AttributeError):  # Python 3.11 cannot abort a TLS transport that was closed twice
+                writer.transport.abort()
         await asyncio.gather(*filter(None, tasks))
 
 
