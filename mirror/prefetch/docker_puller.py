@@ -12,6 +12,7 @@ from mirror.config.runtimes.docker_engine import SOCKET, Docker, DockerError
 from mirror.core.errors import UnavailableError, without_credentials
 from mirror.core.oci import DOCKER_HUB, Digest, InvalidReferenceError, image_name, parse_image_name
 from mirror.core.ticks import to_tick
+from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.p2p.cluster.keys import Use
 from mirror.prefetch.credentials import WITH_FILE, WITHOUT_LOGIN
 from mirror.prefetch.job_logins import JobLogin
@@ -77,7 +78,8 @@ class DockerPuller:
             else:
                 return
         has_login = login.has_password if isinstance(login, JobLogin) else login is not None
-        raise PullFailedError(reason(errors[-1], has_login=has_login, described=described))
+        obstacle = Obstacle.REFUSED if _REFUSED.search(errors[-1]) else Obstacle.FAILED
+        raise PullFailedError(reason(errors[-1], has_login=has_login, described=described), obstacle=obstacle)
 
     async def _attempts(self, registry: str, login: JobLogin) -> list[Login | None]:
         """Return the logins for Docker to try.

@@ -18,6 +18,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.options import IMAGES_MAX
+from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.stores.spare_copies import Need
 
 if TYPE_CHECKING:
@@ -123,8 +124,8 @@ class Status:
     """From the latest request of `Source.COPIES`."""
     need: Need = Need.NONE
     """How much the spare copy is needed, from the same request."""
-    lacks_space: bool = False
-    """Whether a full disk caused the last failure."""
+    obstacle: Obstacle = Obstacle.FAILED
+    """The cause of the last failure."""
 
     @property
     def ended(self) -> bool:
@@ -260,7 +261,9 @@ class JobQueue:
         state = State.PRESENT if seconds is None else State.DONE
         self._change(image, state, seconds=seconds or 0.0, failures=0, reason=reason)
 
-    def fails(self, image: str, reason: str, again_s: float | None = None, *, lacks_space: bool = False) -> None:
+    def fails(
+        self, image: str, reason: str, again_s: float | None = None, *, obstacle: Obstacle = Obstacle.FAILED
+    ) -> None:
         """Record a failure.
 
         The job is retried after `again_s`, by default after the pause in `RETRIES_S`. A job that only a command
@@ -272,9 +275,9 @@ class JobQueue:
         again_at = None
         if old.sources - COMMANDS:
             again_at = self._clock() + (again_s or RETRIES_S[min(failures, len(RETRIES_S)) - 1])
-        self._change(image, State.FAILED, reason=reason, failures=failures, again_at=again_at, lacks_space=lacks_space)
+        self._change(image, State.FAILED, reason=reason, failures=failures, again_at=again_at, obstacle=obstacle)
 
-    def _change(self, image: str, state: State, **changes: float | str | None) -> None:
+    def _change(self, image: str, state: State, **changes: float | str | Obstacle | None) -> None:
         if old := self._all.get(image):
             changes = {"reason": "", "again_at": None, **changes}
             self._all[image] = replace(old, state=state, since=self._clock(), **changes)  # type: ignore[arg-type]

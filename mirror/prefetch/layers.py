@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cachetools import TTLCache
 
-from mirror.core.content.image_objects import read_manifest, walk_to_image
-from mirror.core.content.manifest import descriptors
+from mirror.core.content.image_objects import other_entries, read_manifest, walk_to_image
 from mirror.core.errors import NotFoundError, SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
+    from mirror.core.content.image_objects import Step
     from mirror.core.content.source import Source
     from mirror.core.oci import Digest, Repository
 
@@ -27,6 +27,11 @@ AGAIN_S: Final = 600.0
 """How long to wait before looking up an image again after the lookup failed."""
 
 
+class _Image(NamedTuple):
+    sizes: dict[Digest, int]
+    other_entries: tuple[Digest, ...]
+
+
 class Layers:
     """Reads manifests from a source, which may be the whole cluster, and caches the objects that they list."""
 
@@ -35,7 +40,7 @@ class Layers:
         self._clock = clock
         self._missed: TTLCache[Digest, float] = TTLCache(IMAGES_MAX, UNUSED_S, clock)
         self._awaited: TTLCache[Digest, Digest] = TTLCache(IMAGES_MAX, UNUSED_S, clock)  # a manifest without a holder
-        self._known: TTLCache[Digest, dict[Digest, int]] = TTLCache(IMAGES_MAX, UNUSED_S, clock)
+        self._known: TTLCache[Digest, _Image] = TTLCache(IMAGES_MAX, UNUSED_S, clock)
 
     async def of(self, repository: Repository, root: Digest) -> frozenset[Digest]:
         """Return the digests of this platform's manifest, its configuration and its layers.
@@ -54,7 +59,7 @@ class Layers:
         Only manifests that the cluster holds are read, because every node would ask the registry for the others.
         """
         if (known := self._cached(root)) is not None:
-            return known
+            return known.sizes
         if self._clock() < self._missed.get(root, 0) or not is_held(self._awaited.get(root, root)):
             return None
         self._awaited.pop(root, None)
@@ -72,24 +77,28 @@ class Layers:
             if root not in self._awaited:
                 self._missed[root] = self._clock() + AGAIN_S
             return None
-        found = self._known[root] = _sizes(steps[-1].digest, steps[-1].data) if steps else {}
-        return found
+        self.learn(root, steps)
+        return self._known[root].sizes
 
-    def learn(self, root: Digest, manifest: Digest, data: bytes) -> None:
-        """Cache an image whose manifest for this platform was read elsewhere."""
-        self._known[root] = _sizes(manifest, data)
+    def learn(self, root: Digest, steps: Sequence[Step]) -> None:
+        """Cache an image whose manifests for this platform have been read."""
+        self._known[root] = _Image(_sizes(steps[-1]) if steps else {}, tuple(other_entries(steps)))
 
     def sizes(self, root: Digest) -> Mapping[Digest, int]:
         """Return the sizes of a cached image's objects."""
-        return self._cached(root) or {}
+        return known.sizes if (known := self._cached(root)) else {}
 
-    def _cached(self, root: Digest) -> dict[Digest, int] | None:
+    def other_entries(self, root: Digest) -> Sequence[Digest]:
+        """Return `mirror.core.content.image_objects.other_entries` of a cached image."""
+        return known.other_entries if (known := self._known.get(root)) else ()
+
+    def _cached(self, root: Digest) -> _Image | None:
         if (known := self._known.get(root)) is not None:
             self._known[root] = known  # renews the entry
         return known
 
 
-def _sizes(manifest: Digest, data: bytes) -> dict[Digest, int]:
+def _sizes(manifest: Step) -> dict[Digest, int]:
     # Clients download a layer that has `urls` from there, so it is no part of a copy.
-    blobs = (each for each in descriptors(data) if not each.descriptor.get("urls"))
-    return {manifest: len(data)} | {each.digest: each.size or 0 for each in blobs}
+    blobs = (each for each in manifest.objects if not each.descriptor.get("urls"))
+    return {manifest.digest: len(manifest.data)} | {each.digest: each.size or 0 for each in blobs}

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+from mirror.core.errors import RefusedError
+from mirror.p2p.cluster.copy_obstacles import Obstacle
+from mirror.upstream.error_responses import is_caused_by
+
 if TYPE_CHECKING:
     from collections.abc import Collection
     from pathlib import Path
 
     from mirror.core.disk import Disk
+    from mirror.core.errors import SourceError
     from mirror.core.oci import Digest
     from mirror.prefetch.credentials import Login
     from mirror.stores.spare_copies import Need
@@ -16,6 +21,17 @@ if TYPE_CHECKING:
 
 class PullFailedError(Exception):
     """The image cannot be fetched, and retrying soon will not help. The message contains no credentials."""
+
+    def __init__(self, *args: object, obstacle: Obstacle = Obstacle.FAILED) -> None:
+        super().__init__(*args)
+        self.obstacle = obstacle
+
+
+def obstacle_of(error: PullFailedError | SourceError) -> Obstacle:
+    """Return the cause of a failed fetch. A token server's refusal arrives as the cause of an `UnavailableError`."""
+    if isinstance(error, PullFailedError):
+        return error.obstacle
+    return Obstacle.REFUSED if is_caused_by(error, RefusedError) else Obstacle.UNAVAILABLE
 
 
 class Puller(Protocol):
@@ -57,6 +73,8 @@ class Copier(Puller, Protocol):
 
     need: Need
     """How much the next image is needed."""
+    is_requested: bool
+    """Whether the operator has requested the next image, so that it may use all of a pull limit."""
     is_writing: bool
     """Whether `pull` has freed the space for its image, and is downloading it."""
 

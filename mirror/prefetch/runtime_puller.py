@@ -36,6 +36,7 @@ import orjson
 from mirror.core.errors import SourceError, UnavailableError, without_credentials
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest, parse_image_name
 from mirror.core.threads import in_thread
+from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.prefetch.containerd_layers import EAGER_SNAPSHOTTERS, put_blobs, put_layers
 from mirror.prefetch.credentials import WITH_FILE, WITHOUT_LOGIN
 from mirror.prefetch.disk_usage import percent_used
@@ -78,15 +79,16 @@ DIRECTORIES_S: Final = 60.0
 
 _REFERENCE: Final = re.compile(r"(:[^/:@]+)?(@.*)?$")
 """Matches the tag and the digest at the end of an image's name."""
-# Pairs of a pattern in containerd's error and the message for the user. `reason` fills in `{}`.
+# A pattern in containerd's error, the message for the user, and the cause. `reason` fills in `{}`.
 _REASONS: Final = (
-    (r"no match for platform", "it does not exist for this node's platform"),
+    (r"no match for platform", "it does not exist for this node's platform", Obstacle.OTHER_PLATFORM),
     (
         r"unauthorized|403 forbidden|authorization failed|access denied|may require authorization|no basic auth",
         "the registry refuses it {}",
+        Obstacle.REFUSED,
     ),
-    (r"not found|manifest unknown", "the registry does not have it"),
-    (r"no space left", "the disk is full"),
+    (r"not found|manifest unknown", "the registry does not have it", Obstacle.DELETED),
+    (r"no space left", "the disk is full", Obstacle.NO_SPACE),
 )
 
 log = logging.getLogger("mirror.prefetch")
@@ -187,7 +189,7 @@ class RuntimePuller:
                     break
         if "no match for platform" in errors[0]:
             await _delete_name(containerd, image, began_at)
-        raise PullFailedError(reason(errors[0], has_login=bool(login), described=login.described if login else ""))
+        raise pull_failure(errors[0], has_login=bool(login), described=login.described if login else "")
 
     async def _attempts(self, login: Login | None, *, is_fetched: bool) -> AsyncGenerator[tuple[str, Login | None]]:
         """Yield the logins for containerd to try, each with the URL of the only host that may get it.
@@ -306,9 +308,16 @@ def lease_name(image: str) -> str:
     return LEASE + hashlib.sha256(image.encode()).hexdigest()[:16]
 
 
+def pull_failure(text: str, *, has_login: bool, described: str) -> PullFailedError:
+    """Return the error for a runtime's failed pull. A runtime states the cause only as text."""
+    causes = (obstacle for pattern, _, obstacle in _REASONS if re.search(pattern, text, re.IGNORECASE))
+    message = reason(text, has_login=has_login, described=described)
+    return PullFailedError(message, obstacle=next(causes, Obstacle.FAILED))
+
+
 def reason(text: str, *, has_login: bool, described: str = WITH_FILE) -> str:
     """Turn containerd's error text into a short message for the user. An unknown error keeps containerd's wording."""
-    for pattern, template in _REASONS:
+    for pattern, template, _ in _REASONS:
         if re.search(pattern, text, re.IGNORECASE):
             return template.format(described if has_login else WITHOUT_LOGIN)
     return without_credentials(text.rpartition('": ')[2] or text)[:REASON_CHARACTERS_MAX]

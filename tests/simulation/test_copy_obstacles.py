@@ -52,7 +52,7 @@ def test_a_node_whose_job_finds_the_disk_full_says_so_and_another_steps_in(tmp_p
 
             def fail_due_jobs(due=full.jobs.next):
                 while job := due():
-                    full.jobs.fails(job.image, "the disk is 80 % full", lacks_space=True)
+                    full.jobs.fails(job.image, "the disk is 80 % full", obstacle=Obstacle.NO_SPACE)
 
             full.jobs.next = fail_due_jobs
             user.run(image)

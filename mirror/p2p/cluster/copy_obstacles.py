@@ -51,6 +51,11 @@ class Obstacle(Enum):
             return Obstacle.NO_SPACE
         return Obstacle.FAILED if self in {Obstacle.REFUSED, Obstacle.UNAVAILABLE, Obstacle.PULL_LIMIT} else self
 
+    def after(self, earlier: Obstacle | None) -> Obstacle:
+        """Return the obstacle that applies if this one follows `earlier`. An outage erases no registry's verdict."""
+        verdicts = {Obstacle.DELETED, Obstacle.OTHER_PLATFORM, Obstacle.REFUSED}
+        return earlier if earlier and earlier in verdicts and self is Obstacle.UNAVAILABLE else self
+
     def key(self, image: str | Digest) -> bytes:
         """Return the key for this obstacle to an image."""
         return b"C" + self.value + blake2b(str(image).encode(), digest_size=16).digest()

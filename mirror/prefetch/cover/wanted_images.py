@@ -4,6 +4,9 @@ A listed tag stands for its last known image, which is the one that a pull would
 
 No copies are wanted of an image that the operator's rules exclude or that is recalled. Nor are any of the agent's own
 image, because a node pulls that image before it has an agent.
+
+Only lasting nodes want a workload's image whose repository runs on other platforms alone. Otherwise each short-lived
+node of another architecture would download the whole list.
 """
 
 from __future__ import annotations
@@ -90,26 +93,32 @@ class WantedImages:
         self._is_allowed = is_allowed
         self._tags = ClusterTags(node)
         self._names: dict[str, _Name] = {}
+        self._runs_on_platform: dict[Repository, bool] = {}  # for the repositories that run on any node
 
     async def running(self, here: Collection[Use]) -> dict[Digest, WantedImage]:
         """Return the images that nodes of this platform run. `here` are those of this node."""
         me, found = self._node.me, dict[Digest, WantedImage]()
+        runs = self._runs_on_platform = {}
         for use, members in [*self._uses.used().items(), *((use, [me]) for use in sorted(here))]:
             names = [each.name for each in members if each.attributes.get(PLATFORM) == me.attributes.get(PLATFORM)]
             repository, reference = parse_image_name(use.image)
+            runs[repository] = bool(names) or runs.get(repository, False)
             if names and self._is_allowed(repository, reference) and not self.is_exempt(use.digest):
                 objects = await self._layers.of(repository, use.digest)
                 image = WantedImage(use.image, repository, use.digest, objects, Need.RUNNING)
                 found.setdefault(use.digest, image).users.extend(names)
         return found
 
-    async def listed(self, names: Mapping[str, ListOrigin]) -> list[WantedImage]:
-        """Return the images with these names, in their order. No registry is asked for what the cluster lacks."""
+    async def listed(self, names: Mapping[str, ListOrigin], lasting: Collection[str] = ()) -> list[WantedImage]:
+        """Return the images with these names, in their order. Call `running` first. No registry is asked."""
         found, earlier, self._names = [], self._names, {}
         for number, (name, origin) in enumerate(names.items()):
             if number % STEP_IMAGES == 0:
                 await asyncio.sleep(0)
             parsed = self._names[name] = earlier.get(name) or _Name(*parse_image_name(name))
+            is_foreign = origin is not ListOrigin.SETTING and not self._runs_on_platform.get(parsed.repository, True)
+            if is_foreign and self._node.me.name not in lasting:
+                continue
             if not self._is_allowed(parsed.repository, parsed.reference):
                 continue
             repository, digest = parsed.repository, self._resolve(name, parsed)
@@ -117,6 +126,14 @@ class WantedImages:
                 objects = await self._layers.of_held(repository, digest, self._has_holder) if digest else None
                 found.append(WantedImage(name, repository, digest, objects, *_TERMS[origin]))
         return found
+
+    async def holds_other_entries(self, repository: Repository, root: Digest) -> bool:
+        """Whether this node has all that containerd may fetch beside a wanted image, such as its SOCI index."""
+        for entry in self._layers.other_entries(root):
+            objects = await self._layers.of_held(repository, entry, self._has_holder)
+            if objects is None or not all(self._node.holds(content_key(each)) for each in objects):
+                return False
+        return True
 
     def is_exempt(self, digest: Digest) -> bool:
         """Whether an image gets no copies, because it is recalled or an agent runs in it."""

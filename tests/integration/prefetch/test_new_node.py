@@ -8,7 +8,6 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from mirror.prefetch.in_use import LIST_INTERVAL_S_MIN
 from tests.integration.agents import ROUTER_PORT, Agent, start_agents
 from tests.integration.containerd.pinning import leased
 from tests.integration.prefetch.progress import staged
@@ -45,7 +44,7 @@ async def test_a_new_node_is_ready_when_it_has_the_images_that_most_others_use(l
         async def used() -> bool:
             return [await each.metric("skvaller_containers_total") for each in agents] == [3, 2, 2]
 
-        await until(used, 4 * LIST_INTERVAL_S_MIN)
+        await until(used, 40)
         (new,) = await lab.add_nodes(1)
         agent = Agent(new, f"{old[0].address}:{ROUTER_PORT}", [registry, private], ("--zone", "zone-0", *extra))
         registry.forget()

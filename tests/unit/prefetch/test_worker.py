@@ -9,6 +9,7 @@ import logging
 import pytest
 
 from mirror.core.content.source import Request
+from mirror.core.disk_levels import STAGED_MARGIN_PERCENT
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Kind, parse_image_name
 from mirror.prefetch import worker as worker_module
@@ -228,7 +229,7 @@ async def test_staged_images_are_released_when_the_disk_fills(scene, monkeypatch
         await scene.ended(PINNED)
         await asyncio.sleep(0.05)
         assert scene.staged.there
-        scene.limits.prefetch_disk_percent_max = -worker_module.STAGED_MARGIN_PERCENT
+        scene.limits.prefetch_disk_percent_max = -STAGED_MARGIN_PERCENT
         await until(lambda: not scene.staged.there)
 
 
