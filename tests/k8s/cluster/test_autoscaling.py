@@ -1,10 +1,12 @@
-"""The tutorial and the guide "New nodes", on nodes that imitate EKS. ECR's name leads to the lab's registry."""
+"""The tutorial and the guide "New nodes", on nodes that imitate EKS. All registries' names lead to the lab."""
 
 import asyncio
 import json
 import re
+import shutil
 import time
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -17,11 +19,14 @@ from tests.k8s.test_chart import yaml
 from tests.k8s.tools import CHART, ROOT
 from tests.lab import Login
 from tests.lab.credential_provider import CredentialProvider
+from tests.lab.images import HERE
 from tests.lab.process import CommandError
 from tests.waiting import until
 
 IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
+COMPANY, LOGIN = "registry.example.com", "Give the agents a login"
+"""The registry for which pods have a pull secret, and the tutorial's section about it."""
 PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
 COPIES_S_MAX = 480
 """Less than the ten minutes after which a failed copy is retried."""
@@ -40,6 +45,11 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         await publish_runnable(ecr, name, [MEGABYTE], tmp_path / name.replace(":", "-"))
         for name in ("kube-proxy:1", "idle:1", "web:1", "web:2", "nightly:1")
     ]
+    company = await lab.add_registry(COMPANY, Login("USER", "TOKEN"))
+    shop, report, next_report = [
+        await publish_runnable(company, f"team/{name}", [MEGABYTE], tmp_path / name.replace(":", "-"))
+        for name in ("shop:1", "report:1", "report:2")
+    ]
 
     # The workloads run before the chart is installed, and never on the lasting node. The cluster has no DNS.
     lasting, worker = [await boot_cloud_node(cluster, provider, group) for group in ("system", "workers")]
@@ -48,13 +58,14 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
     await create(plane, "DaemonSet", "kube-proxy", proxy, {"operator": "Exists"})
     await create(plane, "Deployment", "web", old, IMPATIENT)
     await create(plane, "Deployment", "idle", idle, IMPATIENT, replicas=0)
-    for node, images in {lasting: [proxy], worker: [proxy, old]}.items():
+    await create_company_workloads(lab, plane, company, shop, report, tmp_path)
+    for node, images in {lasting: [proxy], worker: [proxy, old, shop]}.items():
         await until_running(plane, node, *images)
         await node.node.collect_garbage()
         assert all(node.node.content().isdisjoint(each.layers()) for each in images)
 
     await asyncio.gather(follow_tutorial(cluster, tmp_path), *(label_late(cluster, each) for each in cluster.nodes))
-    assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle))
+    assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle, shop, report))
     try:
         findings = await cluster.follow(TUTORIAL, "Verify", tmp_path)
     except CommandError as error:  # the tutorial explains the warning `private`, and a busy machine causes `cpu`
@@ -62,20 +73,22 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
     assert "A test pull went through the mirror" in findings
     assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu", "private"}, findings
 
-    # No command concerns the mirror from here on. The worker leaves before the CronJob has ever run.
+    # No command concerns the mirror from here on. The worker leaves before the CronJobs have ever run.
     await plane.kubectl("set", "image", "deployment/web", f"main={new.name}")
+    await plane.kubectl("set", "image", "cronjob/report", f"main={next_report.name}")
     await create_cronjob(plane, "nightly", nightly)
     await until_running(plane, worker, new)
     await replace_worker(cluster, provider, proxy, new)
-    await until_copied(lasting, new, nightly)
+    await until_copied(lasting, new, nightly, next_report)
 
     provider.fail()
-    with ecr.refusing(503, {}):
+    with ecr.refusing(503, {}), company.refusing(503, {}):
         fresh = await replace_worker(cluster, provider, proxy, new)
         await plane.kubectl("rollout", "undo", "deployment/web")
         await plane.kubectl("create", "job", "tonight", "--from=cronjob/nightly")
+        await plane.kubectl("create", "job", "today", "--from=cronjob/report")
         await plane.kubectl("scale", "deployment/idle", "--replicas=1")
-        await until_running(plane, fresh, old, nightly, idle)
+        await until_running(plane, fresh, old, nightly, idle, shop, next_report)
     assert (await plane.get("daemonset", "skvaller"))["metadata"]["generation"] == 1
     assert not any(
         each["restartCount"] for each in (await cluster.agents())[lasting.name]["status"]["containerStatuses"]
@@ -124,8 +137,37 @@ async def follow_tutorial(cluster, directory):
     values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
     (directory / "k8s").symlink_to(ROOT / "k8s")
-    assert len(code_block(TUTORIAL, "Install", 1).splitlines()) <= 5
-    assert "3 of 3 running and listed images" in await cluster.follow(TUTORIAL, "Install", directory, block=1)
+    (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 0))
+    steps = {"Create the namespace": 0, LOGIN: 1, "Install": 1}
+    assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
+    *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
+    assert "5 of 5 running and listed images" in check
+    assert all(f"{COMPANY}/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
+
+
+async def create_company_workloads(lab, plane, company, shop, report, directory):
+    """Create a Deployment and a CronJob with a pull secret, and three leftovers whose images no pod will pull."""
+    login = (f"--docker-username={company.login.username}", f"--docker-password={company.login.password}")
+    await plane.kubectl("create", "secret", "docker-registry", "company", f"--docker-server={COMPANY}", *login)
+    await create_cronjob(plane, "report", report)
+
+    await create(plane, "Deployment", "shop", replace(shop, name=f"{COMPANY}/team/shop:typo"), IMPATIENT)
+    await until(lambda: any(each.path.endswith("/typo") for each in company.exchanges), START_S_MAX)
+    await plane.kubectl("set", "image", "deployment/shop", f"main={shop.name}")
+
+    foreign = "amd64" if HERE == "arm64" else "arm64"
+    sensor = await company.publish("team/sensor:1", architectures=[foreign])
+    await create(plane, "DaemonSet", "sensor", sensor, IMPATIENT, nodes={"kubernetes.io/arch": foreign})
+
+    migrate = await publish_runnable(company, "team/migrate:1", [MEGABYTE], directory / "migrate")
+    job = {"template": {"spec": sleeping_pod(migrate, IMPATIENT, "0") | {"restartPolicy": "Never"}}}
+    await plane.create({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "migrate"}, "spec": job})
+
+    async def has_finished():
+        return (await plane.get("job", "migrate", "default"))["status"].get("succeeded")
+
+    await until(slowly(has_finished), START_S_MAX)
+    shutil.rmtree(lab.directory / f"registry-{COMPANY}/storage/docker/registry/v2/repositories/team/migrate")
 
 
 async def label_late(cluster, node):
@@ -171,9 +213,10 @@ async def boot_cloud_node(cluster, provider, group):
     return node
 
 
-async def create(plane, kind, name, image, toleration, **spec):
-    """Create a DaemonSet or a Deployment."""
-    template = {"metadata": {"labels": {"app": name}}, "spec": sleeping_pod(image, toleration)}
+async def create(plane, kind, name, image, toleration, nodes=None, **spec):
+    """Create a DaemonSet or a Deployment. `nodes` is its node selector."""
+    pod = sleeping_pod(image, toleration) | {"nodeSelector": nodes}
+    template = {"metadata": {"labels": {"app": name}}, "spec": pod}
     spec |= {"selector": {"matchLabels": {"app": name}}, "template": template}
     await plane.create({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
 
@@ -186,9 +229,11 @@ async def create_cronjob(plane, name, image):
     await plane.create({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": name}, "spec": spec})
 
 
-def sleeping_pod(image, toleration):
-    containers = [{"name": "main", "image": image.name, "command": [str(SLEEP), "infinity"]}]
+def sleeping_pod(image, toleration, seconds="infinity"):
+    containers = [{"name": "main", "image": image.name, "command": [str(SLEEP), seconds]}]
     pod = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "tolerations": [toleration]}
+    if image.name.startswith(COMPANY):
+        pod["imagePullSecrets"] = [{"name": "company"}]
     return pod | {"containers": containers}
 
 
