@@ -33,6 +33,10 @@ log = logging.getLogger("mirror.bootstrap")
 
 POLLERS_MAX: Final = 3
 """The number of members that keep polling URLs and Leases after they have joined."""
+BOOT_S: Final = 120.0
+"""How long after the agent's start its node may still lack a network, such as kube-proxy's route to the API server."""
+BOOT_RETRY_S: Final = 1.0
+"""The delay before a failed poll is retried during that time, if the agent is alone."""
 LEAVE_S_MAX: Final = 2.0
 """The longest time that a stopping agent waits for the API server to release its Leases."""
 
@@ -85,12 +89,16 @@ class Bootstrap:
 
         `name` is this agent's name, and `others` returns the names of the other members.
         """
+        now = asyncio.get_running_loop().time
+        booted_at = now() + BOOT_S
         try:
             while self._sources:
                 # An agent that is alone is among the first too. A source's `must` is true while this agent holds its
                 # Lease.
                 is_among_first = sum(other < name for other in others()) < POLLERS_MAX
                 waits = [await self._poll(*each) for each in self._sources.items() if is_among_first or each[1].must]
+                if self._errors and now() < booted_at and not others():
+                    waits.append(BOOT_RETRY_S)
                 await asyncio.sleep(min(waits, default=POLL_INTERVAL_S))
         finally:
             with suppress(SeedError, TimeoutError):  # the Lease then expires
@@ -106,7 +114,7 @@ class Bootstrap:
         except SeedError as error:
             self._errors[seed] = str(error)
             if self._errors[seed] != last_error:
-                log.warning("seed %s: %s; retrying every %.0f s", seed, error, POLL_INTERVAL_S)
+                log.warning("seed %s: %s; retrying", seed, error)
             return POLL_INTERVAL_S
         if last_error is not None or source.seeds != before:
             log.info("seed %s now lists %s", seed, ", ".join(source.seeds) or "no agent")

@@ -96,7 +96,9 @@ async def test_pods_start_from_one_copy_and_during_an_outage_and_the_uninstall_r
     # The manual's commands work as they are written.
     metrics = await cluster.follow("getting-started/kubernetes.md", "Verify", tmp_path, block=2)
     assert "skvaller_gossip_members_normal 2.0" in metrics
-    await cluster.follow("guides/upgrade.md", "Upgrade", ROOT, block=1)
+    (tmp_path / "k8s").symlink_to(ROOT / "k8s")
+    await cluster.follow("guides/upgrade.md", "Save your values", tmp_path)
+    await cluster.follow("guides/upgrade.md", "Upgrade", tmp_path, block=1)
     await cluster.rolled_out()
     secret = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
     await cluster.follow("guides/rotate-the-secret.md", "On Kubernetes", tmp_path)
@@ -148,13 +150,14 @@ async def test_a_node_with_a_read_only_certs_d_reports_it_and_still_pulls(cluste
 
     async def said() -> bool:
         agents = await cluster.agents()
-        steps = [step for agent in agents.values() for step in agent["status"].get("initContainerStatuses", [])]
+        steps = [step for agent in agents.values() for step in agent["status"].get("containerStatuses", [])]
         return any("cannot be written on this node" in str(step) for step in steps)
 
     await until(said, START_S_MAX)
     await cluster.deploy(app.name, replicas=3)
     assert tree(odd.node.certs_d) == before[odd.name]
-    assert (await cluster.agents())[odd.name]["status"]["phase"] == "Pending"
+    conditions = (await cluster.agents())[odd.name]["status"]["conditions"]
+    assert [each["status"] for each in conditions if each["type"] == "Ready"] == ["False"]
 
     await odd.inside("umount", CERTS_D)
     await cluster.rolled_out()
