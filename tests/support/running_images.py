@@ -47,12 +47,12 @@ class Manifests:
     def __init__(self):
         self.failure, self.reads, self._data = None, 0, {}
 
-    def build(self, name, layers=2):
+    def build(self, name, layers=2, size=1000):
         """Build a new image. A `name` without a tag gets the digest."""
         entries, objects = [], {}
         for platform in (AMD, ARM):
             blobs = [Digest.of(f"{len(self._data)} {number}".encode()) for number in range(1 + layers)]
-            config, *rest = ({"digest": str(each), "size": 1000} for each in blobs)
+            config, *rest = ({"digest": str(each), "size": size} for each in blobs)
             manifest = self._put({"config": config, "layers": rest})
             entries.append({"digest": str(manifest), "platform": {"architecture": platform.split("/")[1]}})
             objects[platform] = [manifest, *blobs]

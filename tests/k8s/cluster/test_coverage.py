@@ -5,8 +5,9 @@ import json
 from functools import partial
 
 import pytest
+import yaml
 
-from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX
+from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.nodes import SLEEP, publish_runnable
 from tests.k8s.tools import ROOT
 from tests.lab.process import CommandError
@@ -63,18 +64,23 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
     await registry.start()
 
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
-    log_in, keep_copies, check, restore = (
+    keep_copies, check, restore = (
         partial(cluster.follow, "guides/outages.md", heading, tmp_path)
-        for heading in ("Give the agents a login", "Prepare for an outage", "Check other images", "Restore an image")
+        for heading in ("Prepare for an outage", "Check other images", "Restore an image")
     )
-    await log_in()
+    # This login serves only commands. The tutorial's test has the one for automatic copies.
+    await kubectl("--namespace=skvaller", "create", "secret", "generic", "prefetch-login", *secret)
+    await cluster.follow("guides/upgrade.md", "Save your values", tmp_path)
+    add_values(tmp_path / "values.yaml", "prefetch: {pullSecret: prefetch-login}")
+    await cluster.follow(TUTORIAL, "Change settings", tmp_path)
     await cluster.rolled_out()
     assert await starts(cluster, second, "new", new.name)
     with pytest.raises(CommandError, match="1 of 5 named images"):
         await check()
     assert "Restored 4 of 4 images" in await restore()
     assert "5 of 5 named images" in await check()
-    await keep_copies()
+    add_values(tmp_path / "values.yaml", code_block("guides/outages.md", "Prepare for an outage", 0))
+    await keep_copies(block=1)
 
     await cluster.join([fresh])
     await cluster.rolled_out()
@@ -87,6 +93,13 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
         await runs(cluster, fresh, image.name)
     assert await starts(cluster, fresh, "old-moved", pinned)
     assert await starts(cluster, fresh, "new-moved", new.name)
+
+
+def add_values(file, text):
+    values = yaml.safe_load(file.read_text())
+    for key, table in yaml.safe_load(text).items():
+        values.setdefault(key, {}).update(table)
+    file.write_text(yaml.safe_dump(values))
 
 
 def pod_spec(image):
