@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.prefetch.cover.copy_jobs import CopyJobs
 from mirror.prefetch.jobs import ENDED_MAX, JobQueue, JobRequest, Source
 from mirror.stores.spare_copies import Need
@@ -31,3 +32,16 @@ def test_more_failures_than_the_queue_remembers_keep_their_growing_pauses():
             queue.fails(job.image, "refused")
             jobs.feed(now)
     assert tries == {each.image: 3 for each in requests}
+
+
+def test_only_another_answer_of_the_registry_replaces_its_verdict():
+    now, [request], seen = 0, listed(1), []
+    queue = JobQueue(lambda: now)
+    jobs = CopyJobs(queue)
+    jobs.add(request, now)
+    for obstacle in (Obstacle.UNAVAILABLE, Obstacle.DELETED, Obstacle.UNAVAILABLE, Obstacle.REFUSED):
+        now += 1
+        queue.fails(request.image, "any text", obstacle=obstacle)
+        jobs.feed(now)
+        seen.append(jobs.failure(request))
+    assert seen == [Obstacle.UNAVAILABLE, Obstacle.DELETED, Obstacle.DELETED, Obstacle.REFUSED]

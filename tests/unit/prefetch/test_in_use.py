@@ -103,3 +103,20 @@ def test_a_cancellation_that_arrives_with_an_event_stops_the_watch(iterations: i
         return watching.cancelled()
 
     assert run(scene())
+
+
+@pytest.mark.parametrize(("appears_s", "listed_s"), [(0.2, 2), (3, 5), (12, 20)])
+def test_a_container_is_listed_soon_even_if_it_appears_long_after_its_event(appears_s, listed_s) -> None:
+    looks = []
+
+    async def events(*_):
+        await asyncio.sleep(0.1)
+        yield "a container"
+        await asyncio.sleep(3600)
+
+    async def look():
+        looks.append(asyncio.get_running_loop().time())
+
+    run(ImagesInUse(Path(), print, print)._watch(SimpleNamespace(events=events), look))
+    assert any(appears_s <= at <= listed_s for at in looks)
+    assert len(looks) < 20, "an idle node rarely lists its containers"

@@ -132,3 +132,45 @@ def test_any_other_field_is_read_or_refused(fields):
 def test_a_controller_revision_of_any_shape_does_not_stop_the_listing(pod, number):
     odd = {"kind": "ControllerRevision", "revision": number, "data": {"spec": {"template": {"spec": pod}}}}
     assert f"{HUB}a:1" in list_of(replica_set("b", 1, "b") | odd, cron_job("c", "a:1")).current
+
+
+def controller(arguments, key="args"):
+    return workload(
+        "Deployment", "d", template("a") | {"spec": {"containers": [{"image": "r.test/own:1", key: arguments}]}}
+    )
+
+
+@pytest.mark.parametrize("key", ["command", "args"])
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [
+        ("--executor-image r.test/argo/exec:v3", "r.test/argo/exec:v3"),
+        ("--v=2 --acme-http01-solver-image=r:5000/solver:1", "r:5000/solver:1"),
+        (f"-nop-image r.test/nop:v1@sha256:{'a' * 64}", f"r.test/nop@sha256:{'a' * 64}"),
+        ("--image=r.test/own:1", None),
+        ("-shell-image-win r.test/shell:1", None),
+        ("--database=db.test/user:secret", None),
+        ("--image=user:secret@r.test/app:1", None),
+        ("--image=https://r.test/logo:1", None),
+        ("--image=r.test/app@secret", None),
+        ("--image=r.test/app:$(TAG)", None),
+        ("--image=r.test/app", None),
+        ("--image=team/app:1", None),
+        ("--image", None),
+    ],
+)
+def test_only_a_full_name_after_an_image_flag_is_guessed(arguments, name, key):
+    listed = WorkloadList.parse(list_of(controller(arguments.split(), key)).text().encode())
+    assert listed == WorkloadList(current=("r.test/own:1",), guessed=(name,) if name else ())
+
+
+@given(st.lists(VALUES | st.just("--image") | st.text("aA1./:@-é").map("r.test/a".__add__)))
+def test_no_argument_is_reported_as_malformed(arguments):
+    assert not WorkloadList.parse(list_of(controller(arguments)).text().encode()).malformed
+
+
+def test_only_the_newest_revision_has_its_arguments_listed():
+    revisions = [replica_set("a", number, "a:1") for number in (1, 2)]
+    for number, revision in enumerate(revisions, 1):
+        revision["spec"]["template"]["spec"]["containers"][0]["args"] = [f"--image=r.test/b:{number}"]
+    assert list_of(*revisions).guessed == ("r.test/b:2",)

@@ -2,12 +2,14 @@
 
 import asyncio
 import random
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from mirror.core.content.source import MemoryBody, Request
 from mirror.core.errors import RefusedError, UnavailableError
+from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.pull.policy import RegistryPolicy
 from mirror.pull.retention import KEYS_MAX, REPORT_S_MAX, WAITING_MAX, PullReports
@@ -123,3 +125,13 @@ def test_pending_reports_and_keys_are_limited():
         assert len(scene.cluster.nodes["0"].keys) == KEYS_MAX
 
     run(story(Scene()))
+
+
+@pytest.mark.parametrize("is_half_used", [False, True])
+def test_a_spare_copy_is_not_reported_with_the_pods_half_of_a_pull_limit(is_half_used):
+    async def story(scene):
+        scene.pull_limits = SimpleNamespace(is_half_used=lambda _: is_half_used)
+        scene.agents[0].served(replace(scene.manifests(ALICE)[0], user_agent=OWN_CLIENT))
+        return await scene.pull(nodes=0)
+
+    assert run(story(Scene())) == ([] if is_half_used else [ALICE])
