@@ -92,7 +92,7 @@ async def prometheus(directory, targets):
     require("prometheus")
     directory.mkdir(exist_ok=True)
     shutil.copy(RULES, directory)
-    manual = (ROOT / "docs/guides/monitoring.md").read_text().partition("```yaml\n")[2].partition("```")[0]
+    manual = re.search(r"rule_files:[^`]+", (ROOT / "docs/guides/monitoring.md").read_text())[0]
     config, replaced = re.subn(r"targets: .*", f"targets: {json.dumps(targets)}", manual.replace("30s", "1s"))
     assert replaced == 1
     file, port = directory / "prometheus.yml", free_port()
