@@ -14,7 +14,7 @@
 containerd:
   pinBytesMax: 25%
 
-# The kubelet evicts pods at nodefs.available<10%. If your NodeConfig sets imagefs.available, stay above that.
+# The kubelet evicts pods at nodefs.available<10%. Stay above any earlier threshold, such as Karpenter's evictionSoft.
 # https://github.com/awslabs/amazon-eks-ami/blob/main/nodeadm/internal/kubelet/config.go
 diskFreeMin: 12%
 expectZones: true

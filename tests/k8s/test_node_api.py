@@ -20,7 +20,10 @@ pytestmark = pytest.mark.timeout(1800)  # the first test that needs helm may hav
 def test_three_values_let_the_agent_get_its_node(value, verbs):
     flag = f"--set={value},secret.existingSecret=given"
     found = objects(flag)
-    assert found["ClusterRole"]["rules"] == [{"apiGroups": [""], "resources": ["nodes"], "verbs": verbs}]
+    assert found["ClusterRole"]["rules"] == [
+        {"apiGroups": [""], "resources": ["nodes"], "verbs": verbs},
+        {"apiGroups": [""], "resources": ["nodes/configz"], "verbs": ["get"]},
+    ]
     assert ("ValidatingAdmissionPolicy" in found) == ("patch" in verbs)
     assert "token" in [each["name"] for each in found["DaemonSet"]["spec"]["template"]["spec"]["volumes"]]
     assert "agent" in tokens(flag)
@@ -31,7 +34,7 @@ def test_three_values_let_the_agent_get_its_node(value, verbs):
 def test_a_cloud_platform_expects_zones_but_gets_no_permission(platform):
     flag = f"--set=platform={platform},prefetch.copies=2,prefetch.copiesNodes={{system-*}}"
     assert "ClusterRole" not in render(flag)
-    assert not tokens(flag)
+    assert "agent" not in tokens(flag)
     assert ("CHART_EXPECTS_ZONES" in environment(flag)) == (platform != "kind")
 
 
@@ -67,11 +70,11 @@ def test_helm_refuses_a_selector_that_would_stop_the_agents():
     ],
 )
 def test_the_taint_has_a_timeout_unless_pushed_names_could_reach_a_real_registry(values, seconds):
-    assert f" --watch --timeout {seconds} " in container("taint", TAINT, f"--set={values}")["args"][0]
+    assert f"\ntimeout={seconds}\n" in container("taint", TAINT, f"--set={values}")["args"][0]
 
 
 def test_an_image_that_lacks_the_newer_flags_still_removes_the_taint():
     older = 'skvaller() { case "$*" in *--watch*) return 2;; esac; echo "$@"; }; sleep() { echo idle; }; NODE=n1\n'
-    script = older + container("taint", TAINT)["args"][0]
+    script = older + container("taint", TAINT, "--set=hosts.enabled=false")["args"][0]
     output = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=60, check=True).stdout
     assert output == "untaint --node n1 --taint key --mirror http://127.0.0.1:29990\nidle\n"

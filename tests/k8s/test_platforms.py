@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -32,9 +33,25 @@ def node_paths(*arguments: str) -> dict[str, str]:
 @pytest.mark.parametrize("file", VALUES_FILES, ids=lambda file: file.stem)
 def test_a_platform_of_the_packaged_chart_equals_its_values_file(package: Path, file: Path) -> None:
     push = "--set=push.enabled=true"
-    assert helm("template", "skvaller", package, *RELEASE, push, f"--set=platform={file.stem}") == render(
-        push, f"--values={file}"
-    )
+    rendered = helm("template", "skvaller", package, *RELEASE, push, f"--set=platform={file.stem}")
+    # Only the value of a platform gives way to the kubelet's thresholds.
+    assert re.sub(" *- name: CHART_PLATFORM_FREE_MIN\n.*\n", "", rendered) == render(push, f"--values={file}")
+
+
+@pytest.mark.parametrize(("own", "guess"), [("", "12%"), ("12%", None)])
+def test_the_agent_learns_whether_the_platform_or_the_user_chose_the_free_space(own, guess):
+    variables = environment(f"--set=platform=gke,readNode=true,diskFreeMin={own}")
+    assert (variables["SKVALLER_DISK_FREE_MIN"], variables.get("CHART_PLATFORM_FREE_MIN")) == ("12%", guess)
+
+
+@pytest.mark.parametrize(
+    ("values", "restores_hosts"),
+    [("eks", True), ("eks,hosts.enabled=false", False), ("bottlerocket,prefetch.copies=2", False)],
+)
+def test_an_uninstall_releases_the_pins_and_touches_only_the_charts_own_hosts_files(values, restores_hosts):
+    hook = render(f"--set=platform={values}", "--show-only=templates/cleanup.yaml")
+    assert "--release-pins 'k8s.io'" in hook
+    assert ("/etc/containerd" in hook) == ("DAC_OVERRIDE" in hook) == restores_hosts
 
 
 @pytest.mark.parametrize("major", HELM_VERSIONS)

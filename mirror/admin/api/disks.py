@@ -1,10 +1,12 @@
-"""Reports the agent's directories whose disk has less free space than `mirror.core.disk` requires for writing."""
+"""Reports the agent's directories whose disk is too full for writing, and the thresholds behind that limit."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mirror.config.settings.store_choice import LAYOUT
+from mirror.config.settings.store_choice import CONTAINERD, LAYOUT
+from mirror.core.disk import Disk
+from mirror.core.disk_levels import IMAGE_GC_PERCENT
 from mirror.core.error_text import describe_error
 from mirror.core.threads import in_thread
 
@@ -21,7 +23,7 @@ def answer_disks(guard: DiskGuard, settings: Settings) -> Answer:
     """Return the handler of `/-/api/disks`.
 
     In its response, `full` lists the full directories. Each entry has the name of the `setting`, the `directory`, and
-    the `reason` why nothing can be written.
+    the `reason` why nothing can be written. `thresholds` is empty without a kubelet.
     """
     names = ["spool_dir", *["layout_dir"] * (settings.store == LAYOUT), *["push_dir"] * settings.push]
 
@@ -37,6 +39,33 @@ def answer_disks(guard: DiskGuard, settings: Settings) -> Answer:
         return found
 
     async def answer(_query: object) -> object:
-        return {"full": await in_thread(full)}
+        return {"full": await in_thread(full), "thresholds": await in_thread(_thresholds, guard, settings)}
 
     return answer
+
+
+def _thresholds(guard: DiskGuard, settings: Settings) -> dict[str, object]:
+    """Describe the thresholds for the store's disk, each with its source. Blocks."""
+    directory = settings.containerd_content_dir if settings.store == CONTAINERD else settings.layout_dir
+    try:
+        disk = Disk.of(directory or settings.spool_dir)
+    except OSError:
+        return {}
+    levels, known = guard.levels(disk, settings.kubelet_image_gc_percent), guard.thresholds
+    if not (levels.has_kubelet and levels.size):
+        return {}
+    eviction = known.first_eviction(levels.size) if known else None
+    if levels.eviction is not None:
+        source = "kubelet"
+    else:
+        source = "default" if levels.free_min is None else "platform" if guard.is_guess else "setting"
+    is_gc_set = settings.kubelet_image_gc_percent != IMAGE_GC_PERCENT
+    gc_source = "setting" if is_gc_set else "kubelet" if known else "default"
+    return {
+        "disk_free_min": {"value": str(settings.disk_free_min), "source": source},
+        "kubelet_image_gc_percent": {"value": levels.image_gc_percent, "source": gc_source},
+        "percent_max": max(0, round(100 - 100 * levels.needed_pins / levels.size, 1)),
+        "eviction": str(eviction or ""),
+        "can_cause_evictions": eviction is not None and levels.needed_pins <= eviction.bytes_of(levels.size),
+        "error": guard.thresholds_error,
+    }

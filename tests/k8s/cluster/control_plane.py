@@ -125,6 +125,10 @@ class ControlPlane:
         files["kubeconfig"].write_text(json.dumps(document))  # YAML reads JSON
         return files["kubeconfig"]
 
+    def write_certificate(self, file: Path, address: str) -> None:
+        """Write a key and a server's certificate from the cluster's CA."""
+        self._authority.issue_cert(address).private_key_and_cert_chain_pem.write_to_path(str(file))
+
     async def service_account(self, directory: Path, name: str, namespace: str, *flags: str) -> dict[str, str]:
         """Create the directory of credentials that pods of this account have, and return their environment.
 
@@ -152,6 +156,7 @@ class ControlPlane:
         etcd = self._process(
             *("etcd", "etcd", f"--data-dir={self.directory}/etcd", f"--listen-client-urls={store}"),
             *(f"--advertise-client-urls={store}", f"--listen-peer-urls=http://{self.address}:{ETCD_PORT + 1}"),
+            "--unsafe-no-fsync",  # other tests' writes to the same disk would stall the API server
         )
         api_server = self._process(
             "kube-apiserver",

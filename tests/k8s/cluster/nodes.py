@@ -63,6 +63,7 @@ class KubeNode:
         self._holder = node.process("mounts", [*unshare, "sh", "-c", _MOUNTS, "sh", node.directory])
         self.kubelet: Process
         self.kubelet_flags: list[str] = []
+        self.kubelet_settings: dict[str, object] = {}
         self.labels = {ZONE: f"zone-{self.name}"}
         """The labels with which the kubelet registers the node."""
         self.pod_subnet = ""
@@ -97,7 +98,7 @@ class KubeNode:
         """Start the kubelet, which registers the node with the taint if one is given."""
         node = self.node
         settings = node.directory / "kubelet.json"
-        settings.write_text(json.dumps(self._configuration(dns)))
+        settings.write_text(json.dumps(self._configuration(dns) | self.kubelet_settings))
         kubeconfig = self._plane.make_kubeconfig(f"system:node:{self.name}", "system:nodes")
         flags = [
             f"--config={settings}",
@@ -156,16 +157,21 @@ class KubeNode:
     def _configuration(self, dns: str) -> dict[str, object]:
         resolver = self.node.directory / "resolv.conf"
         resolver.write_text(f"nameserver {dns}\n")
+        certificate = self.node.directory / "kubelet.pem"
+        self._plane.write_certificate(certificate, self.node.address)
         return {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
             "featureGates": feature_gates(),
+            # As on EKS, the cluster's CA has signed the certificate, and RBAC decides who may ask the kubelet.
+            "tlsCertFile": str(certificate),
+            "tlsPrivateKeyFile": str(certificate),
             "authentication": {
                 "anonymous": {"enabled": False},
-                "webhook": {"enabled": False},
+                "webhook": {"enabled": True},
                 "x509": {"clientCAFile": str(self._plane.authority)},
             },
-            "authorization": {"mode": "AlwaysAllow"},
+            "authorization": {"mode": "Webhook"},
             "clusterDNS": [dns],
             "clusterDomain": "cluster.local",
             "resolvConf": str(resolver),

@@ -29,6 +29,9 @@ class Api:
             raise ApiError(self.error)
         return {"metadata": {"labels": self.labels.get(name)}}
 
+    async def kubelet_configuration(self, _name):
+        raise ApiError("there is no kubelet")
+
 
 @pytest.fixture(autouse=True)
 def api(monkeypatch):
