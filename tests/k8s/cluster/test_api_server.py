@@ -117,8 +117,8 @@ async def test_the_account_may_use_one_secret_and_one_lease_and_nothing_else(con
         (given,): set(),
         (): {"secrets [] [skvaller] [get update]"},
         (given, "--set=seeding.lease=true"): {lease},
-        (given, f"--set=startupTaint={TAINT}"): {"nodes [] [] [get patch]"},
-        (given, "--set=readNode=true"): {"nodes [] [] [get]"},
+        (given, f"--set=startupTaint={TAINT}"): {"nodes [] [] [get patch]", "nodes/configz [] [] [get]"},
+        (given, "--set=readNode=true"): {"nodes [] [] [get]", "nodes/configz [] [] [get]"},
     }
     for arguments, more in ways.items():
         await install(control_plane, *arguments)

@@ -83,7 +83,8 @@ async def until_logged(cluster, node, container, text, times=1):
     async def is_logged():
         if "containerID" not in (await containers(cluster, node)).get(container, {}):
             return False
-        log = await cluster.plane.kubectl("--namespace=skvaller", "logs", "daemonset/skvaller", f"-c={container}")
+        pod = (await cluster.agents())[node.name]["metadata"]["name"]
+        log = await cluster.plane.kubectl("--namespace=skvaller", "logs", pod, f"-c={container}")
         return log.count(text) >= times
 
     await until(is_logged, START_S_MAX)
