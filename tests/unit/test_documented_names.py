@@ -163,3 +163,12 @@ def test_every_finding_of_the_doctor_is_explained() -> None:
         name for row in re.findall(r"^\| (`.*?) \|", section, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)
     ]
     assert sorted(listed) == sorted(set(re.findall(r'Finding\(\s*"(\w+)"', sources)))
+
+
+def test_every_page_applies_the_values_with_the_same_command() -> None:
+    """A value from `--set` would be lost at the next upgrade, and a reused one would survive its deletion."""
+    lines = [line for page in FOR_OPERATORS for line in code(page)]
+    assert {line for line in lines if re.match(r"helm (install|upgrade) (--install )?skvaller ", line)} == {
+        "helm upgrade --install skvaller k8s/chart --namespace skvaller --values values.yaml"
+    }
+    assert [line for line in lines if re.match(r"helm .*(--set|reuse-values)", line)] == []

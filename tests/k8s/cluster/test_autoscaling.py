@@ -25,7 +25,7 @@ from tests.waiting import until
 
 IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
-COMPANY, LOGIN = "registry.example.com", "Give the agents a login"
+COMPANY, LOGIN = "registry.corp", "Give the agents a login"
 """The registry for which pods have a pull secret, and the tutorial's section about it."""
 PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
 COPIES_S_MAX = 480
