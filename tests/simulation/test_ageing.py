@@ -1,4 +1,4 @@
-"""A cluster ages without any operator's command, and then its registry fails. A test's name has its seed."""
+"""A cluster ages untended, and then loses its registry and its lasting node. A test's name has its seed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Life:
         return [image for images in self.revisions.values() for image in images[-REVISIONS:-1]]
 
     def add(self, kind):
-        self.cluster.add(kind, SPACE, self.rng.choice("ab"))
+        return self.cluster.add(kind, SPACE, self.rng.choice("ab"))
 
     def build(self, name):
         return self.cluster.publish(name, self.rng.randint(8, 22) * MB, is_private=self.rng.random() < 0.5)
@@ -122,12 +122,23 @@ class Life:
         await sleep(HOUR / 2)
         await self.cleaner()
         cluster.is_down = True
-        for image in (*self.current, *self.jobs, *self.earlier):
+        await self.check_pulls()
+        assert Obstacle.NO_SPACE.nodes(cluster.machines[0].node, self.oversized.name)
+        cluster.delete(*(each for each in cluster.machines if each.name.startswith("lasting")))
+        await self.check_pulls()
+        successor, before = self.add("lasting"), cluster.displaced.copy()
+        await sleep(HOUR / 4)
+        assert all(successor in cluster.holders(image) for image in self.current)
+        # On a full node, the repair of a more needed image can displace the last copy of an earlier revision.
+        await self.check_pulls(displaced={digest for _, digest in cluster.displaced - before})
+        cluster.is_down = False
+
+    async def check_pulls(self, displaced=()):
+        cluster = self.cluster
+        for image in (*self.current, *self.jobs, *(each for each in self.earlier if each.digest not in displaced)):
             assert cluster.pull_in_outage(image.name) is image
         for name in {each.name for each in cluster.images.values()}:
             assert await cluster.is_reported_covered(name) == bool(cluster.pull_in_outage(name)), name
-        assert Obstacle.NO_SPACE.nodes(cluster.machines[0].node, self.oversized.name)
-        cluster.is_down = False
 
 
 @pytest.mark.parametrize(
