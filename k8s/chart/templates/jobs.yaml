@@ -62,6 +62,8 @@ spec:
       initContainers:
         - {{ include "skvaller.secretContainer" . | indent 10 | trim }}
           args: [secret, --name, {{ include "skvaller.name" . }}, --key, {{ .Values.secret.key }}, --output, {{ include "skvaller.secretFile" . }}]
+          resources:
+            {{- include "skvaller.smallResources" . | nindent 12 }}
           securityContext:
             {{- include "skvaller.unprivileged" . | nindent 12 }}
       {{- end }}
