@@ -20,13 +20,13 @@ from tests.k8s.tools import CHART, ROOT
 from tests.lab import Login
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.images import HERE
+from tests.lab.lab import FIRST_PORT
 from tests.lab.process import CommandError
 from tests.waiting import until
 
 IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
-COMPANY, LOGIN = "registry.corp", "Give the agents a login"
-"""The registry for which pods have a pull secret, and the tutorial's section about it."""
+LOGIN = "Give the agents a login"
 PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
 COPIES_S_MAX = 480
 """Less than the ten minutes after which a failed copy is retried."""
@@ -45,7 +45,9 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         await publish_runnable(ecr, name, [MEGABYTE], tmp_path / name.replace(":", "-"))
         for name in ("kube-proxy:1", "idle:1", "web:1", "web:2", "nightly:1")
     ]
-    company = await lab.add_registry(COMPANY, Login("USER", "TOKEN"))
+    # Like a real registry, this one answers at its name. Another host would be a cache, which needs its own login.
+    company = await lab.add_registry(f"{lab.gateway}:{FIRST_PORT + 4}", Login("USER", "TOKEN"))
+    assert company.name == company.address
     shop, report, next_report = [
         await publish_runnable(company, f"team/{name}", [MEGABYTE], tmp_path / name.replace(":", "-"))
         for name in ("shop:1", "report:1", "report:2")
@@ -64,7 +66,9 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         await node.node.collect_garbage()
         assert all(node.node.content().isdisjoint(each.layers()) for each in images)
 
-    await asyncio.gather(follow_tutorial(cluster, tmp_path), *(label_late(cluster, each) for each in cluster.nodes))
+    await asyncio.gather(
+        follow_tutorial(cluster, company, tmp_path), *(label_late(cluster, each) for each in cluster.nodes)
+    )
     assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle, shop, report))
     try:
         findings = await cluster.follow(TUTORIAL, "Verify", tmp_path)
@@ -130,28 +134,28 @@ async def test_old_and_new_agents_meet_while_api_server_is_turned_on_and_off(sta
         await cluster.rolled_out()
 
 
-async def follow_tutorial(cluster, directory):
+async def follow_tutorial(cluster, company, directory):
     """Fill in the tutorial's values, and run its commands."""
     values = yaml.safe_load(code_block(TUTORIAL, "Install", 0))
     values["image"] = {"repository": f"{cluster.registry.name}/skvaller", "tag": installed_version()}
     values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
     (directory / "k8s").symlink_to(ROOT / "k8s")
-    (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 0))
+    (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 0).replace("registry.corp", company.name))
     steps = {"Create the namespace": 0, LOGIN: 1, "Install": 1}
     assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
     *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
     assert "5 of 5 running and listed images" in check
-    assert all(f"{COMPANY}/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
+    assert all(f"/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
 
 
 async def create_company_workloads(lab, plane, company, shop, report, directory):
     """Create a Deployment and a CronJob with a pull secret, and three leftovers whose images no pod will pull."""
     login = (f"--docker-username={company.login.username}", f"--docker-password={company.login.password}")
-    await plane.kubectl("create", "secret", "docker-registry", "company", f"--docker-server={COMPANY}", *login)
+    await plane.kubectl("create", "secret", "docker-registry", "company", f"--docker-server={company.name}", *login)
     await create_cronjob(plane, "report", report)
 
-    await create(plane, "Deployment", "shop", replace(shop, name=f"{COMPANY}/team/shop:typo"), IMPATIENT)
+    await create(plane, "Deployment", "shop", replace(shop, name=f"{company.name}/team/shop:typo"), IMPATIENT)
     await until(lambda: any(each.path.endswith("/typo") for each in company.exchanges), START_S_MAX)
     await plane.kubectl("set", "image", "deployment/shop", f"main={shop.name}")
 
@@ -167,7 +171,8 @@ async def create_company_workloads(lab, plane, company, shop, report, directory)
         return (await plane.get("job", "migrate", "default"))["status"].get("succeeded")
 
     await until(slowly(has_finished), START_S_MAX)
-    shutil.rmtree(lab.directory / f"registry-{COMPANY}/storage/docker/registry/v2/repositories/team/migrate")
+    [repository] = lab.directory.glob("registry-*/storage/docker/registry/v2/repositories/team/migrate")
+    shutil.rmtree(repository)
 
 
 async def label_late(cluster, node):
@@ -232,7 +237,7 @@ async def create_cronjob(plane, name, image):
 def sleeping_pod(image, toleration, seconds="infinity"):
     containers = [{"name": "main", "image": image.name, "command": [str(SLEEP), seconds]}]
     pod = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "tolerations": [toleration]}
-    if image.name.startswith(COMPANY):
+    if "/team/" in image.name:
         pod["imagePullSecrets"] = [{"name": "company"}]
     return pod | {"containers": containers}
 
