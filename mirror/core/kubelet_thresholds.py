@@ -48,8 +48,12 @@ class KubeletThresholds:
         return {_IMAGE_GC: self.image_gc_percent, **kinds}
 
     def first_eviction(self, size: int) -> Eviction | None:
-        """Return the threshold that a disk of this size reaches first, or None if all are off."""
-        return max(self.evictions, key=lambda each: each.bytes_of(size), default=None)
+        """Return the threshold that a disk of this size reaches first, or None if none applies.
+
+        A threshold that exceeds the whole disk must be meant for another one.
+        """
+        possible = (each for each in self.evictions if each.bytes_of(size) < size)
+        return max(possible, key=lambda each: each.bytes_of(size), default=None)
 
     def eviction_bytes(self, size: int) -> int | None:
         """Return the free bytes at `first_eviction`."""
@@ -77,7 +81,7 @@ class Eviction:
 
     def bytes_of(self, size: int) -> int:
         """Return the free bytes at which the threshold applies to a disk of this size."""
-        return min(size, int(size * self.number / 100 if self.unit == "%" else self.number * _UNITS[self.unit]))
+        return int(size * self.number / 100 if self.unit == "%" else self.number * _UNITS[self.unit])
 
     def __str__(self) -> str:
         return f"{self.kind} {self.signal}<{self.text}"

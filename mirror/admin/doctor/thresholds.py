@@ -21,7 +21,7 @@ def check_thresholds(facts: NodeFacts) -> Iterator[Finding]:
     free_min, image_gc = found["disk_free_min"], found["kubelet_image_gc_percent"]
     eviction = f"the kubelet's {found['eviction']}"
     limit = f"{owner} disk_free_min of {free_min['value']}" if (owner := _SOURCES.get(free_min["source"])) else eviction
-    gc = f"{owner} kubelet_image_gc_percent" if (owner := _SOURCES.get(image_gc["source"])) else "the kubelet"
+    gc = "the kubelet" if image_gc["source"] == "kubelet" else f"the {image_gc['source']} kubelet_image_gc_percent"
     what = f"The agent fills the disk to at most {found['percent_max']:g} %, because of {limit}."
     why = f"Image garbage collection starts at {image_gc['value']} %, according to {gc}."
     if found["can_cause_evictions"]:

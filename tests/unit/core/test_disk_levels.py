@@ -85,7 +85,6 @@ def test_the_kubelet_replaces_the_defaults_but_not_the_operators_values():
         ("0.5Gi", 2**29),
         ("1e8", 10**8),
         ("2G", 2 * GB),
-        ("1E", 100 * GB),
         ("0%", None),
         ("100%", None),
     ],
@@ -96,7 +95,7 @@ def test_a_threshold_is_a_percentage_or_a_quantity_or_off(text, free):
 
 def test_the_earliest_threshold_depends_on_the_size_of_the_disk():
     thresholds = KubeletThresholds.parse(configuration() | {"evictionSoft": {"imagefs.available": "5G"}})
-    assert [thresholds.eviction_bytes(size * GB) for size in (20, 100)] == [5 * GB, 10 * GB]
+    assert [thresholds.eviction_bytes(size * GB) for size in (4, 20, 100)] == [0.4 * GB, 5 * GB, 10 * GB]
 
 
 ANYTHING = (
