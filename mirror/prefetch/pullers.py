@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+from mirror.core.disk import NoSpaceError
 from mirror.core.errors import RefusedError
 from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.upstream.error_responses import is_caused_by
@@ -27,10 +28,16 @@ class PullFailedError(Exception):
         self.obstacle = obstacle
 
 
-def obstacle_of(error: PullFailedError | SourceError) -> Obstacle:
+class PinLimitError(NoSpaceError):
+    """A copy would exceed `containerd_pin_bytes_max`, so free disk space does not help."""
+
+
+def obstacle_of(error: PullFailedError | NoSpaceError | SourceError) -> Obstacle:
     """Return the cause of a failed fetch. A token server's refusal arrives as the cause of an `UnavailableError`."""
     if isinstance(error, PullFailedError):
         return error.obstacle
+    if isinstance(error, NoSpaceError):
+        return Obstacle.PIN_LIMIT if isinstance(error, PinLimitError) else Obstacle.NO_SPACE
     return Obstacle.REFUSED if is_caused_by(error, RefusedError) else Obstacle.UNAVAILABLE
 
 

@@ -6,7 +6,7 @@ No copies are wanted of an image that the operator's rules exclude or that is re
 image, because a node pulls that image before it has an agent.
 
 Only lasting nodes want a workload's image whose repository runs on other platforms alone. Otherwise each short-lived
-node of another architecture would download the whole list.
+node of another architecture would download the whole list. If no node is chosen as lasting, all want it.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class WantedImages:
                 await asyncio.sleep(0)
             parsed = self._names[name] = earlier.get(name) or _Name(*parse_image_name(name))
             is_foreign = origin is not ListOrigin.SETTING and not self._runs_on_platform.get(parsed.repository, True)
-            if is_foreign and self._node.me.name not in lasting:
+            if is_foreign and lasting and self._node.me.name not in lasting:
                 continue
             if not self._is_allowed(parsed.repository, parsed.reference):
                 continue

@@ -2,13 +2,19 @@
 
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from mirror.core.disk import NoSpaceError
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.copy_obstacles import Obstacle
+from mirror.prefetch.cover.pinned_copies import PinningCopier
 from mirror.prefetch.jobs import CopyLogins, JobRequest, Source, State
-from mirror.prefetch.pullers import PullFailedError
+from mirror.prefetch.own_client import Manifest
+from mirror.prefetch.pullers import PullFailedError, obstacle_of
 from mirror.stores.spare_copies import Need
+from tests.unit.prefetch.test_own_client import MANIFEST
 from tests.unit.prefetch.worker_scene import PINNED, Images, Scene
 from tests.waiting import until
 
@@ -88,3 +94,13 @@ async def test_a_command_that_joins_a_running_copy_gets_its_image(tmp_path):
         scene.copier.gate.set()
         await scene.ended(PINNED)
     assert scene.images.there == {PINNED}
+
+
+@pytest.mark.parametrize("obstacle", [Obstacle.PIN_LIMIT, Obstacle.NO_SPACE])
+async def test_a_copier_tells_the_limit_for_pins_from_a_full_disk(obstacle):
+    store = Mock(pins=Mock(pin_copy=AsyncMock(side_effect=NoSpaceError("any text"))))
+    store.exceeds_pin_limit.return_value = obstacle is Obstacle.PIN_LIMIT
+    manifest = Manifest("manifest", Digest.of(MANIFEST), MANIFEST)
+    with pytest.raises(NoSpaceError) as raised:
+        await PinningCopier(None, None, None, "", store, manifests=None)._pin([manifest], 0)
+    assert obstacle_of(raised.value) is obstacle
