@@ -43,8 +43,8 @@ class CopyScene(Scene):
         return self.copier
 
     async def run(self, source, **fields):
-        self.wishes.add(JobRequest(PINNED, source, **fields))
         async with self.working():
+            self.wishes.add(JobRequest(PINNED, source, **fields))
             return (await self.ended(PINNED)).state
 
 

@@ -319,6 +319,7 @@ async def test_waiting_continues_only_for_an_obstacle_that_may_soon_go_by_itself
     scene.list_workloads([JOB])
     scene.add("arm", [COPIES, *{obstacle.key(JOB), obstacle.general.key(JOB)}], ARM)
     scene.add("user", scene.build("r.test/job:2").running(ARM), ARM)
+    scene.node.add(Obstacle.OTHER_PLATFORM.key(JOB))  # otherwise this platform may still copy it
     _, _, progress = await scene.run("images", "--at-risk", "--wait", "--timeout", "0.1", JOB)
     assert ("within --timeout" in progress) == (obstacle is Obstacle.UNAVAILABLE)
 
@@ -374,3 +375,32 @@ async def test_a_restore_warns_that_an_unlisted_image_does_not_last(scene, is_li
     scene.fetch = lambda *_: scene.copy(scene.build(JOB))
     code, out, _ = await scene.run("prefetch", "--restore", JOB)
     assert (code, "Only a listed image lasts" in out) == (0, not is_listed)
+
+
+async def test_without_a_list_a_finished_pod_may_be_a_cronjobs(scene):
+    job = scene.build(JOB)
+    scene.configure(prefetch_workloads_file=None)
+    scene.copy(scene.app)
+    scene.uses.tell([job.use], [job.use])
+    assert (await scene.run("images", "--at-risk"))[0] == 1
+
+
+async def test_no_other_node_is_awaited_if_a_second_entry_does_not_fit(scene):
+    job = scene.manifests.combine(JOB, scene.build(JOB), scene.build(JOB))
+    scene.copy(scene.app)
+    scene.list_workloads([JOB])
+    scene.node.add_all(stored(job)[:-1])
+    scene.node.add_all(each.key(job.use.digest) for each in (Obstacle.NO_SPACE, Obstacle.PIN_LIMIT))
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, "containerd_pin_bytes_max" in out, "being made" in out) == (1, True, False)
+
+
+@pytest.mark.parametrize(("lasting", "text"), [("*", "being made"), ("me", f"No lasting node for {ARM}")])
+async def test_an_image_is_checked_for_its_platform_although_its_repository_runs_on_another(scene, lasting, text):
+    scene.configure(prefetch_copies_nodes=(lasting,))
+    scene.copy(scene.app)
+    scene.list_workloads([f"{APP}-arm"])
+    scene.node.add(Obstacle.OTHER_PLATFORM.key(f"{APP}-arm"))
+    scene.add("arm", [COPIES], ARM)
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, text in out) == (1, True)
