@@ -38,7 +38,7 @@ def test_failed_build_leaves_nothing_in_the_cache() -> None:
 
     with pytest.raises(FetchError, match="false: exit status 1"):
         cached("some/thing", fail)
-    assert list(place("some").iterdir()) == []
+    assert [each.name for each in place("some").iterdir()] == [".thing.lock"]
 
 
 @pytest.mark.parametrize("name", ["newest", "/nowhere"])
