@@ -145,12 +145,12 @@ async def follow_tutorial(cluster, company, directory):
     steps = {"Create the namespace": 0, LOGIN: 1, "Install": 1}
     assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
     *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
-    assert "5 of 5 running and listed images" in check
+    assert "6 of 6 running and listed images" in check
     assert all(f"/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
 
 
 async def create_company_workloads(lab, plane, company, shop, report, directory):
-    """Create a Deployment and a CronJob with a pull secret, and three leftovers whose images no pod will pull."""
+    """Create a Deployment and a CronJob with a pull secret, and leftovers whose images no pod will pull."""
     login = (f"--docker-username={company.login.username}", f"--docker-password={company.login.password}")
     await plane.kubectl("create", "secret", "docker-registry", "company", f"--docker-server={company.name}", *login)
     await create_cronjob(plane, "report", report)
@@ -160,8 +160,10 @@ async def create_company_workloads(lab, plane, company, shop, report, directory)
     await plane.kubectl("set", "image", "deployment/shop", f"main={shop.name}")
 
     foreign = "amd64" if HERE == "arm64" else "arm64"
-    sensor = await company.publish("team/sensor:1", architectures=[foreign])
-    await create(plane, "DaemonSet", "sensor", sensor, IMPATIENT, nodes={"kubernetes.io/arch": foreign})
+    # An index names its platforms. A plain manifest does not, so the agents copy that image like any other.
+    for name, architectures in {"sensor": [foreign, "arm"], "camera": [foreign]}.items():
+        image = await company.publish(f"team/{name}:1", architectures=architectures)
+        await create(plane, "DaemonSet", name, image, IMPATIENT, nodes={"kubernetes.io/arch": foreign})
 
     migrate = await publish_runnable(company, "team/migrate:1", [MEGABYTE], directory / "migrate")
     job = {"template": {"spec": sleeping_pod(migrate, IMPATIENT, "0") | {"restartPolicy": "Never"}}}
