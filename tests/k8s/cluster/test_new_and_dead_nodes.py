@@ -62,7 +62,7 @@ async def test_new_nodes_run_their_pods_during_an_outage_if_they_can_get_the_age
     await cluster.deployed(3)
 
 
-async def test_an_upgraded_release_is_uninstalled_despite_a_dead_node_and_all_its_leases_expire(
+async def test_an_upgraded_release_is_uninstalled_despite_a_dead_node_whose_leases_expire(
     start_cluster: Start, tmp_path: Path
 ) -> None:
     cluster = await start_cluster(2, as_installed=False)
@@ -92,7 +92,7 @@ async def test_an_upgraded_release_is_uninstalled_despite_a_dead_node_and_all_it
     await cluster.helm("uninstall", "skvaller", timeout_s=UNINSTALL_S_MAX)
     await until(lambda: cluster.certs()[alive.name] == before[alive.name], START_S_MAX)
     assert not (await plane.get("jobs"))["items"]
-    assert [await expires(each) for each in cluster.nodes] == [{"skvaller": True}] * 2
+    assert [await expires(each) for each in cluster.nodes] == [{}, {"skvaller": True}]
 
 
 async def is_pinned(node: KubeNode, name: str) -> bool:
