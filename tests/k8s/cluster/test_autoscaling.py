@@ -75,7 +75,8 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
     except CommandError as error:  # the tutorial explains the warning `private`, and a busy machine causes `cpu`
         findings = str(error)
     assert "A test pull went through the mirror" in findings
-    assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu", "private"}, findings
+    assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu", "private", "login"}, findings
+    assert re.search(f"hint +login: Every pod .* {company.name}/team", findings), findings
 
     # No command concerns the mirror from here on. The worker leaves before the CronJobs have ever run.
     await plane.kubectl("set", "image", "deployment/web", f"main={new.name}")
