@@ -21,7 +21,7 @@ def check_logins(facts: NodeFacts) -> Iterator[Finding]:
                 "login",
                 Level.HINT,
                 f"Every pod and process on this node can pull whatever the agent's login may pull from {hosts}.",
-                f"The agent logs in for them with {setting}, so they need no pull secret.{only_caches}",
+                f"The agent uses {setting}. Pods still need their pull secrets while it is down.{only_caches}",
                 "Use a read-only account that sees only the images that all pods may have.",
             )
         if hosts := ", ".join(scopes["protected"]):
