@@ -15,10 +15,10 @@ WAIT_S = 30
 @pytest.mark.both_containerds
 async def test_pinned_layers_give_way_to_pods_and_not_to_unused_images(lab):
     async with ordinary_cluster(lab, nodes=1, values="eks.yaml", disk_bytes=10 * 2**30, disk_percent=85) as cluster:
-        await cluster.add_nodes(values="gke.yaml", disk_percent=84)
-        registry, (eks, gke) = cluster.registry, cluster.agents
+        await cluster.add_nodes(values="talos.yaml", disk_percent=84)
+        registry, (eks, talos) = cluster.registry, cluster.agents
         layers = set()
-        for first, later in ((eks, gke), (gke, eks)):
+        for first, later in ((eks, talos), (talos, eks)):
             image = await registry.publish("team/app:v1", [10_000_000])
             [layer] = image.layers()
             layers.add(layer)
@@ -29,10 +29,10 @@ async def test_pinned_layers_give_way_to_pods_and_not_to_unused_images(lab):
             async with registry.blobs.failing(503):
                 await later.pull(image)
             assert registry.copies(image) == 1
-        _, row = (await gke.command("images", "--all")).splitlines()
+        _, row = (await talos.command("images", "--all")).splitlines()
         assert row.split() == [image.name, image.pinned.partition("@")[2][:19], "10.0", "MB", "2", "1", "yes"]
         # The kubelets would evict pods at 90 % and at 85 %.
-        await asyncio.gather(pods_fill_the_disk(eks, layers, 89), pods_fill_the_disk(gke, layers, 84.99))
+        await asyncio.gather(pods_fill_the_disk(eks, layers, 89), pods_fill_the_disk(talos, layers, 84.99))
 
 
 async def test_pins_keep_a_removed_image_unless_its_tag_is_invalidated(lab):
