@@ -321,7 +321,7 @@ async def test_waiting_continues_only_for_an_obstacle_that_may_soon_go_by_itself
     scene.add("user", scene.build("r.test/job:2").running(ARM), ARM)
     scene.node.add(Obstacle.OTHER_PLATFORM.key(JOB))  # otherwise this platform may still copy it
     _, _, progress = await scene.run("images", "--at-risk", "--wait", "--timeout", "0.1", JOB)
-    assert ("within --timeout" in progress) == (obstacle is Obstacle.UNAVAILABLE)
+    assert ("within --timeout" in progress) == (obstacle in {Obstacle.UNAVAILABLE, Obstacle.PULL_LIMIT})
 
 
 async def test_waiting_gives_up_on_a_setup_that_stays_wrong(scene, monkeypatch):
