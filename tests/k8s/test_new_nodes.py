@@ -41,8 +41,8 @@ def test_agents_use_leases_and_the_nodes_dns_while_the_service_stays_for_older_p
     assert found["Service"] == objects()["Service"]
 
 
-def test_only_queries_to_the_clusters_dns_are_repeated_every_second_and_extra_env_can_change_that():
-    assert "timeout:1" in environment()["RES_OPTIONS"]
+def test_only_queries_to_the_clusters_dns_are_repeated_sooner_for_glibcs_ten_seconds_and_extra_env_can_change_that():
+    assert environment()["RES_OPTIONS"] == "timeout:2 attempts:5"
     assert "RES_OPTIONS" not in environment(DIRECT)
     assert environment("--set=extraEnv[0].name=RES_OPTIONS,extraEnv[0].value=rotate")["RES_OPTIONS"] == "rotate"
 
