@@ -30,6 +30,8 @@ DEFAULT_CAPABILITIES: Final = (
     *("SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"),
 )
 """containerd's default capabilities."""
+ONE_STREAM: Final = ("sh", "-c", 'exec "$@" 2>&1', "sh")
+"""With `--log-uri`, containerd 1.6 can lose what a container writes to standard error just before it exits."""
 
 
 class Pod:
@@ -89,7 +91,7 @@ class Pod:
         mounts = sorted(container["volumeMounts"], key=lambda mount: mount["mountPath"].count("/"))
         words += [word for mount in mounts for word in ("--mount", self._mount(mount))]
         root = str(self._image.root)
-        return await self._ctr(*words, "--rootfs", root, self._id(container["name"]), *(command or own))
+        return await self._ctr(*words, "--rootfs", root, self._id(container["name"]), *ONE_STREAM, *(command or own))
 
     async def stop(self, name: str, signal: str = "SIGTERM") -> None:
         """Let a container end as a kubelet does: `signal`, and SIGKILL when the grace period is over."""
