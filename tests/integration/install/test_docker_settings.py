@@ -82,3 +82,24 @@ async def test_dockers_settings_apply_and_failures_name_their_cause(lab: Lab) ->
         await until(partial(works, machine, "systemctl is-active skvaller-hosts | grep -x inactive"))
         assert await machine.run("ls /etc/docker/certs.d") == "own.test\nskvaller.internal\n"
         await machine.run("skvaller uninstall && test ! -e /etc/skvaller && ! ls /etc/docker/certs.d/*")
+
+
+@pytest.mark.release
+async def test_docker_waits_for_its_new_settings_but_not_for_the_agent(lab: Lab) -> None:
+    [node] = await lab.add_machines(1)
+    async with docker_host(node, CONTAINERD_STORE) as machine:
+        await machine.run(f"{SKVALLER} install")
+        daemon_json = machine.path("/etc/docker/daemon.json")
+        settings = json.loads(daemon_json.read_text())
+        for verb in ("restart", "reload"):
+            registry = await lab.add_registry(f"{verb}.test", Login("me", "secret"))
+            await registry.publish("team/app:v1")
+            daemon_json.write_text(json.dumps(settings | {"insecure-registries": [registry.address]}))
+            login = f"echo secret | docker login -u me --password-stdin {registry.address}"
+            await machine.run(f"systemctl {verb} docker && {login} && docker pull {registry.address}/team/app:v1")
+
+        restart = "systemctl reset-failed && systemctl restart docker && systemctl show -P ActiveState skvaller-hosts"
+        await machine.run("systemctl kill --signal STOP skvaller")
+        assert await machine.run(restart) == "reloading\n", "Docker is up while the frozen agent is still being probed"
+        await machine.run("systemctl kill --signal CONT skvaller && systemctl stop skvaller skvaller-hosts")
+        assert await machine.run(restart) in {"inactive\n", "failed\n"}
