@@ -32,6 +32,7 @@ def check_logins(facts: NodeFacts) -> Iterator[Finding]:
                 Level.WARNING,
                 f"{setting} is set, but the agent finds no login in that file.",
                 "Nodes may have to download private layers from the registry themselves.",
-                'Make the file readable, and write {"auths": {"HOST": {"username": "...", "password": "..."}}} into '
-                "it. The agent does not run credential helpers.",
+                'The file must contain {"auths": {"HOST": {"username": "...", "password": "..."}}}, because the agent '
+                "does not run credential helpers. On a plain machine, `skvaller install --dry-run` says if the service "
+                "cannot read it.",
             )

@@ -2,5 +2,5 @@
 
 `record` tracks which files were installed. `detection` finds the runtimes and the settings that follow from them, and
 `host` finds the program and systemd. `settings_text`, `units`, `proxy` and `daemon_json` write one kind of file each.
-The commands themselves are in `mirror.commands.install`.
+`service_files` finds the files that the service cannot read. The commands are in `mirror.commands.install`.
 """

@@ -15,8 +15,8 @@ from mirror.config.settings.own_address import source_addresses
 BOOTED: Final = Path("/run/systemd/system")
 """This directory exists if systemd is the running init system (sd_booted(3))."""
 TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108
-HIDDEN: Final = (Path("/home"), Path("/root"), Path("/run/user"), *TEMPORARY)
-"""The directories that `ProtectHome` and `PrivateTmp` hide from the service."""
+HIDDEN: Final = (Path("/home"), Path("/root"), Path("/run/user"), Path("/etc/ssh"), *TEMPORARY)
+"""The directories that `ProtectHome`, `InaccessiblePaths` and `PrivateTmp` hide from the service."""
 ANYWHERE: Final = "192.0.2.1"
 """A documentation address (RFC 5737), used to look up the default route. Nothing is sent to it."""
 OTHERS: Final = (

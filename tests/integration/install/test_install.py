@@ -233,3 +233,27 @@ async def test_uninstall_releases_the_lease_of_spare_copies(lab: Lab) -> None:
         assert await has_lease()
         await machine.run(f"{SKVALLER} uninstall")
         assert not await has_lease()
+
+
+@pytest.mark.release
+async def test_a_file_that_the_service_cannot_read_is_refused_but_stops_no_upgrade(lab: Lab) -> None:
+    [node] = await lab.add_machines(1)
+    async with booted(node) as machine:
+        await start_containerd(machine, await lab.add_registry())
+        machine.path("/root/a.json").write_text('{"auths": {"login.test": {"username": "me", "password": "secret"}}}')
+        await machine.run("ln -s /root/a.json /etc/link.json && install -m 600 -o nobody /root/a.json /etc/theirs.json")
+        install = f"{SKVALLER} install --restart-containerd --registry-auth-file"
+        has_login, before = "may pull from login.test", await files(machine)
+        assert "does not see files below /root" in await refused(machine, f"{install} /etc/link.json")
+        said = await refused(machine, f"{install} /etc/theirs.json")
+        assert await files(machine) == before
+        assert has_login in await machine.run(" && ".join(line for line in said.splitlines() if line.startswith("  ")))
+
+        said = await machine.run("chown nobody /etc/skvaller/theirs.json && skvaller install")
+        assert "warning: the service cannot read /etc/skvaller/theirs.json" in said
+        assert "finds no login" in said
+
+        drop_in = machine.path("/etc/systemd/system/skvaller.service.d/override.conf")
+        drop_in.parent.mkdir()
+        drop_in.write_text("[Service]\nProtectHome=read-only\n")
+        assert has_login in await machine.run(f"systemctl daemon-reload && {install} /root/a.json")
