@@ -25,6 +25,8 @@ same secret in plain ASCII:
 
 - Both can be members, because n1 accepts n2's secret as a previous one.
 - n2 cannot use n1 as its seed, because it cannot derive the key with which n1 listens.
+
+**Lines that end with CR alone** count as one line, with the same warning and the same consequences.
 """
 
 from __future__ import annotations
@@ -101,17 +103,21 @@ class ClusterSecret:
     @classmethod
     def from_content(cls, content: bytes, path: str) -> ClusterSecret:
         """Parse the content of a secret file. `path` is used only in messages. Raises `ConfigError`."""
-        if content.isascii():
-            return cls(*_materials(content))
+        is_ascii = content.isascii()
+        materials = _materials(content) if is_ascii else [content]
+        secret = cls(*materials)
         try:
-            listed = _materials(_decode(content))
+            listed = _materials(content.replace(b"\r", b"\n") if is_ascii else _decode(content))
             cls(*listed)  # only validates; if the lines are no valid secrets, the file is binary
         except (ConfigError, UnicodeError):
-            return cls(content)
-        secret = cls(content, *listed[: SECRETS_MAX - 1])
+            return secret
+        if listed == materials:
+            return secret
+        secret = cls(*[*materials, *(each for each in listed if each not in materials)][:SECRETS_MAX])
+        flaw = "line ends of CR alone" if is_ascii else "a byte order mark or other characters than ASCII"
         secret.remark = (
-            f"{path} has a byte order mark or other characters than ASCII, which count as a part of the secret: nodes "
-            "whose file has none cannot join through this one. Save it as plain text on all nodes, and restart them"
+            f"{path} has {flaw}, which count as a part of the secret: nodes whose file has none cannot join through "
+            "this one. Save it as plain text with LF line ends on all nodes, and restart them"
         )
         return secret
 

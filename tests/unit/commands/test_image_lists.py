@@ -20,6 +20,7 @@ LISTS = [
     "# needs redis\rnginx:1.27\rquay.io/team/app:v2",
     '"# needs redis";\n"nginx:1.27";"";\'quay.io/team/app:v2\';# and mysql\n;;\n',
     "\u201cnginx:1.27\u201d,\u00a0quay.io/team/app:v2",
+    "      1 \n      3 nginx:1.27\n   1200 quay.io/team/app:v2\n",
 ]
 
 
@@ -33,7 +34,7 @@ def piped(monkeypatch):
 
 
 @pytest.mark.parametrize("text", LISTS)
-def test_comments_quotes_and_semicolons_are_no_images(piped, text):
+def test_comments_counts_quotes_and_semicolons_are_no_images(piped, text):
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
         assert piped(text.encode(encoding)) == (NAMES, [])
     assert read_names([text]) == (NAMES, [])
@@ -46,6 +47,11 @@ def test_comments_quotes_and_semicolons_are_no_images(piped, text):
 def test_a_broken_name_is_reported_and_hides_no_other_on_its_line(piped, broken):
     names, malformed = piped(" ".join([broken, *NAMES]).encode())
     assert (names, len(malformed)) == (NAMES, 1)
+
+
+def test_a_number_is_an_image_only_with_a_tag_or_a_path():
+    names = ["docker.io/library/2048:1", "quay.io/games/2048:latest"]
+    assert read_names(["3", "2048:1", "12", "quay.io/games/2048"]) == (names, [])
 
 
 def test_a_comment_that_the_shell_has_split_is_refused():
@@ -74,7 +80,7 @@ def test_the_input_is_never_in_memory_as_a_whole(piped, filler):
 @pytest.mark.parametrize(("count", "width"), [(NAMES_MAX + 1, 1), (5000, 2000)])
 def test_an_oversized_list_is_refused(piped, count, width):
     with pytest.raises(InvalidReferenceError, match="split the list"):
-        piped(" ".join(f"{number:0{width}}" for number in range(count)).encode())
+        piped(" ".join(f"a{number:0{width}}" for number in range(count)).encode())
 
 
 @pytest.mark.parametrize("setting", ["prefetch_images", "prefetch_copies_images"])

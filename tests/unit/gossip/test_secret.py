@@ -150,6 +150,15 @@ def test_a_non_ascii_file_accepts_nodes_of_the_first_release_and_nodes_with_a_cl
     assert not ClusterSecret.from_file(path).remark
 
 
+def test_lines_that_end_with_cr_alone_keep_their_key_and_cause_a_warning() -> None:
+    new = b"n" * 40
+    secret = ClusterSecret.from_content(new + b"\r" + MATERIAL + b"\r", "file")
+    assert secret.curve_keys() == ClusterSecret(new + b"\r" + MATERIAL, new, MATERIAL).curve_keys()
+    assert "file has line ends of CR alone" in secret.remark
+    for harmless in (MATERIAL + b"\r", new + b"\r\n" + MATERIAL, b"random\r" + MATERIAL):
+        assert not ClusterSecret.from_content(harmless, "file").remark
+
+
 def first_release(content: bytes) -> list[bytes]:
     """Return the secrets in a file as the first release read them, or none if it refused the file."""
     lines = [line.strip() for line in content.split(b"\n")] if content.isascii() else [content]
