@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.core.disk import FreeMin, Share
+from mirror.core.errors import without_credentials
 from mirror.core.image_words import image_words
 from mirror.core.oci import InvalidReferenceError, image_name
 
@@ -27,6 +28,8 @@ ROUTER_PORT: Final = 29993
 port.
 """
 QUOTED_CHARACTERS_MAX: Final = 100
+_LOGIN: Final = re.compile(r"(?<!\S)([\w.:=-]*://)?\S*@(?!sha\d+:)")
+"""A word up to its last `@`, unless a digest follows. A refused URL may be too malformed to find its password in."""
 _HOST_NAME: Final = re.compile(r"(?!\d+$)[\w.-]{1,253}", re.ASCII)
 
 
@@ -50,7 +53,8 @@ def words(text: str) -> tuple[str, ...]:
 
 
 def quoted(text: str) -> str:
-    """A refused value for an error message, shortened so that the reason stays visible."""
+    """A refused value for an error message, without credentials, and shortened so that the reason stays visible."""
+    text = without_credentials(_LOGIN.sub(r"\1...@", text))
     return repr(text[:QUOTED_CHARACTERS_MAX]) + "..." * (len(text) > QUOTED_CHARACTERS_MAX)
 
 

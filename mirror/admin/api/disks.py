@@ -11,6 +11,8 @@ from mirror.core.error_text import describe_error
 from mirror.core.threads import in_thread
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from mirror.admin.api.handler import Answer
     from mirror.config.settings.settings import Settings
     from mirror.core.disk import DiskGuard
@@ -19,11 +21,12 @@ USEFUL_BYTES_MIN = 1_000_000
 """A directory counts as full if this many bytes cannot be written to it, because then not even a small layer fits."""
 
 
-def answer_disks(guard: DiskGuard, settings: Settings) -> Answer:
+def answer_disks(guard: DiskGuard, settings: Settings, layout_bytes: Callable[[], int] = int) -> Answer:
     """Return the handler of `/-/api/disks`.
 
     In its response, `full` lists the full directories. Each entry has the name of the `setting`, the `directory`, and
-    the `reason` why nothing can be written. `thresholds` is empty without a kubelet.
+    the `reason` why nothing can be written. `thresholds` is empty without a kubelet. `layout` has the `directory` of
+    the oci-layout store, its `held_bytes` and the disk's `free_bytes`, and is empty if that store holds nothing.
     """
     names = ["spool_dir", *["layout_dir"] * (settings.store == LAYOUT), *["push_dir"] * settings.push]
 
@@ -39,9 +42,23 @@ def answer_disks(guard: DiskGuard, settings: Settings) -> Answer:
         return found
 
     async def answer(_query: object) -> object:
-        return {"full": await in_thread(full), "thresholds": await in_thread(_thresholds, guard, settings)}
+        return {
+            "full": await in_thread(full),
+            "thresholds": await in_thread(_thresholds, guard, settings),
+            "layout": await in_thread(_layout, settings, layout_bytes()),
+        }
 
     return answer
+
+
+def _layout(settings: Settings, held_bytes: int) -> dict[str, object]:
+    if not held_bytes:
+        return {}
+    try:
+        free = Disk.of(settings.layout_dir).free
+    except OSError:
+        return {}
+    return {"directory": str(settings.layout_dir), "held_bytes": held_bytes, "free_bytes": free.bytes}
 
 
 def _thresholds(guard: DiskGuard, settings: Settings) -> dict[str, object]:

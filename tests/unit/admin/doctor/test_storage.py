@@ -70,3 +70,12 @@ def test_a_registry_that_only_the_runtime_reaches_is_reported_with_its_remedy(wh
 def test_a_spool_without_disk_space_does_not_fail_the_check_of_a_healthy_node() -> None:
     [(level, _)] = complaints(full_directories=[{"setting": "spool_dir", "directory": "/spool", "reason": "full"}])
     assert level is Level.HINT
+
+
+@pytest.mark.parametrize(("held_gb", "free_gb", "is_reported"), [(1, 1, True), (9, 3, True), (2, 9, False)])
+async def test_a_nearly_full_disk_is_reported_with_what_the_store_holds(monkeypatch, held_gb, free_gb, is_reported):
+    monkeypatch.setattr(Disk, "of", lambda _: Disk(1, Space(20 * 10**9, 10**6), Space(free_gb * 10**9, 10**6)))
+    settings = Settings(store="oci-layout", layout_dir=Path("/my images"))
+    disks = await answer_disks(DiskGuard(kubelet=False), settings, lambda: held_gb * 10**9)({})
+    text = " ".join(text for _, text in complaints(full_directories=disks["full"], layout=disks["layout"]))
+    assert (f"holds {held_gb},000 MB" in text) == ("find '/my images/blobs' -type f -delete" in text) == is_reported

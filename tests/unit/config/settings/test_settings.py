@@ -75,7 +75,7 @@ def test_a_wrong_value_is_refused_with_its_name_the_value_and_what_is_allowed(
     with pytest.raises(SettingsError) as refusal:
         load({name: value}, {}, None)
     assert f"--{name.replace('_', '-')}" in str(refusal.value)
-    assert repr(value) in str(refusal.value)
+    assert repr(value.replace("user:pw@", "")) in str(refusal.value)
     assert allowed in str(refusal.value)
     with pytest.raises(SettingsError, match=f"SKVALLER_{name.upper()}"):
         load({}, {f"SKVALLER_{name.upper()}": value}, None)
