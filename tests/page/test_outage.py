@@ -30,6 +30,7 @@ async def test_the_first_view_shows_failed_pulls_coverage_and_grouped_warnings(t
     async with serving(simulated_agent(tmp_path, 3, running=scene)) as url, visiting(url) as visit:
         await visit.until("document.querySelector('#tiles .bad')")
         assert "1 of 2" in await visit.text("#tiles .bad")
+        assert "1 recent pull bypassed" in await visit.text("#tiles")
         await visit.until("document.querySelectorAll('#latest-pulls tbody tr').length === 3")
         assert await visit.page.locator("#latest-pulls .badge").all_inner_texts() == ["failed", "peer", "fallback"]
         reason = await visit.text("#latest-pulls .error")

@@ -107,7 +107,7 @@ async def _see_image_and_savings(url: str, size: int, screenshots: Path | None) 
         shown = (await visit.text("#image-list tbody")).split("\t")
         assert shown[0] == f"{REPOSITORY}:{TAG}"
         assert float(shown[1].removesuffix(" MB")) == pytest.approx(size / 1e6, abs=1)
-        await visit.until("document.getElementById('tiles').innerText.includes('3 of 4 pulls')")
+        await visit.until("document.getElementById('tiles').innerText.includes('3 of 4 manifests')")
         here, cluster = (await visit.page.locator("#tiles dd").all_inner_texts())[1:3]
         assert here.split("\n")[0].strip() == "0 B"
         assert float(cluster.partition(" MB")[0]) == pytest.approx(3 * size / 1e6, rel=0.02)

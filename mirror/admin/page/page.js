@@ -118,12 +118,13 @@ function showTiles(status) {
   served.forget();
   const gone = (status.members.suspect ?? 0) + (status.members.down ?? 0);
   const saved = (whose) => (whose ? sizeText(whose.saved_bytes) : "–");
-  const pulls = (whose) => (whose ? `${numberText(whose.saved_pulls)} of ${countText(whose.pulls, "pull")}` : "");
+  // The totals count a pull by its manifest. Its layers may still have bypassed the agent.
+  const manifests = (whose) => (whose ? `${numberText(whose.saved_pulls)} of ${countText(whose.pulls, "manifest")}` : "");
   const { here, cluster, told, nodes } = state.savings ?? {};
   const tiles = [
     ["Nodes alive", numberText(status.members.alive ?? 0), gone ? `${numberText(gone)} suspect or down` : "all healthy"],
-    ["Saved on this node", saved(here), pulls(here)],
-    ["Saved in the cluster", saved(cluster), pulls(cluster) + (told < nodes ? `, on ${countText(told, "node")}` : "")],
+    ["Saved on this node", saved(here), status.recent_fallbacks ? `${countText(status.recent_fallbacks, "recent pull")} bypassed` : manifests(here)],
+    ["Saved in the cluster", saved(cluster), manifests(cluster) + (told < nodes ? `, on ${countText(told, "node")}` : "")],
     ...(state.coverage?.total ? [coverageTile(state.coverage)] : []),
     ["To the runtime now", `${sizeText(toRuntime)}/s`, `${sizeText(toPeers)}/s to other nodes`],
     ["Downloads now", numberText(status.transfers), `${status.uploads} of ${status.upload_slots} uploads`],

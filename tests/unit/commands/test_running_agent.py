@@ -82,6 +82,27 @@ async def test_an_image_that_is_prefetched_and_then_pulled_counts_once(tmp_path:
 
 
 @pytest.mark.slow
+async def test_status_claims_no_share_of_a_pull_whose_layer_bypassed_the_agent(tmp_path: Path) -> None:
+    async def registry(heard: Heard, writer: asyncio.StreamWriter) -> None:
+        if "/blobs/" in heard.path:
+            await answering("401 Unauthorized", ["Content-Length: 0"])(heard, writer)
+        else:
+            headers = [f"Content-Type: {OCI_MANIFEST}", f"Content-Length: {len(MANIFEST)}"]
+            await answering("200 OK", headers, MANIFEST if heard.method == "GET" else b"")(heard, writer)
+
+    async with (
+        scripted(registry) as server,
+        running(tmp_path, server.url, []) as url,
+        aiohttp.ClientSession(url) as client,
+    ):
+        for path in (f"manifests/{Digest.of(MANIFEST)}", f"blobs/{Digest.of(LAYER)}"):
+            await (await client.get(f"/v2/app/{path}?ns=registry.test")).read()
+        status = await run(*COMMAND, "status", "--agent", url)
+    assert "bypassed:   all or part of 1 recent pull" in status
+    assert "saved:      0 B of registry traffic\n" in status
+
+
+@pytest.mark.slow
 async def test_running_out_of_the_grace_period_logs_no_traceback(tmp_path: Path) -> None:
     async def endless(heard: Heard, writer: asyncio.StreamWriter) -> None:
         await answering("200 OK", ["Content-Length: 1000000000"])(heard, writer)

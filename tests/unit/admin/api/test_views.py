@@ -201,7 +201,7 @@ async def test_the_number_of_feed_subscribers_is_limited(tmp_path: Path, monkeyp
 @pytest.mark.parametrize(
     ("command", "said"),
     [
-        (["status"], "saved:      3.0 kB of registry traffic, 100% of what this node pulled\n"),
+        (["status"], "saved:      3.0 kB of registry traffic, 100% of what this node pulled through the agent\n"),
         (["members"], "node-a*"),
         (["find", "nginx:1.27"], f"{DIGEST} is on 1 node\n"),
         (["find", "nosuchimage"], "no node is known to have nosuchimage"),
