@@ -17,7 +17,7 @@ class Counters:
     - stale_epoch: the sender has since restarted or left;
     - unknown_owner: a head, delta or snapshot whose owner or epoch is unknown, or whose owner's keys were dropped;
     - part: a part of a state transfer that was not expected, or was inconsistent;
-    - unsent: the send queue to a member was full, or too many connections were in use;
+    - unsent: the send queue to a member was full, its address is invalid, or too many connections were in use;
     - question: the application could not parse the request, or has set no handler;
     - handler: the application's handler failed, or returned an invalid response;
     - answer: a response without a pending request.

@@ -1,4 +1,4 @@
-"""Nodes join over IPv4, over IPv6, and over a socket that accepts both."""
+"""Nodes join over IPv4, over IPv6, and over a socket that accepts both. An invalid address harms only its member."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from gossip import ClusterSecret, Config, ConfigError
-from tests.integration.gossip.nodes import SECRET, cluster, configs, names
+from gossip import ClusterSecret, Config, ConfigError, Knock, Node, UnansweredError
+from tests.integration.gossip.nodes import SECRET, WAIT_S, cluster, configs, listens_to, names
 from tests.waiting import until
 
 
@@ -70,3 +70,29 @@ def test_without_a_secret_a_node_binds_loopback_only(address: str) -> None:
     with pytest.raises(ConfigError, match="loopback"):
         Config(name="node", bind_address=address, secret=None)
     assert Config(name="node", bind_address=address, secret=SECRET).bind_address == address
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0", "127.1", "[127.0.0.1]", "localhost", pytest.param("::", marks=ipv6)])
+async def test_an_unusual_address_reaches_a_member_on_the_same_machine(address: str) -> None:
+    everywhere = "::" if has_ipv6() else "0.0.0.0"
+    async with cluster(settings([("127.0.0.1", "127.0.0.1"), (everywhere, address)], SECRET)) as (one, two):
+        two.answer_with(lambda _sender, payload: payload)
+        assert await one.ask(two.me.name, b"echo", WAIT_S) == b"echo"
+
+
+async def test_an_address_that_zeromq_refuses_makes_only_its_member_unreachable() -> None:
+    *healthy, typo = configs(3, SECRET)
+    object.__setattr__(typo, "advertise_address", "127.0.0.1 ")  # earlier releases accept it
+    async with cluster(healthy) as (one, two):
+        async with Node(typo):
+            await until(lambda: one.ranked_last(typo.name) and two.ranked_last(typo.name))
+            unsent = one.counters.dropped["unsent"]
+            with pytest.raises(UnansweredError):
+                await one.ask(typo.name, b"", 0.1)
+            assert one.counters.dropped["unsent"] > unsent
+            knock = await one.knock(typo.advertise_address, typo.router_port, publishes=False, timeout_s=0.1)
+            assert knock is Knock.UNANSWERED
+            two.add(b"key")
+            await until(lambda: names(one, b"key") == [two.me.name])
+        async with Node(replace(typo, advertise_address="127.0.0.1")):
+            await until(lambda: listens_to(one, typo.name) and listens_to(two, typo.name))

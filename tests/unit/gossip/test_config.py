@@ -24,6 +24,14 @@ SECRET = ClusterSecret(bytes(range(32)))
         ("bind_address", "::"),
         ("bind_address", "192.0.2.1"),
         ("advertise_address", ""),
+        ("advertise_address", "192.0.2.1 "),
+        ("advertise_address", "192.0.2.1 2001:db8::1"),
+        ("advertise_address", "192.0.2.1/24"),
+        ("advertise_address", "192.0.2.1:7000"),
+        ("advertise_address", "[2001:db8::1]"),
+        ("advertise_address", "fe80::1%eth0 "),
+        ("advertise_address", "tcp://host"),
+        ("advertise_address", "*"),
         ("publish_port", 0),
         ("router_port", 65536),
         ("router_port", 29992),
@@ -60,6 +68,11 @@ def test_without_a_secret_loopback_is_allowed(address: str) -> None:
 @pytest.mark.parametrize("address", ["0.0.0.0", "::", "192.0.2.1"])
 def test_with_a_secret_any_address_is_allowed(address: str) -> None:
     assert Config("a", bind_address=address, secret=SECRET).bind_address == address
+
+
+@pytest.mark.parametrize("address", ["Node-1.example.org.", "project_web_1", "fe80::1%eth0.100"])
+def test_host_names_and_scoped_addresses_can_be_advertised(address: str) -> None:
+    assert Config("a", advertise_address=address).advertise_address == address
 
 
 @pytest.mark.parametrize(
