@@ -42,6 +42,7 @@ def column_of(levels):
         used(levels.unneeded_pins(pins_layers=False)),
         staged_percent_max(PREFETCH_PERCENT_MAX),
         *map(used, (levels.unneeded_pins(pins_layers=True), levels.new_copies, levels.kept(), levels.image_gc)),
+        used(levels.older_pins(keeps_copies=False)),
         *map(used, (levels.kept(JOB_SPOOL_FREE_SHARE), levels.needed_pins)),
     ]
 
@@ -69,6 +70,12 @@ def test_all_content_gives_way_before_any_eviction_threshold_and_needed_pins_las
     levels = DiskLevels(size, free_min=GB, eviction=int(size * share))
     assert levels.eviction < levels.needed_pins <= levels.kept(JOB_SPOOL_FREE_SHARE) <= levels.kept()
     assert levels.kept() <= levels.new_copies <= levels.unneeded_pins(pins_layers=True)
+
+
+@given(st.integers(0, 15), st.integers(1, 85))
+def test_older_pins_leave_pods_more_than_a_point_for_a_burst_of_writes(eviction, image_gc):
+    levels = DiskLevels(100 * GB, eviction=eviction * GB, image_gc_percent=image_gc)
+    assert levels.older_pins(keeps_copies=False) - levels.eviction > 1.29 * GB
 
 
 def test_the_kubelet_replaces_the_defaults_but_not_the_operators_values():
