@@ -1,7 +1,9 @@
 """Pins on a node whose disk is nearly full, under a kubelet with the default thresholds or with Karpenter's."""
 
 import asyncio
+import os
 import re
+import time
 
 import pytest
 
@@ -9,6 +11,7 @@ from tests.integration.containerd.pinning import leased
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import DISK_BYTES, publish_runnable
+from tests.k8s.image import build_image, export_image
 from tests.k8s.test_chart import yaml
 from tests.k8s.tools import CHART
 from tests.lab.disk import fill_disk, used_percent
@@ -17,6 +20,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
+V0_9 = "9cbd7ab7"
 COPIES_S_MAX = 600
 EVICTION_INTERVAL_S = 10
 GRACE_S = 90
@@ -118,6 +122,64 @@ async def test_a_worker_with_karpenters_soft_eviction_and_the_tutorials_values_k
 
     fill_disk(worker.disk, 87)  # what the pins would have done
     await until(lambda: has_disk_pressure(plane, worker), START_S_MAX)
+
+
+async def test_the_pins_of_running_images_leave_space_for_bursts_of_writes_as_with_0_9(start_cluster, tmp_path):
+    await asyncio.to_thread(lambda: export_image(tmp_path / "image", build_image(commit=V0_9)))
+    cluster = await start_cluster(0, as_installed=False)
+    await cluster.registry.push(tmp_path / "image", "agent", "skvaller:old")
+    old, new, eks = nodes = [await cluster.boot_node(discards_layers=True) for _ in range(3)]
+    plane, eks.kubelet_settings = cluster.plane, EKS
+    await cluster.join(nodes)
+    values = {"containerd.pinBytesMax": "25%", "seeding.service": False, "seeds[0]": f"{new.node.address}:29993"}
+    await cluster.install(readNode=True, maxUnavailable=3, **values)
+    await cluster.rolled_out()
+    app = await publish_runnable(cluster.registry, "lib/app:1", [DISK_BYTES // 400] * 28, tmp_path / "app")
+    await cluster.deploy(app.name, replicas=3)
+
+    async def runs_the_old_agent():
+        statuses = (await cluster.agents())[old.name]["status"]["containerStatuses"]
+        return any(each["image"].endswith(":old") and each["ready"] for each in statuses)
+
+    async def pins_are_ranked():
+        return str(app.root.digest) in await eks.node.ctr("content", "ls", "-q", 'labels."io.skvaller.rank"~="runs=1"')
+
+    await until(pins_are_ranked, START_S_MAX)
+    # An agent reads the age of its layers when it starts.
+    for file in (file for each in nodes for file in each.node.content_dir.glob("blobs/*/*")):
+        os.utime(file, (time.time(), file.stat().st_mtime - 3600))
+    await plane.kubectl("-n=skvaller", "rollout", "restart", "daemonset/skvaller")
+    await cluster.rolled_out()
+    pod = (await cluster.agents())[old.name]["metadata"]["name"]
+    await plane.kubectl("-n=skvaller", "set", "image", f"pod/{pod}", f"agent={cluster.registry.name}/skvaller:old")
+    await until(runs_the_old_agent, START_S_MAX)
+
+    for node, percent in ((old, 84.6), (new, 84.6), (eks, 87.8)):
+        await node.node.collect_garbage()
+        fill_disk(node.disk, percent)
+    await asyncio.sleep(EVICTION_INTERVAL_S)
+    assert app.objects() <= await leased(eks.node) & eks.node.content(), "only unused images go at 85 %"
+
+    for percent_per_s in (0.6, 2, 5, 20):  # 0.6 is 120 MB/s on a disk of 20 GB
+        await until(lambda: max(used_percent(old.disk), used_percent(new.disk)) < 83.75, START_S_MAX)
+        await until(lambda: used_percent(eks.disk) < 88, START_S_MAX)
+        peaks = await asyncio.gather(*(burst(each, 1.2, percent_per_s) for each in nodes))
+        assert all(peak < threshold for peak, threshold in zip(peaks, (85, 85, 90), strict=True)), peaks
+        await asyncio.sleep(EVICTION_INTERVAL_S)
+    assert await phases(plane) == ["Running"] * 3
+    assert not any([await has_disk_pressure(plane, each) for each in nodes])
+
+
+async def burst(node, percent, percent_per_s):
+    """Write this much of the disk at this rate, and return the disk's highest usage."""
+    began, written, peak = time.monotonic(), 0, 0
+    with (node.disk / f"burst-{began}").open("wb") as file:
+        while written < percent:
+            await asyncio.sleep(0.02)
+            written = min(percent, (time.monotonic() - began) * percent_per_s)
+            os.posix_fallocate(file.fileno(), 0, int(DISK_BYTES * written / 100))
+            peak = max(peak, used_percent(node.disk))
+    return peak
 
 
 def tutorial_values(cluster):
