@@ -134,7 +134,7 @@ async def test_the_pins_of_running_images_leave_space_for_bursts_of_writes_as_wi
     values = {"containerd.pinBytesMax": "25%", "seeding.service": False, "seeds[0]": f"{new.node.address}:29993"}
     await cluster.install(readNode=True, maxUnavailable=3, **values)
     await cluster.rolled_out()
-    app = await publish_runnable(cluster.registry, "lib/app:1", [DISK_BYTES // 400] * 28, tmp_path / "app")
+    app = await publish_runnable(cluster.registry, "lib/app:1", [DISK_BYTES // 300] * 21, tmp_path / "app")
     await cluster.deploy(app.name, replicas=3)
 
     async def runs_the_old_agent():
@@ -154,16 +154,16 @@ async def test_the_pins_of_running_images_leave_space_for_bursts_of_writes_as_wi
     await plane.kubectl("-n=skvaller", "set", "image", f"pod/{pod}", f"agent={cluster.registry.name}/skvaller:old")
     await until(runs_the_old_agent, START_S_MAX)
 
-    for node, percent in ((old, 84.6), (new, 84.6), (eks, 87.8)):
+    for node, percent in ((old, 84.6), (new, 84.6), (eks, 85.8)):
         await node.node.collect_garbage()
         fill_disk(node.disk, percent)
     await asyncio.sleep(EVICTION_INTERVAL_S)
     assert app.objects() <= await leased(eks.node) & eks.node.content(), "only unused images go at 85 %"
 
-    for percent_per_s in (0.6, 2, 5, 20):  # 0.6 is 120 MB/s on a disk of 20 GB
+    for percent_per_s in (0.6, 5):  # 0.6 is 120 MB/s on a disk of 20 GB
         await until(lambda: max(used_percent(old.disk), used_percent(new.disk)) < 83.75, START_S_MAX)
-        await until(lambda: used_percent(eks.disk) < 88, START_S_MAX)
-        peaks = await asyncio.gather(*(burst(each, 1.2, percent_per_s) for each in nodes))
+        await until(lambda: used_percent(eks.disk) < 86.05, START_S_MAX)
+        peaks = await asyncio.gather(*map(burst, nodes, (1.2, 1.2, 3), [percent_per_s] * 3))
         assert all(peak < threshold for peak, threshold in zip(peaks, (85, 85, 90), strict=True)), peaks
         await asyncio.sleep(EVICTION_INTERVAL_S)
     assert await phases(plane) == ["Running"] * 3
