@@ -75,6 +75,20 @@ class Link:
         for tc, device in ((self._tc, "eth0"), (self._hub.tc, self._device)):
             tc.stdin.write(f"qdisc replace dev {device} {rule}\n".encode())
 
+    def limit(self, bits_per_s: float, *, outgoing: bool) -> None:
+        """Limit one direction to a low rate, with a short queue."""
+        tc, device = (self._tc, "eth0") if outgoing else (self._hub.tc, self._device)
+        tc.stdin.write(
+            f"qdisc replace dev {device} root tbf rate {bits_per_s:.0f}bit burst 32k latency 50ms\n".encode()
+        )
+
+    def lose_packets(self, percent: int) -> None:
+        """Drop this share of the arriving packets. It needs nftables."""
+        _ip(f"link set {self._device} gso_max_segs 1")  # otherwise one packet has up to 64 KB
+        chain = f"type filter hook input priority 0; iif eth0 numgen random mod 100 < {percent} drop;"
+        with self._inside():
+            subprocess.run(["nft", f"table ip loss {{ chain input {{ {chain} }}; }}"], check=True)
+
     def cut(self) -> None:
         """Drop all packets from now on, without any error message to their senders."""
         _ip(f"route replace blackhole {self.address}", f"link set {self._device} down")
