@@ -32,6 +32,17 @@ def test_agents_that_are_short_of_cpu_take_one_copy(pieces: bool) -> None:
     assert outcome.upstream <= BUSY.copies_max
 
 
+@pytest.mark.parametrize("nodes", [24, pytest.param(300, marks=pytest.mark.release)])
+@pytest.mark.parametrize(("megabytes", "seconds"), [(10, 35), (20, 15)])
+def test_samples_cost_a_healthy_rollout_little_behind_a_slow_registry(nodes: int, megabytes: int, seconds: int) -> None:
+    """These are about the smallest layers, and the shortest downloads, for which followers sample the registry."""
+    scene = Scene("slow", gigabytes=megabytes / 1000, gbit=3 * 8 * megabytes / 1000 / seconds)
+    outcome = run(play(scene, Options(nodes=nodes, registry=1 / 3, downlink=1.0, seed=1)))
+    assert outcome.never == 0
+    assert 1 < outcome.upstream <= 1.05
+    assert outcome.slowest <= 1.1 * 3
+
+
 @pytest.mark.release
 def test_agents_that_are_short_of_cpu_take_many_copies_if_all_ask_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Plan, "_is_crowd", lambda _: False)
