@@ -99,11 +99,10 @@ async def test_the_last_known_address_is_used_while_name_servers_are_unresponsiv
 
 
 async def test_the_least_recently_used_names_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(names, "NAMES_MAX", 2)
     servers, known = Servers(monkeypatch), DnsCache()
-    for port in (1, 2, 3, 3, 2, 1):
+    for port in (*range(1, names.NAMES_MAX + 2), 3, 2, 1):
         await known.look_up("registry.test", port, socket.AF_INET)
-    assert servers.asked == 4
+    assert servers.asked == names.NAMES_MAX + 2
 
 
 def test_a_slow_name_server_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:

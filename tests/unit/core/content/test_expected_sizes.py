@@ -107,8 +107,11 @@ async def test_a_partial_manifest_is_not_parsed() -> None:
     assert source.sizes == [None, None]
 
 
+@pytest.mark.slow
 async def test_the_number_of_remembered_sizes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expected_sizes, "SIZES_MAX", 1)
+    manifest = json.loads(MANIFEST)
+    manifest["layers"] += [{"digest": f"sha256:{n:064}", "size": 1} for n in range(expected_sizes.SIZES_MAX - 1)]
+    monkeypatch.setitem(globals(), "MANIFEST", json.dumps(manifest).encode())
     source = Source()
     sized = Sized(source, ignore)
     await sized.open(asked(Digest.of(MANIFEST), Kind.MANIFEST))

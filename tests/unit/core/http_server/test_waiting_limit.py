@@ -18,27 +18,20 @@ async def wait_in(seconds, waiting, crowd, registry):
             return await waiting
 
 
-async def test_the_oldest_request_for_the_registry_with_the_most_waiters_is_evicted(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(crowd_module, "WAITING_MAX", 4)
+async def test_the_oldest_request_for_the_registry_with_the_most_waiters_is_evicted() -> None:
     crowd, going_on = WaitingRequests(), asyncio.Event()
 
     async def wait() -> str:
         await going_on.wait()
         return "answer"
 
-    names = ["good", "hangs", "hangs", "hangs", "hangs", "good"]
-    tasks = []
-    for name in names:
-        tasks.append(asyncio.create_task(wait_in(60, wait(), crowd, name)))
-        await asyncio.sleep(0.01)
-    assert [task.done() for task in tasks] == [False, True, True, False, False, False]
+    names = ["good", *["hangs"] * crowd_module.WAITING_MAX, "good"]
+    tasks = [asyncio.create_task(wait_in(60, wait(), crowd, name)) for name in names]
     for task in tasks[1:3]:
         with pytest.raises(UnavailableError, match="hangs"):
             await task
     going_on.set()
-    assert [await task for task in (tasks[0], *tasks[3:])] == ["answer"] * 4
+    assert [await task for task in (tasks[0], *tasks[3:])] == ["answer"] * crowd_module.WAITING_MAX
     assert not crowd._waiting
 
 

@@ -150,14 +150,15 @@ def test_a_verification_after_an_invalidation_is_published_at_once(node: FakeNod
     assert this.known(REPOSITORY, TAG, NOW + 2).fresh(NOW + 2, 300) == OLD
 
 
+@pytest.mark.slow
 def test_a_nodes_verifications_are_limited_and_expire_after_a_day(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster_tags_module, "VERIFIED_MAX", 3)
+    monkeypatch.setattr(node, "keys_in_group", lambda _: [])  # each tag is new, and the fake would search all keys
     this = cluster_tags(node)
-    for number in range(5):
-        this.verified(REPOSITORY, Tag(f"v{number}"), OLD, NOW + number, 60)
-    assert len(node.keys) == 3
+    for number in range(cluster_tags_module.VERIFIED_MAX + 2):
+        this.verified(REPOSITORY, Tag(f"v{number}"), OLD, NOW, 60)
+    assert len(node.keys) == cluster_tags_module.VERIFIED_MAX
     this.tidy(NOW + VERIFIED_S_MAX + 10)
     assert node.keys == set()
 

@@ -657,18 +657,15 @@ def test_idle_objects_are_dropped_even_behind_one_that_stays_in_use() -> None:
     assert desk.leases.leaders("in use") == ["ann"]
 
 
-def test_the_number_of_objects_is_limited_and_the_least_recently_used_goes_first(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(leases, "OBJECTS_MAX", 3)
+def test_the_number_of_objects_is_limited_and_the_least_recently_used_goes_first() -> None:
     desk = Desk()
 
     def claim(member: str, name: str) -> Verdict:
         return desk.leases.answer(member, Claim(Scope.CLUSTER, name), desk.now)
 
-    for name in ("one", "two", "three", "one", "four"):
+    for name in ("one", "two", *map(str, range(leases.OBJECTS_MAX - 2)), "one", "last"):
         claim("ann", name)
-    assert len(desk.leases) == 3
+    assert len(desk.leases) == leases.OBJECTS_MAX
     assert claim("bob", "one") == Follow("ann")
     assert claim("bob", "two") == Lead()
 

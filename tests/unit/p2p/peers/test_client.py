@@ -178,12 +178,11 @@ async def test_an_idle_connection_is_closed_before_the_peer_would_close_it(monke
         assert server.connections == 2
 
 
-async def test_the_number_of_idle_connections_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_client, "IDLE_MAX", 3)
+async def test_the_number_of_idle_connections_is_limited() -> None:
     async with peer(GOOD) as server, client() as http:
-        for answer in [await get(http, server) for _ in range(5)]:
+        for answer in [await get(http, server) for _ in range(peer_client.IDLE_MAX + 2)]:
             await read(answer)
-        assert len(http._pool) == 3
+        assert len(http._pool) == peer_client.IDLE_MAX
 
 
 async def test_a_response_that_ends_after_the_client_closed_keeps_no_connection() -> None:
