@@ -298,7 +298,8 @@ async def test_the_deleted_image_of_a_finished_job_fails_only_if_another_pod_nee
     [
         ("guessed", Obstacle.DELETED, 0),
         ("guessed", Obstacle.REFUSED, 0),
-        ("guessed", Obstacle.UNAVAILABLE, 1),
+        ("guessed", Obstacle.UNAVAILABLE, 0),
+        ("guessed", Obstacle.NO_SPACE, 1),
         ("earlier", Obstacle.REFUSED, 1),
         ("current", Obstacle.OTHER_PLATFORM, 0),
     ],
