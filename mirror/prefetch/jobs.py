@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
     from mirror.core.oci import Digest
 
+    IsCured = Callable[[str, Obstacle], bool]
+    """Returns whether an image that has met an obstacle is worth another attempt now."""
+
 JOBS_MAX: Final = 64
 """The maximum number of unfinished jobs, not counting configured images."""
 CONFIGURED_MAX: Final = IMAGES_MAX
@@ -195,6 +198,14 @@ class JobQueue:
         else:
             del self._all[wish.image]
 
+    def retry(self, is_cured: IsCured) -> None:
+        """Start these failed jobs again. A command's job is forgotten, so that no later request inherits its pause."""
+        for each in self.all():
+            if each.state is State.FAILED and is_cured(each.image, each.obstacle):
+                self._all[each.image] = replace(each, sources=each.sources - COMMANDS, failures=0)
+                self.waits(each.image, "")
+        self.woken()
+
     def all(self) -> list[Status]:
         """Return all current and recent jobs, in the order in which they were added."""
         return list(self._all.values())
@@ -256,10 +267,15 @@ class JobQueue:
         if image in self._all:
             self._all[image] = replace(self._all[image], bytes_done=bytes_done, bytes_total=bytes_total)
 
-    def ends(self, image: str, *, seconds: float | None = None, reason: str = "") -> None:
-        """Record success. `seconds` is the duration of the pull, or None if the image was already present."""
+    def ends(
+        self, image: str, *, seconds: float | None = None, reason: str = "", obstacle: Obstacle = Obstacle.FAILED
+    ) -> None:
+        """Record success. `seconds` is the duration of the pull, or None if the image was already present.
+
+        With a `reason`, pods can start, but `obstacle` keeps this node from serving the layers.
+        """
         state = State.PRESENT if seconds is None else State.DONE
-        self._change(image, state, seconds=seconds or 0.0, failures=0, reason=reason)
+        self._change(image, state, seconds=seconds or 0.0, failures=0, reason=reason, obstacle=obstacle)
 
     def fails(
         self, image: str, reason: str, again_s: float | None = None, *, obstacle: Obstacle = Obstacle.FAILED

@@ -129,7 +129,7 @@ class TokenIssuer:
     issuer = "lab-token-server"
 
     def __init__(self, username: str, password: str, lifetime_s: int = 300, *, public: bool = False) -> None:
-        self._credentials = (username, password)
+        self.credentials = (username, password)
         self._public = public
         self.hidden: list[str] = []
         """Repositories that need the login. The front answers other tokens with 404 instead of 401."""
@@ -163,7 +163,7 @@ class TokenIssuer:
         credentials = _basic_credentials(request.headers.get("Authorization", ""))
         if request.method == "POST":
             credentials = (str(form.get("username", "")), str(form.get("password", "")))
-        if credentials is not None and credentials != self._credentials:
+        if credentials is not None and credentials != self.credentials:
             return web.json_response({"errors": [{"code": "UNAUTHORIZED"}]}, status=401)
         # As with real registries, an anonymous client gets a token that grants no access to private images.
         asked = request.query.getall("scope", []) or [str(form.get("scope", ""))]
@@ -177,7 +177,7 @@ class TokenIssuer:
         header = {"typ": "JWT", "alg": "RS256", "x5c": [certificate]}
         claims = {
             "iss": self.issuer,
-            "sub": self._credentials[0],
+            "sub": self.credentials[0],
             "aud": self.service,
             "exp": now + self.lifetime_s,
             "nbf": now - 10,

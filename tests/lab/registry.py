@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 import bcrypt
@@ -148,6 +148,11 @@ class Registry:
         """Make a repository private. Tokens without the login then get 404 for it, as if it did not exist."""
         assert self.issuer is not None, "only a registry with tokens hides repositories"
         self.issuer.hidden.append(repository)
+
+    def change_password(self, password: str) -> None:
+        """Accept only this password from now on. Tokens stay valid until they expire."""
+        self.login = replace(self.login, password=password)
+        self.issuer.credentials = (self.login.username, password)
 
     def be_away(self, seconds: float) -> None:
         """Delay every later response by `seconds`, to imitate a distant registry."""

@@ -1,9 +1,9 @@
-"""A cluster ages untended, and then loses its registry and its lasting node. A test's name has its seed."""
+"""A cluster ages untended, and loses its registry and its lasting nodes. A test's name has its seed."""
 
 from __future__ import annotations
 
 import random
-from asyncio import sleep
+from asyncio import get_running_loop, sleep
 
 import pytest
 
@@ -15,6 +15,8 @@ from tests.support.simulated_time import run
 SPACE = 100 * MB
 KINDS = ("lasting", "worker", "worker", "worker", "worker")
 REVISIONS = 3
+ADVISED_BYTES_PER_S = 2000 * MB / MINUTE
+"""The outage guide advises a minute of overlap per 2 GB."""
 
 
 class Life:
@@ -139,6 +141,71 @@ class Life:
             assert cluster.pull_in_outage(image.name) is image
         for name in {each.name for each in cluster.images.values()}:
             assert await cluster.is_reported_covered(name) == bool(cluster.pull_in_outage(name)), name
+
+
+class MaintainedLife(Life):
+    """Large images on roomy disks, with two lasting nodes. The registry deletes each image that a release replaces."""
+
+    def __init__(self, cluster, seed):
+        super().__init__(cluster, seed)
+        self.add("lasting")
+        cluster.copy_bytes_per_s = 1.25 * ADVISED_BYTES_PER_S
+
+    @property
+    def promised(self):
+        return [*self.current, *self.earlier, *self.jobs, self.oversized]
+
+    def add(self, kind):
+        return self.cluster.add(kind, 50_000 * MB, self.rng.choice("ab"))
+
+    def build(self, name):
+        return self.cluster.publish(name, self.rng.randint(500, 2000) * MB, is_private=self.rng.random() < 0.5)
+
+    async def month(self):
+        """Something happens every third day. The clock skips the quiet time in between."""
+        for _ in range(10):
+            self.release()
+            await self.rng.choice((self.job, self.preview, self.restart, self.replace_worker))()
+            await sleep(HOUR / 4)
+            await self.cleaner()
+            for image in self.earlier:
+                self.cluster.registry.pop(image.name, None)
+                self.cluster.registry.pop(image.digest, None)
+            get_running_loop().jump(73 * HOUR)
+
+    async def replace_worker(self):
+        self.cluster.delete(self.worker())
+        self.add("worker")
+        self.schedule()
+
+    async def replace_lasting_nodes(self, *, is_rolling):
+        old = [each for each in self.cluster.machines if each.name.startswith("lasting")]
+        for group in [[each] for each in old] if is_rolling else [old]:
+            for _ in group:
+                self.add("lasting")
+            await sleep(sum(sum(each.sizes.values()) for each in self.promised) / ADVISED_BYTES_PER_S)
+            self.cluster.delete(*group)
+
+
+@pytest.mark.parametrize(
+    ("seed", "months"),
+    [(0, 2), *(pytest.param(n, 12, marks=(pytest.mark.release, pytest.mark.weekly)) for n in range(5))],
+)
+def test_no_image_is_lost_if_the_lasting_nodes_are_replaced_monthly_with_the_advised_overlap(tmp_path, seed, months):
+    async def scene():
+        async with world(tmp_path, prefetch_copies_nodes=("lasting-*",)) as cluster:
+            life = MaintainedLife(cluster, seed)
+            outage = life.rng.randrange(months)
+            for month in range(months):
+                await life.month()
+                cluster.is_down = month == outage
+                await life.replace_lasting_nodes(is_rolling=month % 2 == 0)
+                await life.check_pulls()
+                for image in life.promised:
+                    assert any(each.name.startswith("lasting") for each in cluster.holders(image)), (month, image.name)
+                cluster.is_down = False
+
+    run(scene())
 
 
 @pytest.mark.parametrize(

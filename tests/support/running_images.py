@@ -21,7 +21,9 @@ from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.keys import TagFact, TagKey, Use, UseFlag, content_key, group_of
 from mirror.prefetch.cover.listed import ListedImages
 from mirror.prefetch.cover.workload_list import WorkloadList
+from mirror.prefetch.login_files import LoginFiles
 from mirror.pull.policy import Policy
+from mirror.upstream.endpoints import Registries
 
 AMD, ARM = "linux/amd64", "linux/arm64"
 EPOCH = Epoch(1, 1)
@@ -100,6 +102,7 @@ class Scene:
         self.space, self.registries = {}, None
         self.uses.tell([])
         assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get)
+        self.login_files = LoginFiles(lambda: self.settings, Registries({}))
         self.coverage = CoverageReport(
             self.node,
             self.uses,
@@ -111,6 +114,7 @@ class Scene:
             pins_copies=True,
             settings=lambda: self.settings,
             listed=ListedImages(lambda: self.settings),
+            login_files=self.login_files,
             is_allowed=lambda _: True,
             is_alone=lambda: self.is_alone,
             ask_space=lambda name: asyncio.sleep(0, self.space.get(name)),

@@ -1,4 +1,4 @@
-"""Compares the space that the spare copies need with the space that the lasting nodes allow.
+"""Compares the space that the spare copies need with what the lasting nodes allow and hold.
 
     GET /-/copy-space   on the peer port: the bytes that this node's pins may take
 
@@ -11,11 +11,13 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from mirror.admin.coverage.assessment import SIZE_BYTES_MAX
+from mirror.admin.coverage.risks import Risk
 from mirror.admin.coverage.totals import SENTENCE_NAMES_MAX, name_list
 from mirror.core.observability.text import size_text
+from mirror.prefetch.cover.extra_copies import LASTING_NODES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+    from collections.abc import Awaitable, Callable, Collection, Mapping
 
     from mirror.admin.coverage.assessment import Assessment
 
@@ -23,8 +25,14 @@ if TYPE_CHECKING:
     """Returns the bytes that the node with this name allows, or None if it does not say."""
 
 
-def needed_space(platform: str, images: Iterable[Assessment], lasting: Collection[str]) -> dict[str, Any]:
-    """Add up one copy of each image. A layer that several images share counts once."""
+def needed_space(platform: str, images: Collection[Assessment], lasting: Collection[str]) -> dict[str, Any]:
+    """Add up one copy of each image. A layer that several images share counts once.
+
+    `missing_copies` has the number of images that each lasting node lacks. An image that no node can serve is left out,
+    because waiting for it would save nothing. In a large pool, no node is meant to hold all.
+    """
+    held = [each for each in images if each.covered or each.risk is Risk.UNCHECKED]
+    nodes = sorted(lasting) if held and len(lasting) <= LASTING_NODES_MAX else []
     blobs, unsized = dict[bytes, int](), 0
     for image in images:
         blobs.update(image.blobs)
@@ -34,6 +42,7 @@ def needed_space(platform: str, images: Iterable[Assessment], lasting: Collectio
         "needed_bytes": min(sum(blobs.values()), SIZE_BYTES_MAX),
         "unsized_images": unsized,
         "lasting_nodes": name_list(lasting, SENTENCE_NAMES_MAX),
+        "missing_copies": {name: sum(name not in each.holders for each in held) for name in nodes},
     }
 
 

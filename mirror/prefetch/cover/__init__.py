@@ -8,6 +8,7 @@ An image takes this way from the list to its pin:
 3. Resolve. The listed names and the running containers become digests for this node's platform (`wanted_images`).
 4. Decide. Each node computes from the index whether it should add a copy (`copies`). If no node has the image, one
    node is chosen (`first_copies`), and looks it up at the registry (`lookups`), within the pull limit (`manifests`).
+   A new lasting node also copies what its peers hold (`extra_copies`).
 5. Queue. The decisions become prefetch jobs, a few at a time, with growing pauses after failures (`copy_jobs`).
 6. Pin. The prefetch worker stores the blobs in containerd, without unpacking them (`pinned_copies`). The store keeps
    them while the disk has space (`mirror.stores.spare_copies`).

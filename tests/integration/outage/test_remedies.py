@@ -19,6 +19,7 @@ from tests.integration.impatient import IMPATIENT
 from tests.lab.disk import fill_disk, mount_disk
 from tests.lab.hosted_registry import LOGIN, HostedRegistry
 from tests.lab.pods import create_container, pod, publish_pause
+from tests.lab.process import CommandError
 from tests.lab.registry import Login
 from tests.support.workload_lists import write_list
 from tests.waiting import until
@@ -70,10 +71,10 @@ class Site:
         await self.agent.process.stop()
         self.agent = await self.start(self.node)
 
-    def log_in(self):
+    def log_in(self, password=LOGIN[1]):
         logins = self.lab.directory / "logins.json"
         logins.write_text(
-            json.dumps({"auths": {f"{self.private.address}/team": {"username": LOGIN[0], "password": LOGIN[1]}}})
+            json.dumps({"auths": {f"{self.private.address}/team": {"username": LOGIN[0], "password": password}}})
         )
         return f"--registry-auth-file={logins}"
 
@@ -227,3 +228,30 @@ async def test_asking_the_registries_names_a_deleted_tag_without_a_pull_and_move
     await site.report(lambda report: not exit_code(report))
     await site.node.pull(deleted.name)
     assert deleted.pinned in await site.node.images()
+
+
+async def test_the_check_and_the_log_name_a_refused_login_and_a_corrected_one_is_tried_without_a_command(site):
+    names = ("running", "listed", "configured")
+    running, listed, configured = [await site.private.publish(f"team/{each}:1", [1000]) for each in names]
+    await publish_pause(site.hub, site.lab.directory / "pause")
+    await site.node.pull(running.name, auth=LOGIN)
+    await site.agent.process.stop()
+    await site.node.ctr("content", "rm", *map(str, running.layers()))
+    await create_container(site.node, await site.stack.enter_async_context(pod(site.node, "a")), running.name)
+    write_list(site.workloads, [listed.name])
+    await site.restart(site.log_in("expired"), f"--prefetch-images={configured.name}")
+
+    await site.report(lambda report: [row["cause"] for row in report["images"]] == [Cause.REFUSED] * 2)
+    await until(lambda: f"{configured.name} is not prefetched" in site.agent.process.log(), 60)
+    with pytest.raises(CommandError, match="Could not restore"):
+        await site.agent.command("prefetch", "--restore", running.name, f"--secret-file={site.node.directory}/secret")
+    await asyncio.sleep(3)  # some counts of the copies
+    printed = "\n".join(risk_lines(await site.agent.ask("running")))
+    assert printed.count("refuses the agents' login") == 2, printed
+    assert not re.search("needs a login|disk space", printed)
+    assert "no spare copy: the registry refuses the agent's login in registry_auth_file" in site.agent.process.log()
+    assert "without credentials" not in site.agent.process.log()
+
+    site.log_in()
+    await site.report(lambda report: report["covered"] == 2 and not exit_code(report))
+    await until(lambda: f"{configured.name} was prefetched" in site.agent.process.log(), 60)

@@ -25,6 +25,7 @@ from tests.lab.process import CommandError
 from tests.waiting import until
 
 IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
+LASTING = {"skvaller": "lasting"}
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
 LOGIN = "Give the agents a login"
 PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
@@ -66,9 +67,11 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         await node.node.collect_garbage()
         assert all(node.node.content().isdisjoint(each.layers()) for each in images)
 
-    await asyncio.gather(
+    check, *_ = await asyncio.gather(
         follow_tutorial(cluster, company, tmp_path), *(label_late(cluster, each) for each in cluster.nodes)
     )
+    assert "6 of 6 running and listed images" in check
+    assert all(f"/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
     assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle, shop, report))
     try:
         findings = await cluster.follow(TUTORIAL, "Verify", tmp_path)
@@ -136,7 +139,7 @@ async def test_old_and_new_agents_meet_while_api_server_is_turned_on_and_off(sta
 
 
 async def follow_tutorial(cluster, company, directory):
-    """Fill in the tutorial's values, and run its commands."""
+    """Fill in the tutorial's values, run its commands, and return what the check prints."""
     values = yaml.safe_load(code_block(TUTORIAL, "Install", 0))
     values["image"] = {"repository": f"{cluster.registry.name}/skvaller", "tag": installed_version()}
     values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
@@ -146,14 +149,12 @@ async def follow_tutorial(cluster, company, directory):
     steps = {"Create the namespace": 0, LOGIN: 1, "Install": 1}
     assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
     *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
-    assert "6 of 6 running and listed images" in check
-    assert all(f"/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
+    return check
 
 
 async def create_company_workloads(lab, plane, company, shop, report, directory):
     """Create a Deployment and a CronJob with a pull secret, and leftovers whose images no pod will pull."""
-    login = (f"--docker-username={company.login.username}", f"--docker-password={company.login.password}")
-    await plane.kubectl("create", "secret", "docker-registry", "company", f"--docker-server={company.name}", *login)
+    await create_pull_secret(plane, company)
     await create_cronjob(plane, "report", report)
 
     await create(plane, "Deployment", "shop", replace(shop, name=f"{company.name}/team/shop:typo"), IMPATIENT)
@@ -176,6 +177,11 @@ async def create_company_workloads(lab, plane, company, shop, report, directory)
     await until(slowly(has_finished), START_S_MAX)
     [repository] = lab.directory.glob("registry-*/storage/docker/registry/v2/repositories/team/migrate")
     shutil.rmtree(repository)
+
+
+async def create_pull_secret(plane, company):
+    login = (f"--docker-username={company.login.username}", f"--docker-password={company.login.password}")
+    await plane.kubectl("create", "secret", "docker-registry", "company", f"--docker-server={company.name}", *login)
 
 
 async def label_late(cluster, node):
@@ -212,7 +218,7 @@ async def replace_worker(cluster, provider, proxy, *images, taint=""):
 async def boot_cloud_node(cluster, provider, group):
     """A machine of a node group. It discards layers, has no zone yet, and its kubelet will use the provider."""
     node = await cluster.boot_node(discards_layers=True, has_pod_network=True)
-    node.labels = {"eks.amazonaws.com/nodegroup": group}
+    node.labels = {"eks.amazonaws.com/nodegroup": group} | (LASTING if group.startswith("system") else {})
     await node.inside("mount", "--mkdir", "--bind", provider.path.parent, PROVIDERS)
     node.kubelet_flags += [
         f"--image-credential-provider-bin-dir={PROVIDERS}",

@@ -45,3 +45,17 @@ def test_only_another_answer_of_the_registry_replaces_its_verdict():
         jobs.feed(now)
         seen.append(jobs.failure(request))
     assert seen == [Obstacle.UNAVAILABLE, Obstacle.DELETED, Obstacle.DELETED, Obstacle.REFUSED]
+
+
+def test_a_restore_that_succeeds_without_the_layers_is_a_failed_copy_and_keeps_its_result_for_the_command():
+    queue, [request] = JobQueue(lambda: 0.0), listed(1)
+    jobs = CopyJobs(queue)
+    jobs.add(request, 0)
+    queue.add(JobRequest(request.image, Source.RESTORE))
+    queue.ends(request.image, reason="refused", obstacle=Obstacle.REFUSED)
+    jobs.feed(1)
+    assert (jobs.take_arrived(), jobs.failure(request)) == ([], Obstacle.REFUSED)
+    assert (queue.next(), queue.get(request.image).reason) == (None, "refused")
+    jobs.retry(lambda _image, obstacle: obstacle is Obstacle.REFUSED)
+    jobs.feed(2)
+    assert queue.next().sources == {Source.COPIES}

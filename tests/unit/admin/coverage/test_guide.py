@@ -29,3 +29,9 @@ async def test_the_guide_shows_the_failing_and_the_passing_check(scene, tmp_path
         scene.add(name, [*held, backup.tag(), *backup.objects[AMD]])
     code, out, _ = await scene.run("images", "--at-risk")
     assert (code, out.split()) == (0, passing.split()), out
+
+    scene.add("system-3", [*held, *backup.objects[AMD]])
+    scene.add("system-4", held)
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert code == 0
+    assert re.search(r"(?s)```text\n(.*?)```", guide)[1] in out
