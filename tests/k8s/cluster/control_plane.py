@@ -28,7 +28,7 @@ SERVICE_ADDRESS: Final = "10.96.0.1"
 """The API server's address for pods: the first one of the Service range."""
 START_S_MAX: Final = 120
 POLL_S: Final = 0.2
-GATES: Final = {"PodTopologyLabelsAdmission": 35, "ImageVolume": 35}
+GATES: Final = {"KubeletEnsureSecretPulledImages": 35, "PodTopologyLabelsAdmission": 35, "ImageVolume": 35}
 """The feature gates that the tests need, with the minor version from which each is on by default."""
 
 

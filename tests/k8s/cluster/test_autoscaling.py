@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import re
 import shutil
 import time
@@ -16,12 +17,12 @@ from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TAINT, TUTORIAL, co
 from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import SLEEP, ZONE, publish_runnable
 from tests.k8s.test_chart import yaml
-from tests.k8s.tools import CHART, ROOT
+from tests.k8s.tools import CHART, ROOT, helm_program
 from tests.lab import Login
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.images import HERE
 from tests.lab.lab import FIRST_PORT
-from tests.lab.process import CommandError
+from tests.lab.process import CommandError, run
 from tests.waiting import until
 
 IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
@@ -141,15 +142,24 @@ async def test_old_and_new_agents_meet_while_api_server_is_turned_on_and_off(sta
 async def follow_tutorial(cluster, company, directory):
     """Fill in the tutorial's values, run its commands, and return what the check prints."""
     values = yaml.safe_load(code_block(TUTORIAL, "Install", 0))
-    values["image"] = {"repository": f"{cluster.registry.name}/skvaller", "tag": installed_version()}
+    del values["image"]  # the packaged chart names its own
     values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
-    (directory / "k8s").symlink_to(ROOT / "k8s")
+    await unpack_released_chart(f"{cluster.registry.name}/skvaller", directory / "k8s")
     (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 0).replace("registry.corp", company.name))
     steps = {"Create the namespace": 0, LOGIN: 1, "Install": 1}
     assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
     *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
     return check
+
+
+async def unpack_released_chart(image, directory):
+    """Package the chart as a release does, and put it where the tutorial expects the clone's."""
+    version, path = installed_version(), f"{helm_program().parent}:{os.environ['PATH']}"
+    await run(ROOT / "k8s" / "package-chart", version, image, directory, environment={"PATH": path})
+    await run("tar", "-xf", directory / f"skvaller-{version}.tgz", "-C", directory)
+    (directory / "skvaller").rename(directory / "chart")
+    shutil.copy(ROOT / "k8s" / "namespace.yaml", directory)
 
 
 async def create_company_workloads(lab, plane, company, shop, report, directory):
