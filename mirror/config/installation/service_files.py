@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.config.installation.host import hidden_by
 from mirror.config.settings.installed import SETTINGS_FILE
+from mirror.config.settings.settings import NEVER_SHOWN
 from mirror.core.errors import without_credentials
 from mirror.core.options import split_command
 
@@ -115,4 +116,4 @@ def _words(flags: Mapping[str, str | bool]) -> Iterator[str]:
     for name, value in flags.items():
         yield f"--{name.replace('_', '-')}"
         if isinstance(value, str):
-            yield f"<your {name}>" if name == PROVIDER or value != without_credentials(value) else value
+            yield f"<your {name}>" if name in NEVER_SHOWN or value != without_credentials(value) else value
