@@ -4,6 +4,7 @@ Such a node may be replacing another, which can be gone within minutes. No platf
 node makes an *extra* copy of every wanted image that a peer holds.
 
 An extra copy takes only free space, and comes only from peers. It has `Need.NONE` until `copies` finds it needed.
+If it fails, the next count requests it again, because a pause could outlast the holder.
 
 This module does no I/O: time is an argument, and the index is in memory.
 """

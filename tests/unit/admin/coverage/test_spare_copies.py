@@ -405,3 +405,11 @@ async def test_an_image_is_checked_for_its_platform_although_its_repository_runs
     scene.add("arm", [COPIES], ARM)
     code, out, _ = await scene.run("images", "--at-risk")
     assert (code, text in out) == (1, True)
+
+
+@pytest.mark.parametrize("obstacle", [Obstacle.PULL_LIMIT, Obstacle.UNAVAILABLE])
+async def test_a_guessed_tag_that_has_been_resolved_fails_the_check_until_it_has_a_copy(scene, obstacle):
+    scene.copy(scene.app)
+    scene.list_workloads(guessed=[JOB])
+    scene.node.add_all([scene.build(JOB).tag(), obstacle.key(JOB), obstacle.general.key(JOB)])
+    assert (await scene.run("images", "--at-risk"))[0] == 1
