@@ -223,7 +223,8 @@ def read_images(text: str, images_max: int = IMAGES_MAX) -> tuple[str, ...]:
     try:
         names = tuple(dict.fromkeys(map(image_name, image_words([text]))))
     except InvalidReferenceError as error:
-        raise ValueError(f"images such as nginx:1.27 or quay.io/team/app:v2 ({error})") from error
+        cause = _LOGIN.sub(r"\1...@", str(error))
+        raise ValueError(f"images such as nginx:1.27 or quay.io/team/app:v2 ({cause})") from error
     if len(names) > images_max:
         raise ValueError(f"at most {images_max} images")
     return names

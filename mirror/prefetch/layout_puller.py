@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 class LayoutPuller:
     """A `Puller` that uses the agent's own client to fill `store`, whose files are in `layout_dir`.
 
-    `meaning` returns the digest that a name last resolved to, or None.
+    `meaning` returns the digest that a name last resolved to, or None. `before_pull` prepares the store.
     """
 
     disk_factor = 1.0
@@ -39,7 +39,9 @@ class LayoutPuller:
         store: Source,
         layout_dir: Path,
         meaning: Callable[[Repository, Reference], Digest | None],
+        before_pull: Callable[[], None] = lambda: None,
     ) -> None:
+        self._before_pull = before_pull
         self._client = client
         self._store = store
         self._layout_dir = layout_dir
@@ -64,6 +66,7 @@ class LayoutPuller:
     async def pull(self, image: str, login: Login | None) -> None:
         """Fetch the image's objects one at a time. Objects that are already in the store are read locally."""
         repository, reference = parse_image_name(image)
+        self._before_pull()
         async with self._client.connect(repository, login) as agent:
             listed = descriptors((await agent.manifests(reference))[-1].data)
             for digest in dict.fromkeys(each.digest for each in listed if each.kind is Kind.BLOB):

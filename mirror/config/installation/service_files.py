@@ -88,6 +88,8 @@ def advice(files: Sequence[NamedFile], program: Path, flags: Mapping[str, str | 
     copies: list[Path] = []
     for file in files:
         causes.append(f"the service cannot read {file.path} ({file.setting}): {why_unreadable(file.path)}.")
+        if file.setting in {"registry_auth_file", "cache_auth_file"}:
+            causes.append("Every user of this machine will be able to pull with its logins, so prefer a read-only one.")
         if file.setting in OF_RUNTIMES:
             steps.append(f"# Move {file.path} to another directory, and change {file.setting}.")
             continue
