@@ -1,7 +1,7 @@
 """Builds the images of k8s/Dockerfile as for a release (k8s/build-image), on a local base without a registry.
 
-Images and their layers stay in a storage of their own in the tests' cache, until someone deletes that directory. A tag
-is the hash of the build's inputs, so all processes and tox environments share one build of the same sources.
+Images and their layers stay in a storage of their own in the tests' cache. Only the newest of each kind is kept. A tag
+ends with the hash of the build's inputs, so all processes share one build of the same sources.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import hashlib
 import json
 import shutil
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 DEBIAN: Final = "trixie"
+HASH_DIGITS: Final = 16
 INPUTS: Final = "k8s/Dockerfile* k8s/build-image k8s/requirements* k8s/shrink.py pyproject.toml README.md LICENSE"
 STORAGE: Final = (f"--root={place('images')}", "--runroot=/run/skvaller-tests-images")
 """The flags with which buildah and podman find the images."""
@@ -45,7 +46,7 @@ def build_image(target: str | None = "slim", commit: str | None = None) -> str:
     """Build a target of the working tree or of a commit, and return the image's name. Raises `FetchError`."""
     with tempfile.TemporaryDirectory() as work:
         context = copy_inputs(source(commit, Path(work)) if commit else ROOT, Path(work, "context"))
-        return build_context(context, target)
+        return build_context(context, target, commit)
 
 
 def copy_inputs(root: Path, context: Path) -> Path:
@@ -58,12 +59,12 @@ def copy_inputs(root: Path, context: Path) -> Path:
     return context
 
 
-def build_context(context: Path, target: str | None) -> str:
+def build_context(context: Path, target: str | None, commit: str | None = None) -> str:
     """Build a target from the result of `copy_inputs`, and return the image's name. Raises `FetchError`."""
     base = build_base()
     options = (*OPTIONS, f"--build-arg=BASE={base}", *([f"--target={target}"] if target else []))
     return _once(
-        f"skvaller:{target or 'default'}-{_hash(context, base)}",
+        f"skvaller:{target or 'default'}{f'-{commit}' if commit else ''}-{_hash(context, base)}",
         lambda name: run(context / "k8s" / "build-image", name, *options, timeout_s=BUILD_TIMEOUT_S),
     )
 
@@ -114,7 +115,17 @@ def _once(short_name: str, build: Callable[[str], object]) -> str:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not _exists(name):
                 build(name)
+                _remove_older(name)
     return name
+
+
+def _remove_older(name: str) -> None:
+    """Remove the other images of this kind, and the build stages from before the last day."""
+    names = buildah("images", "--format={{.Name}}:{{.Tag}}").split()
+    older = [each for each in names if each != name and each[:-HASH_DIGITS] == name[:-HASH_DIGITS]]
+    for each in (*older, *buildah("images", "--quiet", "--filter=dangling=true", "--filter=until=24h").split()):
+        with suppress(FetchError):  # another test has mounted it
+            buildah("rmi", each)
 
 
 def _exists(name: str) -> bool:
@@ -128,7 +139,7 @@ def _exists(name: str) -> bool:
 def _hash(context: Path, base: str) -> str:
     files = sorted(path for path in context.rglob("*") if path.is_file())
     lines = [f"{hashlib.sha256(file.read_bytes()).hexdigest()} {file.relative_to(context)}" for file in files]
-    return hashlib.sha256("\n".join([base, *lines]).encode()).hexdigest()[:16]
+    return hashlib.sha256("\n".join([base, *lines]).encode()).hexdigest()[:HASH_DIGITS]
 
 
 def _build_debian(name: str) -> None:
