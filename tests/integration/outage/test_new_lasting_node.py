@@ -3,6 +3,7 @@
 import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined
+from tests.integration.outage.test_listed_images import has_saved_tags
 from tests.lab.links import limit
 from tests.support.workload_lists import write_list
 from tests.waiting import until
@@ -34,19 +35,22 @@ async def copying(lab):
     return old, new, registry, image
 
 
-async def test_an_extra_copy_pauses_for_a_pod_and_the_check_shows_when_it_is_complete(lab):
+async def test_an_extra_copy_pauses_for_a_pod_and_outlasts_a_restart_and_the_check_shows_when_it_is_complete(lab):
     old, new, registry, image = await copying(lab)
     drained = await registry.publish("team/dns:1", [1000])
     await new.node.pull(drained.name)
     assert "gives way to a pod's pull" in new.process.log()
-    assert f"{new.node.name} lacks 1 image" in await new.command("images", "--at-risk")
+    assert f"{new.node.name} lacks 1 image" in await old.command("images", "--at-risk")
+    await new.process.stop()
     await limit(old.node, 1000)
+    await new.start()
 
     async def is_complete():
-        return f"{new.node.name} holds all" in await new.command("images", "--at-risk")
+        return any(each["missing_copies"].get(new.node.name) == 0 for each in (await old.ask("running"))["space"])
 
     await until(is_complete, 100)
     assert not any(map(registry.requests_for, image.objects()))
+    await until(lambda: has_saved_tags(new.node, image))
     await registry.stop()
     await old.process.stop()
     await new.node.pull(image.name)
