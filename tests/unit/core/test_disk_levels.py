@@ -53,6 +53,7 @@ def column_of(levels):
 def test_the_manual_has_the_levels_of_each_platform_and_of_its_kubelet(column, platforms, eviction):
     table = [float(row[column]) for row in re.findall(r"\| ([\d.]+) % " * 3, PAGE.read_text())]
     assert column_of(levels_under(configuration(eviction))) == table
+    table[7] = float(re.search(r"at ([\d.]+) % without \[the kubelet's answer", PAGE.read_text())[1])
     for platform in platforms.split():
         [value] = re.findall("(?m)^diskFreeMin: (.*)", (ROOT / "k8s" / "values" / f"{platform}.yaml").read_text())
         assert column_of(levels_under(None, read_free_min(value))) == table
