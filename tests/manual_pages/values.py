@@ -11,7 +11,7 @@ import re
 import yaml
 
 from tests.k8s.tools import ROOT, default_values
-from tests.manual_pages.settings import cell, write
+from tests.manual_pages.settings import cell
 
 PAGE = ROOT / "docs" / "reference" / "values.md"
 HEAD = "| value | default | meaning |\n|---|---|---|\n"
@@ -19,9 +19,11 @@ DEFAULT_CHARACTERS_MAX = 100
 
 
 def table() -> str:
-    """A row for each comment in values.yaml, with the keys that follow it."""
-    text = default_values()
-    return HEAD + "".join(_rows(yaml.compose(text), yaml.safe_load(text), text.splitlines(), ""))
+    """A section for each `## heading` in values.yaml, and a row for each comment, with the keys that follow it."""
+    return "\n".join(
+        f"## {title}\n\n{HEAD}" + "".join(_rows(yaml.compose(text), yaml.safe_load(text), text.splitlines(), ""))
+        for title, text in (section.split("\n", 1) for section in default_values().split("\n## ")[1:])
+    )
 
 
 def _rows(mapping: yaml.MappingNode, values: dict, lines: list[str], prefix: str, heading: str = "") -> list[str]:
@@ -64,4 +66,4 @@ def _default(value: object) -> str:
 
 
 if __name__ == "__main__":
-    write(PAGE, HEAD, table())
+    PAGE.write_text(PAGE.read_text().partition("## ")[0] + table())

@@ -9,7 +9,10 @@ from typing import Any, Final
 from mirror.config.settings.settings import Settings
 
 _GROUPS: Final = {
-    "Common settings": "seeds secret_file address zone registries prefetch_rollouts push disk_free_min",
+    "Common settings": (
+        "seeds secret_file address zone registries registry_auth_file prefetch_copies prefetch_rollouts push "
+        "disk_free_min"
+    ),
     "Cluster and ports": (
         "name cluster read_node *_address client_port peer_port publish_port router_port metrics_port epoch_*"
     ),
