@@ -80,6 +80,11 @@ class Layers:
         self.learn(root, steps)
         return self._known[root].sizes
 
+    def retry(self, is_held: Callable[[Digest], bool]) -> None:
+        """Forget the failures of the images whose root the cluster holds."""
+        for root in list(filter(is_held, self._missed)):
+            self._missed.pop(root, None)
+
     def learn(self, root: Digest, steps: Sequence[Step]) -> None:
         """Cache an image whose manifests for this platform have been read."""
         self._known[root] = _Image(_sizes(steps[-1]) if steps else {}, tuple(other_entries(steps)))

@@ -4,7 +4,7 @@ Such a node may be replacing another, which can be gone within minutes. No platf
 node makes an *extra* copy of every wanted image that a peer holds.
 
 An extra copy takes only free space, and comes only from peers. It has `Need.NONE` until `copies` finds it needed.
-If it fails, the next count requests it again, because a pause could outlast the holder.
+No pause after a failure or a loss applies to it, because the pause could outlast the holder.
 
 This module does no I/O: time is an argument, and the index is in memory.
 """
@@ -63,7 +63,7 @@ class ExtraCopies:
             return copies[digest], -images[digest].need, Digest.of(f"{self._node.me.name} {digest}".encode()).hex
 
         planned = set[Digest]()
-        for digest in sorted(copies, key=rank) if space else ():
+        for digest in sorted(copies, key=rank):
             sizes = self._layers.sizes(digest)
             size = sum(sizes[each] for each in sizes if each not in planned and not self._node.holds(content_key(each)))
             if size < space:

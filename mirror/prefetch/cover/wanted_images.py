@@ -123,14 +123,14 @@ class WantedImages:
                 continue
             repository, digest = parsed.repository, self._resolve(name, parsed)
             if digest is None or not self.is_exempt(digest):
-                objects = await self._layers.of_held(repository, digest, self._has_holder) if digest else None
+                objects = await self._layers.of_held(repository, digest, self.has_holder) if digest else None
                 found.append(WantedImage(name, repository, digest, objects, *_TERMS[origin]))
         return found
 
     async def holds_other_entries(self, repository: Repository, root: Digest) -> bool:
         """Whether this node has all that containerd may fetch beside a wanted image, such as its SOCI index."""
         for entry in self._layers.other_entries(root):
-            objects = await self._layers.of_held(repository, entry, self._has_holder)
+            objects = await self._layers.of_held(repository, entry, self.has_holder)
             if objects is None or not all(self._node.holds(content_key(each)) for each in objects):
                 return False
         return True
@@ -138,6 +138,10 @@ class WantedImages:
     def is_exempt(self, digest: Digest) -> bool:
         """Whether an image gets no copies, because it is recalled or an agent runs in it."""
         return self._is_advertised(agent_image_key(digest)) or is_recalled(self._node, digest, time.time())
+
+    def has_holder(self, digest: Digest) -> bool:
+        """Whether any node has an object."""
+        return self._is_advertised(content_key(digest))
 
     def _resolve(self, name: str, parsed: _Name) -> Digest | None:
         if isinstance(parsed.reference, Digest):
@@ -147,9 +151,6 @@ class WantedImages:
             known = self._tags.known(parsed.repository, parsed.reference, now)
             parsed.version, parsed.digest = version, None if known.is_withheld else known.last
         return parsed.digest
-
-    def _has_holder(self, digest: Digest) -> bool:
-        return self._is_advertised(content_key(digest))
 
     def _is_advertised(self, key: bytes) -> bool:
         return self._node.holds(key) or bool(self._node.holders(key, 1))

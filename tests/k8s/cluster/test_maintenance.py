@@ -81,7 +81,9 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
         await node.power_off()
         cluster.nodes.remove(node)
         await plane.kubectl("delete", "node", node.name)
-    await until_check_says(cluster, "6 of 6", *(f" {each.name} holds all spare copies" for each in new))
+    await until_check_says(
+        cluster, "6 of 6", *(f" {each.name} holds all spare copies" for each in new), within_s=START_S_MAX
+    )
     idle_layers = {*shop.layers(), *report.layers(), *rollback.layers()} - {*proxy.layers()}
     assert not any(map(company.requests_for, idle_layers))
 
@@ -119,7 +121,7 @@ async def add_lasting_nodes(cluster, provider, group):
     return nodes
 
 
-async def until_check_says(cluster, *phrases):
+async def until_check_says(cluster, *phrases, within_s=START_S_MAX + COPIES_S_MAX):
     printed = ""
 
     async def says():
@@ -132,6 +134,6 @@ async def until_check_says(cluster, *phrases):
         return all(each in printed for each in phrases)
 
     try:
-        await until(says, START_S_MAX + COPIES_S_MAX)
+        await until(says, within_s)
     except TimeoutError:
         pytest.fail(printed)
