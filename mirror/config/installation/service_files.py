@@ -76,7 +76,10 @@ def _allows_root(path: Path, access: int) -> bool:
     """Whether root has this access without capabilities. An access control list is assumed to allow it."""
     status = path.stat()
     shift = 6 if status.st_uid == 0 else 3 if status.st_gid == 0 else 0
-    return bool(status.st_mode >> shift & access) or "system.posix_acl_access" in os.listxattr(path)
+    try:
+        return bool(status.st_mode >> shift & access) or "system.posix_acl_access" in os.listxattr(path)
+    except AttributeError:  # some builds of Python lack it
+        return False
 
 
 def advice(files: Sequence[NamedFile], program: Path, flags: Mapping[str, str | bool]) -> str:
