@@ -243,7 +243,7 @@ async def test_the_check_and_the_log_name_a_refused_login_and_a_corrected_one_is
 
     await site.report(lambda report: [row["cause"] for row in report["images"]] == [Cause.REFUSED] * 2)
     await until(lambda: f"{configured.name} is not prefetched" in site.agent.process.log(), 60)
-    with pytest.raises(CommandError, match="Could not restore"):
+    with pytest.raises(CommandError, match=r"(?s)Could not restore.*the registry refuses"):
         await site.agent.command("prefetch", "--restore", running.name, f"--secret-file={site.node.directory}/secret")
     await asyncio.sleep(3)  # some counts of the copies
     printed = "\n".join(risk_lines(await site.agent.ask("running")))
