@@ -35,6 +35,8 @@ class Login:
     password: str
     scheme: Scheme = "bearer"
     public: bool = False
+    token_server: str = ""
+    """The URL of a proxy through which clients get their tokens."""
 
 
 class Registry:
@@ -176,7 +178,7 @@ class Registry:
             certificate.write_bytes(issuer.certificate_pem)
             configuration["auth"] = {
                 "token": {
-                    "realm": f"{self.url}/token",
+                    "realm": f"{self.login.token_server or self.url}/token",
                     "service": issuer.service,
                     "issuer": issuer.issuer,
                     "rootcertbundle": str(certificate),

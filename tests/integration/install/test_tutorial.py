@@ -48,7 +48,7 @@ async def pull_at_boot(machine: Booted, image: str) -> None:
 
 
 async def test_a_private_image_costs_one_copy_and_a_unit_pulls_at_boot_during_an_outage(lab: Lab) -> None:
-    hub = await lab.add_registry("docker.io", Login("me", "secret"))
+    hub = await lab.add_registry("docker.io", Login("me", "secret", token_server=f"https://{lab.gateway}"))
     async with AsyncExitStack() as stack:
         certificate = await stack.enter_async_context(docker_hub(lab, hub))
         nodes, template = await lab.add_machines(2), json.loads(block(RECIPES, "registry-mirrors"))
@@ -78,7 +78,9 @@ async def test_a_private_image_costs_one_copy_and_a_unit_pulls_at_boot_during_an
 
         image = await hub.publish("team/app:v1", [20 * MEGABYTE])
         await asyncio.gather(*(machine.run("docker pull team/app:v1") for machine in (first, second)))
-        assert image.size() <= sum(map(hub.bytes_sent, image.layers())) < 1.05 * image.size()
+        logs = [await machine.run("journalctl --no-pager -o cat -n 20 -u skvaller") for machine in (first, second)]
+        assert image.size() <= sum(map(hub.bytes_sent, image.layers())) < 1.05 * image.size(), "\n".join(logs)
+        assert "cannot log in" not in "".join(logs)
 
         await hub.publish("team/app:v2", [MEGABYTE])
         await second.run("docker pull team/app:v2")
