@@ -6,6 +6,7 @@ Use it for code that does not communicate through sockets. A run that would wait
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -28,6 +29,8 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def jump(self, seconds: float) -> None:
         """Advance the clock."""
         self._now += seconds
+        # After half a year, adding a nanosecond changes no float, so asyncio would never find a timer due.
+        self._clock_resolution = max(self._clock_resolution, math.ulp(self._now))
 
     def run_in_executor(self, _executor: Executor | None, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """Do blocking work at once. The clock would not wait for a thread, so results would depend on the machine.
