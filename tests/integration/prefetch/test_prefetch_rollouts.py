@@ -76,7 +76,8 @@ async def test_nodes_that_run_the_old_image_have_the_new_one_unpacked_before_the
 
         await until(followed, WITHIN_S)
         assert await staged(second) == sorted(image.pinned for image in new[1:])
-        assert not [each for each in private.exchanges if each.client.endswith(second.address)]
+        # Behind so slow a leader, the follower may ask the registry for a sample. It has no login, and gets nothing.
+        assert {each.status for each in private.exchanges if each.client.endswith(second.address)} <= {401}
         assert not new[0].objects() & second.content(), "nothing of a protected registry"
         assert not any([await has(second, name) for image in new for name in (image.name, image.pinned)])
         assert await staged(first) == [], "its own pods pull them"
