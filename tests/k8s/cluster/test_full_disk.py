@@ -16,11 +16,11 @@ from tests.k8s.test_chart import yaml
 from tests.k8s.tools import CHART
 from tests.lab.disk import fill_disk, used_percent
 from tests.lab.process import CommandError
+from tests.lifecycle.versions import V0_9
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
-V0_9 = "9cbd7ab7"
 COPIES_S_MAX = 600
 EVICTION_INTERVAL_S = 10
 GRACE_S = 90
