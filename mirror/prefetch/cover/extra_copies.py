@@ -19,7 +19,7 @@ from mirror.p2p.cluster.keys import content_key
 from mirror.stores.spare_copies import NEW_NODE_S, Need
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from gossip import Node
     from mirror.prefetch.cover.wanted_images import WantedImage
@@ -51,22 +51,30 @@ class ExtraCopies:
         return max(0, self._store.extra_space())
 
     def choose(
-        self, images: Mapping[Digest, WantedImage], copies: Mapping[Digest, int], space: int
+        self, images: Mapping[Digest, WantedImage], copies: Mapping[Digest, int], space: int, needed: Iterable[Digest]
     ) -> Iterator[JobRequest | None]:
         """Yield a request for each image that fits into `space`, rarest first, and None for each other one.
 
-        `copies` has the number of copies of each image that this node lacks.
+        `copies` has the number of copies of each image that this node lacks. The `needed` copies are fetched first, so
+        their space is not free.
         """
 
         def rank(digest: Digest) -> tuple[int, int, str]:
             # Nodes break ties differently, so that together they save more if time runs out.
             return copies[digest], -images[digest].need, Digest.of(f"{self._node.me.name} {digest}".encode()).hex
 
-        planned = set[Digest]()
-        for digest in sorted(copies, key=rank):
+        def missing(digest: Digest) -> dict[Digest, int]:
             sizes = self._layers.sizes(digest)
-            size = sum(sizes[each] for each in sizes if each not in planned and not self._node.holds(content_key(each)))
-            if size < space:
+            return {each: sizes[each] for each in sizes if not (each in planned or self._node.holds(content_key(each)))}
+
+        planned = set[Digest]()
+        for sizes in map(missing, needed):
+            space -= sum(sizes.values())
+            planned.update(sizes)
+            yield None
+        for digest in sorted(copies, key=rank):
+            sizes = missing(digest)
+            if (size := sum(sizes.values())) < space:
                 space -= size
                 planned.update(sizes)
                 yield replace(images[digest].request(digest, is_first=False), need=Need.NONE)
