@@ -1,6 +1,8 @@
 """With podman, a prefetched image is only in the agent's own store, whose default size must not displace it."""
 
-from tests.integration.agents import Agent, all_see
+import pytest
+
+from tests.integration.agents import CLIENT_PORT, Agent, all_see
 from tests.integration.prefetch.progress import reasons
 from tests.lab.disk import mount_disk
 
@@ -24,3 +26,19 @@ async def test_a_prefetched_image_may_take_more_than_a_tenth_of_the_disk(lab):
     image = await registry.publish("lib/app:v1", [4 * MEGABYTE])
     assert await reasons(agent, image.name) == ""
     await all_see([agent], image.objects(), agent.node.name)
+
+
+@pytest.mark.release
+async def test_a_pull_after_a_restart_does_not_displace_a_prefetched_image(lab):
+    registry = await lab.add_registry()
+    agent = await start_on_small_disk(lab, registry)
+    prefetched = await registry.publish("lib/app:v1", [4 * MEGABYTE])
+    other = await registry.publish("lib/tool:v1", [10_000])
+    assert await reasons(agent, prefetched.name) == ""
+    await agent.process.stop()
+    await agent.start()
+    agent.node.use_mirror(registry.name, f"127.0.0.1:{CLIENT_PORT}/{registry.name}")
+    await agent.node.pull(other.name, "podman")
+    await all_see([agent], other.objects(), agent.node.name)
+    await registry.stop()
+    await agent.node.pull(prefetched.name, "podman")
