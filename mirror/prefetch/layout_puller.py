@@ -16,7 +16,7 @@ from mirror.core.oci import Kind, parse_image_name
 from mirror.prefetch.pullers import PullFailedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Awaitable, Callable, Collection
     from pathlib import Path
 
     from mirror.core.content.source import Source
@@ -39,7 +39,7 @@ class LayoutPuller:
         store: Source,
         layout_dir: Path,
         meaning: Callable[[Repository, Reference], Digest | None],
-        before_pull: Callable[[], None] = lambda: None,
+        before_pull: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._before_pull = before_pull
         self._client = client
@@ -66,7 +66,8 @@ class LayoutPuller:
     async def pull(self, image: str, login: Login | None) -> None:
         """Fetch the image's objects one at a time. Objects that are already in the store are read locally."""
         repository, reference = parse_image_name(image)
-        self._before_pull()
+        if self._before_pull:
+            await self._before_pull()
         async with self._client.connect(repository, login) as agent:
             listed = descriptors((await agent.manifests(reference))[-1].data)
             for digest in dict.fromkeys(each.digest for each in listed if each.kind is Kind.BLOB):

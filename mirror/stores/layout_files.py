@@ -111,6 +111,8 @@ class LayoutFiles:
         self._root = str(path)
         self.index = path / "index.json"
         self.blobs = [path / "blobs" / algorithm for algorithm in _ALGORITHMS]
+        self.prefetched = path / ".skvaller-prefetched"
+        """An empty file that says that the layout holds prefetched images."""
         self._unfinished = path / ".skvaller-unfinished"
         self._numbers = itertools.count()
 
