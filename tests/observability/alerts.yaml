@@ -307,3 +307,14 @@ tests:
       - expr: count(ALERTS{alertname="SkvallerPushedImagesNearLimit", alertstate="firing"})
         eval_time: 50m
         exp_samples: [{labels: '{}', value: 1}]
+
+  - name: a task that keeps failing raises one alert without a gap, and one that fails once raises none
+    interval: 5m
+    input_series:
+      - {series: 'skvaller_task_failure_time_seconds{instance="a", task="always"}', values: 0+300x24}
+      - {series: 'skvaller_task_failure_time_seconds{instance="b", task="always"}', values: 0+300x24}
+      - {series: 'skvaller_task_failure_time_seconds{instance="a", task="once"}', values: 0x24}
+    promql_expr_test:
+      - expr: sum by (task) (count_over_time(ALERTS{alertname="SkvallerTaskFails", alertstate="firing"}[2h]))
+        eval_time: 119m
+        exp_samples: [{labels: '{task="always"}', value: 100}]

@@ -26,7 +26,7 @@ from tests.manual_pages.metrics import (
 CHART = Path(__file__).parent.parent.parent / "k8s" / "chart"
 DASHBOARD = CHART / "dashboards" / "skvaller.json"
 ALERTS = CHART / "alerts" / "skvaller.yaml"
-EVERYWHERE = {"instance", "job", "le", "alertname", "alertstate", "severity"}
+EVERYWHERE = {"cluster", "namespace", "instance", "job", "le", "alertname", "alertstate", "severity"}
 """Labels that Prometheus adds."""
 
 
