@@ -14,7 +14,7 @@ from mirror.core.kubelet_thresholds import KubeletThresholds
 from mirror.core.options import read_free_min
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "concepts" / "disk-space.md"
+PAGE = ROOT / "docs" / "reference" / "disk-levels.md"
 GB = 10**9
 DISK = Disk(1, Space(100 * GB, 1000), Space(50 * GB, 1000))
 
@@ -57,6 +57,13 @@ def test_the_manual_has_the_levels_of_each_platform_and_of_its_kubelet(column, p
     for platform in platforms.split():
         [value] = re.findall("(?m)^diskFreeMin: (.*)", (ROOT / "k8s" / "values" / f"{platform}.yaml").read_text())
         assert column_of(levels_under(None, read_free_min(value))) == table
+
+
+def test_the_short_table_of_levels_agrees_with_the_whole_one():
+    pages = (ROOT / "docs" / "concepts" / "disk-space.md", PAGE)
+    short, whole = (set(re.findall(r"\| ([\d.]+) % " * 3, page.read_text())) for page in pages)
+    assert short
+    assert short <= whole
 
 
 def test_the_manual_advises_no_image_threshold_that_a_kubelet_refuses():
