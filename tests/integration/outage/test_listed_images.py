@@ -9,6 +9,7 @@ from tests.integration.impatient import IMPATIENT
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.hosted_registry import LOGIN
 from tests.lab.registry import Login
+from tests.support.saved_tags import has_saved_tags
 from tests.support.workload_lists import write_list
 from tests.waiting import until
 
@@ -55,8 +56,3 @@ async def test_listed_images_get_their_own_logins_and_outlive_the_node_that_fetc
         await all_see_image([new], image, new.node.name)
         await new.node.pull(image.name, auth=LOGIN)
         assert image.pinned in await new.node.images()
-
-
-async def has_saved_tags(node, *images):
-    labels = await node.ctr("content", "ls")
-    return all(each.name in labels for each in images)

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined
-from tests.integration.outage.test_listed_images import has_saved_tags
 from tests.lab.links import limit
+from tests.support.saved_tags import has_saved_tags
 from tests.support.workload_lists import write_list
 from tests.waiting import until
 

@@ -6,9 +6,9 @@ import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined
 from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, code_of
-from tests.integration.outage.test_listed_images import has_saved_tags
 from tests.lab.images import HERE, build
 from tests.lab.registry import Login
+from tests.support.saved_tags import has_saved_tags
 from tests.support.workload_lists import write_list
 from tests.waiting import until
 
