@@ -55,6 +55,7 @@ class Balancer:
 
     async def run(self) -> None:
         """Work until cancelled."""
+        await self._reports.joined.wait()
         while True:
             self._changed.clear()
             await self._directory.blobs.measure()

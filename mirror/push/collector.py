@@ -69,14 +69,14 @@ class Collector:
 
     async def run(self, *, has_met: bool) -> None:
         """Work until cancelled. `has_met` is whether the node knew other members before this start."""
+        await self._reports.joined.wait()
         self._expiry.start(self._now(), monotonic(), has_met=has_met)
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._watch_untagged())
-            searched: object = None
+        searched: object = None
+        try:
             while True:
                 placement, now = self._reports.placement(), self._now()
                 self._expiry.observe(now, monotonic(), is_alone=placement.is_alone(self._reports.me))
-                self._changed.set()  # wakes `_watch_untagged`, because a container may have started
+                self._changed.set()  # wakes `watch_untagged`, because a container may have started
                 expired = (each for each in placement.catalog.winners.values() if _has_expired(each, now))
                 used = {each: self._expiry.may_be_used(each, self._directory.manifests(each)) for each in expired}
                 # `used` maps each expired image to whether it may be in use. `searched` has the inputs of the last
@@ -85,6 +85,9 @@ class Collector:
                     await self._find_removable(placement, used)
                 await self._vote()
                 await asyncio.sleep(self._timing.members_s)
+        finally:  # a vote must not outlast the checks behind it
+            self._vote_from = {}
+            self._reports.publish(None, "votes", [])
 
     def is_in_use(self, record: Record) -> bool:
         """Whether a container of the cluster uses an image."""
@@ -123,7 +126,9 @@ class Collector:
                 ending |= {each.record for each in listed} - staying(listed)
         return ending
 
-    async def _watch_untagged(self) -> None:
+    async def watch_untagged(self) -> None:
+        """Call `review_untagged` after each change, until cancelled."""
+        await self._reports.joined.wait()
         while True:
             await self._changed.wait()
             self._changed.clear()

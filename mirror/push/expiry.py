@@ -66,11 +66,13 @@ class Expiry:
     def start(self, now: float, monotonic: float, *, has_met: bool) -> None:
         """Start the timers once the node has joined.
 
-        `has_met` is whether the node knew other members before its start.
+        `has_met` is whether the node knew other members before its start. A later call restarts only the time for
+        which uses have been observed.
         """
         self._monotonic = self._started_at = monotonic
-        self._offset = now - monotonic
-        self._decides_alone_at = monotonic + (ALONE_S if has_met else 0)
+        if self._decides_alone_at == math.inf:
+            self._offset = now - monotonic
+            self._decides_alone_at = monotonic + (ALONE_S if has_met else 0)
 
     def observe(self, now: float, monotonic: float, *, is_alone: bool) -> None:
         """Update the clocks and the images in use. Call this every few seconds."""

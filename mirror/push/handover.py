@@ -89,6 +89,7 @@ class Handover:
         Other nodes take over the copies, and this node then deletes its own.
         """
         await self._reports.joined.wait()
+        self.announce()  # `empties` counts from now, also while the task that calls this regularly is down
         await self._directory.set_draining(not undo)
         self.announce()
 

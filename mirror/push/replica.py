@@ -10,7 +10,8 @@ import asyncio
 import logging
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from mirror.push.balancer import Balancer
 from mirror.push.collector import Collector
@@ -26,13 +27,15 @@ from mirror.push.repositories import Repositories
 from mirror.push.timing import Timing, monotonic
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Coroutine
 
     from gossip import Node
     from mirror.core.content.source import Source
     from mirror.p2p.cluster.tags import ClusterTags
     from mirror.push.catalog import Catalog
     from mirror.push.directory import Directory
+
+    Task = Callable[[], Coroutine[Any, Any, None]]
 
 
 log = logging.getLogger(__name__)
@@ -90,25 +93,30 @@ class Replica:
             log.warning("this node cannot store pushed images: %s", problem)
         self.handover.announce()
 
-    async def run(self, *, has_seeds: bool, has_met: bool = False) -> None:
-        """Run replication until cancelled.
+    def tasks(self, *, has_seeds: bool, has_met: bool = False) -> list[Task]:
+        """Return the tasks of replication. Each runs until cancelled, and can be started again after a failure.
 
         `has_seeds` is whether seeds are configured, and `has_met` whether the node knew other members before its start.
         If either is true, the node first waits up to `Timing.joining_s` for the other members' records.
         """
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._platforms.run())
-            await self._join(self._timing.joining_s if has_seeds or has_met else 0)
-            tasks.create_task(self._replicator.run())
-            tasks.create_task(self.collector.run(has_met=has_met))
-            tasks.create_task(self.balancer.run())
-            while True:
-                await asyncio.sleep(self._timing.members_s)
-                await (self.load() if self.directory.files.problem else self._save_names())
+        return [
+            self._platforms.run,
+            partial(self._run, self._timing.joining_s if has_seeds or has_met else 0),
+            self._replicator.run,
+            partial(self.collector.run, has_met=has_met),
+            self.collector.watch_untagged,
+            self.balancer.run,
+        ]
 
     async def hand_over(self, within_s: float) -> None:
         """Save what this node remembers, and let other nodes take over its copies."""
         await asyncio.gather(self.handover.hand_over(within_s), self._save_names())
+
+    async def _run(self, joining_s: float) -> None:
+        await self._join(joining_s)
+        while True:
+            await asyncio.sleep(self._timing.members_s)
+            await (self.load() if self.directory.files.problem else self._save_names())
 
     async def _join(self, within_s: float) -> None:
         """Wait up to `within_s` until this node knows the cluster's state, and then set `Reports.joined`.

@@ -60,6 +60,7 @@ class Replicator:
 
     async def run(self) -> None:
         """Make and drop copies as the placement requires, until cancelled."""
+        await self._reports.joined.wait()
         reviewed_inputs: tuple[object, ...] = ()
         checked_at = swept_at = -math.inf
         async with asyncio.TaskGroup() as tasks:

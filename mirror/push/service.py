@@ -11,9 +11,10 @@ import asyncio
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.settings.store_choice import LAYOUT
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from mirror.core.observability.metrics import Metrics
     from mirror.core.oci import Descriptor, Digest, Kind
     from mirror.p2p.cluster.tags import ClusterTags
+    from mirror.push.replica import Task
     from mirror.upstream.source import Upstream
 
 THREADS_MAX: Final = 8
@@ -90,6 +92,7 @@ class PushService:
         self._settings = settings
         self.registries = registries = Registries(settings.push_registries, settings.client_port)
         self._node = node
+        self._has_met = False  # whether this node knew other members before it was restarted
         files = Files(settings.push_dir, ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="push"))
         directory = Directory(files, settings.push_bytes_max, time.monotonic, changed, guard)
         self._directory, peers = directory, _Holders(peers)
@@ -116,21 +119,25 @@ class PushService:
             if settings.store == LAYOUT and await asyncio.to_thread(settings.push_dir.samefile, settings.layout_dir):
                 raise SettingsError("push_dir and layout_dir must differ: the layout is a cache that deletes blobs")
         await self.replica.load()
+        self._has_met = bool((await asyncio.to_thread(KnownMembers.beside, settings.epoch_file)).seeds())
 
-    async def run(self) -> None:
-        """Run replication, hash the copies regularly and delete abandoned uploads, until cancelled."""
-        with closing(self._directory):
-            # Whether this node knew other members before it was restarted.
-            has_met = bool((await asyncio.to_thread(KnownMembers.beside, self._settings.epoch_file)).seeds())
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self.replica.run(has_seeds=bool(self._settings.seeds), has_met=has_met))
-                tasks.create_task(self._scrub())
-                if self._settings.push_registries and self._settings.epoch_file:
-                    file = registries_file(self._settings.epoch_file)
-                    tasks.create_task(keep_registries(file, self.replica.catalog, self.registries))
-                while True:
-                    await asyncio.sleep(UPLOADS_CHECK_S)
-                    await self.api.end_abandoned(time.monotonic())
+    def close(self) -> None:
+        """Let another agent use the push directory. Call this after the tasks have ended."""
+        self._directory.close()
+
+    def tasks(self) -> list[Task]:
+        """Return the background tasks, after `load`. Each can fail and be started again without the others."""
+        settings = self._settings
+        tasks = self.replica.tasks(has_seeds=bool(settings.seeds), has_met=self._has_met)
+        if settings.push_registries and settings.epoch_file:
+            file = registries_file(settings.epoch_file)
+            tasks.append(partial(keep_registries, file, self.replica.catalog, self.registries))
+        return [*tasks, self._scrub, self._end_abandoned_uploads]
+
+    async def _end_abandoned_uploads(self) -> None:
+        while True:
+            await asyncio.sleep(UPLOADS_CHECK_S)
+            await self.api.end_abandoned(time.monotonic())
 
     async def _scrub(self) -> None:
         await asyncio.sleep(FIRST_SCRUB_S)

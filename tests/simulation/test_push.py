@@ -465,3 +465,26 @@ async def test_a_push_waits_for_the_restart_of_the_only_keeper_but_not_for_one_t
         with pytest.raises(NoSpaceError, match=reason):
             await visitor.push(NAMES[0], world.layer())
         assert now() == began
+
+
+@scene(5)
+async def test_images_are_served_while_the_tasks_are_down_and_a_cut_repair_ends_after_their_restart(world):
+    digest, _ = await world.running[0].push(NAMES[0], world.layer())
+    await asyncio.sleep(CALM_S)
+    for machine in world.running:
+        machine.is_slow = True
+    await world.holders(NAMES[0], digest)[0].crash()
+    await asyncio.sleep(CALM_S)
+    for machine in world.running:
+        machine.is_slow = False
+        for task in machine.tasks:
+            task.cancel()
+    await asyncio.sleep(300)
+    assert await world.meanings(NAMES[0]) == {digest}
+    assert len(world.holders(NAMES[0], digest)) == 2
+
+    for machine in world.running:
+        machine.tasks = [asyncio.create_task(each()) for each in machine.replica.tasks(has_seeds=True)]
+    second, _ = await world.running[0].push(NAMES[1], world.layer())
+    await asyncio.sleep(CALM_S)
+    assert len(world.holders(NAMES[0], digest)) == len(world.holders(NAMES[1], second)) == 3
