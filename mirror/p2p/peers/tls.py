@@ -13,11 +13,16 @@ from __future__ import annotations
 
 import logging
 import ssl
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from mirror.core.error_text import describe_error
 from mirror.core.tls import tls_context
+
+EXPIRED: Final = "certificate has expired"
+"""OpenSSL's message for a chain with an expired certificate, which may also be the CA's."""
 
 log = logging.getLogger("mirror.peer_tls")
 
@@ -57,6 +62,20 @@ class PeerTls:
         """Return the context for one new connection."""
         self._refresh()
         return self._client
+
+    def has_expired(self) -> bool:
+        """Whether this node's certificate or its CA has expired. Peers then close connections without saying why."""
+        # `ssl` cannot read the dates in a file, so the two contexts begin a handshake in memory.
+        to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = self.client_context().wrap_bio(to_client, to_server)
+        server = self._server.wrap_bio(to_server, to_client, server_side=True)
+        try:
+            for side in (client, server, client):
+                with suppress(ssl.SSLWantReadError):
+                    side.do_handshake()
+        except ssl.SSLError as error:
+            return EXPIRED in str(error)
+        return False
 
     def _choose(self, connection: ssl.SSLObject | ssl.SSLSocket, _: str | None, __: ssl.SSLContext) -> None:
         """Give a new connection the current certificates. This is the listener's SNI callback."""
