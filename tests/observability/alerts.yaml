@@ -309,12 +309,36 @@ tests:
         exp_samples: [{labels: '{}', value: 1}]
 
   - name: a task that keeps failing raises one alert without a gap, and one that fails once raises none
-    interval: 5m
+    interval: 4m
     input_series:
-      - {series: 'skvaller_task_failure_time_seconds{instance="a", task="always"}', values: 0+300x24}
-      - {series: 'skvaller_task_failure_time_seconds{instance="b", task="always"}', values: 0+300x24}
-      - {series: 'skvaller_task_failure_time_seconds{instance="a", task="once"}', values: 0x24}
+      - {series: 'skvaller_task_failure_time_seconds{instance="a", task="at once"}', values: 0 0 300 600 900 1200 1200 1500 1800 2100 2400 2400 2700 3000 3300}
+      - {series: 'skvaller_task_failure_time_seconds{instance="a", task="after a wait"}', values: 0x3 960x3 1920x3 2880x3}
+      - {series: 'skvaller_task_failure_time_seconds{instance="b", task="after a wait"}', values: 0x3 960x3 1920x3 2880x3}
+      - {series: 'skvaller_task_failure_time_seconds{instance="a", task="once"}', values: 0x15}
     promql_expr_test:
-      - expr: sum by (task) (count_over_time(ALERTS{alertname="SkvallerTaskFails", alertstate="firing"}[2h]))
-        eval_time: 119m
-        exp_samples: [{labels: '{task="always"}', value: 100}]
+      - expr: sum by (task) (count_over_time(ALERTS{alertname="SkvallerTaskFails", alertstate="firing"}[1h]))
+        eval_time: 59m
+        exp_samples: [{labels: '{task="at once"}', value: 35}, {labels: '{task="after a wait"}', value: 35}]
+
+  - name: the alert on invalid settings lasts exactly as long as the file is invalid
+    interval: 1m
+    input_series:
+      - {series: 'skvaller_settings_refused{instance="corrected soon"}', values: 0x9 1x2 0x110}
+      - {series: 'skvaller_reloads_total{instance="corrected soon", result="refused"}', values: 0x9 1x110}
+      - {series: 'skvaller_settings_refused{instance="corrected late"}', values: 0x9 1x99 0x10}
+      - {series: 'skvaller_reloads_total{instance="corrected late", result="refused"}', values: 0x9 1x110}
+    promql_expr_test:
+      - expr: sum by (instance) (count_over_time(ALERTS{alertname="SkvallerSettingsRefused", alertstate="firing"}[2h]))
+        eval_time: 2h
+        exp_samples: [{labels: '{instance="corrected soon"}', value: 3}, {labels: '{instance="corrected late"}', value: 100}]
+
+  - name: an unreachable peer raises an alert, but not agents that take turns to fail a probe in a long rolling update
+    interval: 2m
+    input_series:
+      - {series: 'skvaller_peers_unreachable{cluster="closed", instance="a"}', values: 0 1x10}
+      - {series: 'skvaller_peers_unreachable{cluster="updating", instance="a"}', values: 1 0 1 0 1 0 1 0 1 0 1}
+      - {series: 'skvaller_peers_unreachable{cluster="updating", instance="b"}', values: 0 1 0 1 0 1 0 1 0 1 0}
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertname="SkvallerPeersUnreachable", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{cluster="closed"}', value: 1}]

@@ -8,6 +8,9 @@ is open, and larger ones show whether the link loses large packets or is slow.
 
 The probes run in the agent, not in the `skvaller doctor` process. The agent is a member of the cluster, so other nodes
 do not count its connections as unauthorized.
+
+Pulls probe only the peers that they need, and a worker may not need a lasting node before an outage. So for the metric
+on unreachable peers, the agent also probes one member a minute. That has no effect on its choice of sources.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -25,21 +29,28 @@ import orjson
 from gossip import Knock
 from mirror.admin.api.handler import ApiRequestError
 from mirror.core.errors import UnavailableError
+from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.index import PEER_PORT
 from mirror.p2p.discovery.join_diagnosis import address_seeds
+from mirror.p2p.peers.health import TIMING
 from mirror.p2p.peers.sample import APART_HEADER
+from mirror.p2p.peers.tls import EXPIRED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from typing import NoReturn
 
     from starlette.datastructures import QueryParams
 
     from gossip import Member, Node
     from mirror.p2p.cluster.members import Holder, Index
     from mirror.p2p.peers.source import Peers
+    from mirror.p2p.peers.tls import PeerTls
 
 MEMBERS_TRIED_MAX: Final = 16
-"""The maximum number of members that are probed. In a larger cluster, they are chosen at random."""
+"""The maximum number of members that are probed. Unreachable ones come first, and the others are random."""
+WATCH_INTERVAL_S: Final = 60.0
+"""How often an agent probes one member. On average, each member is then probed as often, in a cluster of any size."""
 TRY_S: Final = 2.0
 """The timeout for probing one port.
 
@@ -99,11 +110,36 @@ class ProbeResult:
 class Connectivity:
     """Probes other members, and has them probe this node."""
 
-    def __init__(self, node: Node, index: Index, peers: Peers, seeds: Sequence[str]) -> None:
+    def __init__(
+        self, node: Node, index: Index, peers: Peers, seeds: Sequence[str], tls: PeerTls | None = None
+    ) -> None:
         self._node = node
         self._index = index
         self._peers = peers
         self._seeds = seeds
+        self._tls = tls
+        self._rng = random.Random()  # noqa: S311 (any member will do)
+        self._failing: list[str] = []
+        """The member that has failed the latest probe of `watch`, if any."""
+
+    def unreachable(self) -> set[str]:
+        """The members that are healthy in gossip, but fail the probes of their peer port."""
+        health = self._peers.paths.health
+        # A very slow peer still serves a pull that has no other source.
+        down = [name for name in health.down() if health.stays_down(name) and not health.trickles(name)]
+        return {
+            name for name in (*down, *self._failing) if self._node.member(name) and not self._node.ranked_last(name)
+        }
+
+    async def watch(self) -> NoReturn:
+        """Probe random members' peer ports, until cancelled. A member that fails is probed again until it passes."""
+        while True:
+            await asyncio.sleep(to_tick(WATCH_INTERVAL_S))
+            names = self._failing or [member.name for member in self._node.members()]
+            holder = self._index.member(self._rng.choice(names)) if names else None
+            with suppress(OSError):  # this node has no free descriptor, which says nothing about the member
+                result = holder and await self._sample(holder, PACKET_BYTES_MAX, TIMING.probe_s_max)
+                self._failing = [holder.target.name] if holder and isinstance(result, str) else []
 
     async def answer(self, _: QueryParams) -> object:
         """Probe some members in both directions. If no member is known, probe the seeds instead.
@@ -118,8 +154,9 @@ class Connectivity:
         - `clock_offsets_s`: how far each member's clock is ahead of this node's.
         - `seeds`: a `Port` for each seed through which this node cannot join.
         """
-        members = self._node.members()
-        members = random.Random().sample(members, min(len(members), MEMBERS_TRIED_MAX))  # noqa: S311 (any will do)
+        members, unreachable = self._node.members(), self.unreachable()
+        members = self._rng.sample(members, len(members))
+        members = sorted(members, key=lambda member: member.name not in unreachable)[:MEMBERS_TRIED_MAX]
         # Probe one direction after the other. Together, the sample responses could saturate a slow link, and open ports
         # would then seem closed.
         results = await asyncio.gather(*map(self._probe, members))
@@ -192,7 +229,7 @@ class Connectivity:
             return port
         small = await self._sample(holder, 1, TRY_S)
         if isinstance(small, str):
-            return replace(port, error=small)
+            return replace(port, error=f"this node's {EXPIRED}" if self._tls and self._tls.has_expired() else small)
         if date := small.get("Date"):
             result.clock_offset_s = parsedate_to_datetime(date).timestamp() - time.time()
         return port
