@@ -64,7 +64,7 @@ async def _run_story(directory: Path, view: View, *, once: bool) -> int:
         view.say(f"The registry {registry.url} has it ({size / 1e6:.0f} MB of files). Starting {len(NODES) + 1} agents")
         async with running_agents([*NODES, AHEAD], directory, registry.url, push=True, say=view.say) as agents:
             if not once:
-                view.page(agents[0])
+                view.page(agents[len(NODES) - 1])  # it pulls from two peers, so its page shows savings
             pulls = await _pull_everywhere(agents, registry, view)
             claims = [*check(pulls), await _load_and_pull(agents, directory, view)]
             view.table(pulls)

@@ -83,6 +83,8 @@ def test_the_demo_without_once_runs_until_ctrl_c(tmp_path: Path) -> None:
         for page in (pages[0], pages[0].removesuffix("-/")):
             with urllib.request.urlopen(page, timeout=TIMEOUT_S) as answer:
                 assert b"<title>Skvaller</title>" in answer.read()
+        status = [sys.executable, "-m", "mirror", "status", "--agent", pages[0].removesuffix("/-/")]
+        assert re.search(r"saved: .* 100%", subprocess.check_output(status, text=True, timeout=TIMEOUT_S))
         commands = re.findall(r"^  (\S+ -m mirror .* --agent .*)$", printed, re.MULTILINE)
         assert len(commands) == 5
         for command in commands:
