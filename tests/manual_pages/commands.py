@@ -47,12 +47,14 @@ def _usage(name: str, parser: argparse.ArgumentParser) -> str:
 
 def _word(action: argparse.Action) -> str:
     word = "|".join(map(str, action.choices)) if action.choices else str(action.metavar or action.dest)
-    return f"[{word}]" if action.nargs == "?" else word
+    if action.nargs in {"*", "+"} and word != "...":
+        word += " ..."
+    return f"[{word}]" if action.nargs in {"?", "*"} else word
 
 
 def _flags(name: str, parser: argparse.ArgumentParser) -> str:
     if name == "serve":
-        return "`--config`, and one for each [setting](settings.md)"
+        return "`--config`, `--check`, and one for each [setting](settings.md)"
     return ", ".join(f"`{flag}`" for flag in flags(parser))
 
 
