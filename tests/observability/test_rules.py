@@ -11,15 +11,17 @@ import pytest
 
 from k8s.dashboard import FILE, dashboard
 from tests.lab.requirements import require
-from tests.observability import healthy_day
+from tests.observability import events, healthy_day
 from tests.observability.prometheus import RULES
 
 HERE = Path(__file__).parent
 
+pytestmark = pytest.mark.timeout(300)
+
 
 def promtool(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     require("promtool")
-    return subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=240, check=False)
 
 
 def test_the_dashboard_matches_its_generator() -> None:
@@ -56,4 +58,22 @@ def test_a_healthy_day_fires_no_alert(tmp_path: Path) -> None:
     test = {"interval": "1m", "input_series": healthy_day.input_series(), "promql_expr_test": [fired]}
     (tmp_path / "day.json").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
     result = promtool("test", "rules", tmp_path / "day.json")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_faults_raise_warnings_for_their_own_cluster_and_routine_events_raise_none(tmp_path: Path) -> None:
+    series, expected = [], []
+    for name, (cluster, alerts) in events.EVENTS.items():
+        series += cluster.input_series(name)
+        expected += [f'{{cluster="{name}",namespace="skvaller",alertname="Skvaller{each}"}}' for each in alerts.split()]
+    warnings = 'count_over_time(ALERTS{alertstate="firing", severity!="info"}[1d])'
+    fired = {
+        "expr": f"group by (cluster, namespace, alertname) ({warnings})",
+        "eval_time": f"{events.END - events.START}m",
+        "exp_samples": [{"labels": each, "value": 1} for each in expected],
+    }
+    step, file = f"{events.STEP}m", tmp_path / "events.json"
+    test = {"interval": step, "input_series": series, "promql_expr_test": [fired]}
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": step, "tests": [test]}))
+    result = promtool("test", "rules", file)
     assert result.returncode == 0, result.stdout + result.stderr

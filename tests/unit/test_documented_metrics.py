@@ -65,6 +65,12 @@ def test_a_query_names_metrics_and_labels_that_agents_export(query: str) -> None
     assert labels_named_in(query) <= labels | EVERYWHERE
 
 
+@pytest.mark.parametrize("query", alert_queries())
+def test_an_alert_groups_and_matches_within_a_cluster_and_namespace(query: str) -> None:
+    assert not re.search(r"\b(sum|count|min|max|avg|group) ?\(", query)
+    assert not re.search(r"\b(by|on) ?\((?!cluster, namespace)", query)
+
+
 def test_the_dashboard_or_the_alerts_use_every_metric() -> None:
     used = set().union(*(metrics_named_in(query) for query in [*dashboard_queries(), *alert_queries()]))
     unused = {each.name for each in exported() if not used & set(each.series)}
