@@ -44,6 +44,7 @@ KEPT_MAX: Final = RUNNING_MAX
 """The number of cluster-wide prefetches that are remembered. Only finished ones are forgotten, oldest first."""
 TOO_OLD: Final = "its agent is too old to prefetch: update it"
 UNANSWERED: Final = "it does not answer"
+INTERRUPTED: Final = "the agent that leads this prefetch has failed: see its log, and repeat the command"
 KEEPS_OLD_BUILD: Final = "its agent did not pull the pushed tag again: update it, and set push = true"
 LACKS_NEW_BUILD: Final = "it has not learned of the last push, or still pulls an earlier one"
 
@@ -128,7 +129,14 @@ class Rollout:
 
     async def run(self) -> None:
         """Send the job to the nodes and poll them. Nodes that are not finished at the timeout are marked as late."""
-        until = time.monotonic() + self._timeout_s
+        try:
+            await self._poll_until(time.monotonic() + self._timeout_s)
+        finally:
+            for node in self._nodes:
+                if not node.ended:
+                    node.progress, node.reason = Progress.FAILED, INTERRUPTED
+
+    async def _poll_until(self, until: float) -> None:
         while not self.ended and time.monotonic() < until:
             alive = self._alive()
             for node in self._nodes:
@@ -137,7 +145,9 @@ class Rollout:
             working = [node for node in self._nodes if node.progress is Progress.WORKING and node.name in alive]
             waiting = [node for node in self._nodes if node.progress is Progress.WAITING and node.name in alive]
             polled = working + waiting[: max(0, self._at_once - len(working))]
-            await asyncio.gather(*(self._poll(node) for node in polled))
+            async with asyncio.TaskGroup() as polls:
+                for node in polled:
+                    polls.create_task(self._poll(node))
             if not self.ended:
                 round_s = max(TURN_S, TURN_S_PER_NODE * len(polled))
                 await asyncio.sleep(max(0.0, min(round_s, until - time.monotonic())))

@@ -29,7 +29,7 @@ AGAIN_S: Final = 600.0
 async def follow_configuration(wishes: JobQueue, images: Callable[[], Sequence[str]]) -> NoReturn:
     """Add and withdraw jobs so that they match `images()`, until cancelled."""
     await asyncio.sleep(START_S)
-    known: tuple[str, ...] = ()
+    known = tuple(each.image for each in wishes.all() if Source.CONFIGURED in each.sources)
     all_added_at = float("-inf")
     clock = asyncio.get_running_loop().time
     while True:

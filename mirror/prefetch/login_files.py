@@ -50,7 +50,8 @@ class LoginFiles:
 
     async def watch(self, retry: Callable[[IsCured], None]) -> NoReturn:
         """Call `retry` after each change, until cancelled."""
-        await self._reload()
+        if not self._files:  # a second run must notice what has changed since the first
+            await self._reload()
         while True:
             before = self._files
             await self._reload()

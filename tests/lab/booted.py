@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from tests.lab.process import Process, run
 from tests.lab.requirements import require
+from tests.support.restarts import assert_no_restart
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -142,6 +143,7 @@ async def booted(node: Node, docker: Path | None = None) -> AsyncIterator[Booted
         await machine.wait()
         node.socket = machine.path("/run/containerd/containerd.sock")
         yield machine
+        assert_no_restart(await machine.run("journalctl --unit=skvaller --output=cat || true"))
     finally:
         await process.kill()
         await asyncio.gather(*map(_remove, groups))

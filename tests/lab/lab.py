@@ -12,6 +12,7 @@ from tests.lab.node import Node
 from tests.lab.process import run
 from tests.lab.registry import Login, Registry
 from tests.lab.requirements import require
+from tests.support.restarts import assert_no_restart
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -44,6 +45,8 @@ class Lab:
                 await mount_disk(network.directory, shutil.disk_usage(network.directory).free)
             async with AsyncExitStack() as stack:
                 yield cls(network, stack)
+            for log in network.directory.glob("*/*.log"):
+                assert_no_restart(log.read_text(errors="replace"))
 
     @property
     def gateway(self) -> str:

@@ -33,7 +33,7 @@ async def publish_outages(
     node: Node, states: Callable[[], Mapping[str, Status]], has_failed_within: Callable[[float], bool] = lambda _: False
 ) -> None:
     """Advertise the outages in `states` and recent failed pulls, and withdraw what has ended. Runs until cancelled."""
-    published: set[bytes] = set()
+    published = set(filter(node.holds, node.keys_in_group(OUTAGE_GROUP)))
     while True:
         reports = sorted(
             f"{each.state.value} {name}" for name, each in states().items() if each.state.value in _REPORTED

@@ -68,8 +68,8 @@ class NodeLabels:
                 if ZONE_LABEL in labels or not needs_zone:
                     pause_s = POLL_INTERVAL_S_MAX
                 if labels != self._labels:
-                    self._labels = labels
                     self._apply(labels)
+                    self._labels = labels
                     await self._save()
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * BACKOFF, POLL_INTERVAL_S_MAX)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -83,7 +85,18 @@ async def start_cluster(
         await cluster.add_nodes(count)
         return cluster
 
+    async def keep_logs() -> None:
+        """Link the agents' logs to where the lab checks them. A kubelet deletes them with their pod."""
+        while True:
+            with suppress(OSError):
+                for log in lab.directory.glob("*/log/pods/*/agent/*.log"):
+                    with suppress(OSError):
+                        (log.parents[4] / f"{log.parents[1].name}-{log.name}").hardlink_to(log)
+            await asyncio.sleep(1)
+
+    keeping = asyncio.create_task(keep_logs())
     yield start
+    keeping.cancel()
     for node in (node for each in clusters for node in each.nodes if node.pod_subnet):
         await node.power_off()  # the lab ends only the processes in the nodes' own network namespaces
 
