@@ -24,13 +24,13 @@ Two rules prevent false alarms:
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import logging
 import os
 import socket
 import sys
 import threading
 import time
+from traceback import walk_stack
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.cpu import Usage, read_limits, read_usage, was_starved
@@ -54,6 +54,8 @@ EXIT_AFTER_S: Final = 10.0
 """How long the loop may be stuck before the process exits."""
 STARVED_PATIENCE: Final = 4.0
 """The minimum `patience` while the agent is starved of CPU. It is finite because a starved loop can hang too."""
+WRITE_S_MAX: Final = 0.5
+"""How long the thread waits for a write to the log."""
 EXIT_CODE: Final = 70
 """The exit status after a hang: EX_SOFTWARE of sysexits.h."""
 
@@ -144,13 +146,13 @@ class Watchdog:
         )
 
     def _close(self, silent_s: float) -> None:
-        _write_to_stderr(f"the event loop has been silent for {silent_s:.0f} s: no more connections are accepted")
         for listener in self._listeners:
             with contextlib.suppress(OSError):  # closed already
                 _close_beneath(listener)
         self._loop.call_soon_threadsafe(self._on_stall)
-        with contextlib.suppress(OSError, RuntimeError, ValueError):  # stderr is closed
-            faulthandler.dump_traceback(sys.stderr)
+        _write_to_stderr(
+            f"the event loop has been silent for {silent_s:.0f} s: no more connections are accepted\n{_stacks()}"
+        )
 
 
 def _close_beneath(listener: socket.socket) -> None:
@@ -163,7 +165,24 @@ def _close_beneath(listener: socket.socket) -> None:
         os.dup2(unbound.fileno(), listener.fileno(), inheritable=False)
 
 
+def _stacks() -> str:
+    """Return the calls that each thread is in. This reads no source file, because the disk may hang."""
+    lines = []
+    for thread, innermost in sys._current_frames().items():  # noqa: SLF001 (it is documented)
+        lines.append(f"Thread {thread:#x} (most recent call first):")
+        for frame, line in walk_stack(innermost):
+            lines.append(f'  File "{frame.f_code.co_filename}", line {line} in {frame.f_code.co_name}')
+    return "\n".join(lines)
+
+
 def _write_to_stderr(message: str) -> None:
-    # Bypass logging, because the stuck loop may hold its locks. A failed write (a full disk) must not end this thread.
-    with contextlib.suppress(OSError):
-        os.write(2, f"skvaller watchdog: {message}\n".encode())
+    """Write without logging, whose locks the stuck loop may hold, and in a thread, because the log may be blocked."""
+
+    def write() -> None:
+        with contextlib.suppress(OSError):
+            os.write(2, f"skvaller watchdog: {message}\n".encode(errors="replace"))
+
+    with contextlib.suppress(RuntimeError):  # no thread can be started
+        writer = threading.Thread(target=write, name="watchdog's log", daemon=True)
+        writer.start()
+        writer.join(WRITE_S_MAX)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import socket
@@ -19,7 +20,7 @@ import pytest
 from mirror.core.http_server.watchdog import CLOSE_AFTER_S, EXIT_AFTER_S, EXIT_CODE
 from tests.support.ports import free_port
 from tests.support.serving import HOST
-from tests.waiting import PATIENCE_S
+from tests.waiting import PATIENCE_S, until
 
 ROOT = Path(__file__).parents[4]
 PROGRAM = """
@@ -34,6 +35,8 @@ PROGRAM = """
         watchdog.start()
         print("ready", flush=True)
         await asyncio.sleep(0.5)
+        while hang_s < 0:
+            print("nothing reads this", file=sys.stderr)
         time.sleep(hang_s)
         await asyncio.wait_for(stalled.wait(), 60)
         watchdog.stop()
@@ -81,6 +84,13 @@ def a_hung_loop_refuses_connections_then_dies() -> None:
         assert "time.sleep" in said or "main" in said, "the traceback shows where it hangs"
 
 
+def a_loop_that_hangs_in_a_full_log_refuses_connections_then_dies() -> None:
+    with process(hang_s=-1) as (child, port):
+        asyncio.run(until(lambda: asyncio.sleep(0.2, not accepts(port))))
+        assert child.poll() is None
+        assert child.wait(PATIENCE_S) == EXIT_CODE
+
+
 def a_loop_that_recovers_after_its_listeners_closed_shuts_down_cleanly() -> None:
     with process(hang_s=CLOSE_AFTER_S + 4) as (child, port):
         while accepts(port):
@@ -113,6 +123,7 @@ def a_process_that_was_stopped_as_a_whole_did_not_hang() -> None:
 
 
 CLAIMS = (
+    a_loop_that_hangs_in_a_full_log_refuses_connections_then_dies,
     a_hung_loop_refuses_connections_then_dies,
     a_loop_that_recovers_after_its_listeners_closed_shuts_down_cleanly,
     a_short_pause_closes_nothing,
