@@ -50,10 +50,18 @@ class ContentResponse(Response):
     """Streams a `Content` to one client, as a pure ASGI response.
 
     `answer` is the record of this response, which is filled in and reported to `observer`. `asked` is the range that
-    the client requested, if any.
+    the client requested, if any. `ended` is called with the bytes sent if the response breaks off, or else with None.
     """
 
-    def __init__(self, answer: ResponseRecord, content: Content, asked: ByteRange | None, observer: Observer) -> None:
+    def __init__(
+        self,
+        answer: ResponseRecord,
+        content: Content,
+        asked: ByteRange | None,
+        observer: Observer,
+        ended: Callable[[int | None], None] | None = None,
+    ) -> None:
+        self._ended = ended
         self._answer = answer
         self._content = content
         self._observer = observer
@@ -95,6 +103,8 @@ class ContentResponse(Response):
         except UnavailableError as error:
             log.warning("sending %s failed after %d bytes: %s", content.descriptor.digest, self._sent, error)
         finally:
+            if self._ended:
+                self._ended(None if complete else self._sent)
             self._extensions = {}  # from now on the server's extensions refer to the connection's next response
             if self._disconnect is not None:
                 self._disconnect.cancel()

@@ -1,0 +1,69 @@
+"""Sends containerd to the registry if the agent's responses for an object keep breaking off after their headers.
+
+containerd repeats such a request at the same host. After four attempts without progress it fails the pull, and never
+tries the registry. So the agent answers the fourth attempt with 503, but only if the client has somewhere else to go.
+Otherwise that attempt is the pull's last chance.
+
+Source: containerd core/remotes/docker/httpreadseeker.go, `maxRetry`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from cachetools import TTLCache
+
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.core.observability.repeats import OWN_CLIENT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.core.content.source import Request, Source
+    from mirror.core.oci import Reference, Repository
+
+BROKEN_MAX: Final = 3
+"""The number of broken responses in a row after which containerd has one attempt left."""
+OBJECTS_MAX: Final = 1024
+REMEMBERED_S: Final = 60.0
+"""How long a broken response counts. The next one may first wait for a silent source."""
+REGISTRY_S_MAX: Final = 3.0
+"""How long the registry may take to confirm that it could serve the object."""
+
+
+class BrokenResponses:
+    """Counts the broken responses of each object. `is_unavailable` is true for a registry that is down or pushed to."""
+
+    def __init__(self, upstream: Source, is_unavailable: Callable[[str], bool]) -> None:
+        self._upstream = upstream
+        self._is_unavailable = is_unavailable
+        self._counts: TTLCache[tuple[Repository, Reference], int] = TTLCache(OBJECTS_MAX, REMEMBERED_S)
+
+    def ended(self, request: Request, broken_after: int | None) -> None:
+        """Record after how many bytes a response broke off, or None if it was complete."""
+        key = request.repository, request.reference
+        before = self._counts.pop(key, 0)
+        if broken_after is not None:
+            self._counts[key] = 1 if broken_after else before + 1
+
+    async def check(self, request: Request) -> None:
+        """Raise `UnavailableError` if the client should use the registry."""
+        key = request.repository, request.reference
+        if self._counts.get(key, 0) >= BROKEN_MAX and await self._has_fallback(request):
+            self._counts.pop(key, None)
+            raise UnavailableError(f"the agent's last {BROKEN_MAX} responses for it broke off")
+
+    async def _has_fallback(self, request: Request) -> bool:
+        uses_only_agent = request.all_or_nothing or request.user_agent == OWN_CLIENT
+        if uses_only_agent or self._is_unavailable(request.repository.registry):
+            return False
+        try:
+            async with asyncio.timeout(REGISTRY_S_MAX):  # a pull from peers may not have noticed an outage
+                await self._upstream.resolve(request.in_part(None))
+        except RefusedError as refusal:
+            return refusal.status == HTTPStatus.UNAUTHORIZED  # containerd sends its login only after this challenge
+        except (SourceError, TimeoutError):
+            return False
+        return True
