@@ -6,7 +6,7 @@ read again if they changed. SIGHUP reloads them at once.
 The files are polled because inotify would miss some changes: Kubernetes updates a ConfigMap's files by switching a link
 in another directory. Polling costs only a few system calls per file.
 
-If the settings file is invalid, the error is logged, the old settings stay, and each poll tries again.
+If a reload fails for any reason, the error is logged, the old settings stay, and each poll tries again.
 
 Only the settings in `RELOADED` take effect on a reload. The others need a restart, and the log says so.
 
@@ -20,6 +20,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import fields, replace
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.runtimes.existing_hosts import host_files, later_files, read_existing_hosts, why_unreadable
@@ -93,7 +94,9 @@ class LiveSettings:
         self._mirroring = settings.mirroring
         self._policy = Policy()
         self.registries = Registries({})
+        self._loaded_files: frozenset[tuple[Path, int, int]] | None = None
         self._apply(settings, self._read_hosts(settings))
+        observer.show_refusal(lambda: bool(self._refusal))
 
     @property
     def settings(self) -> Settings:
@@ -141,7 +144,8 @@ class LiveSettings:
 
     async def watch(self) -> None:
         """Reload the settings whenever the files change, until cancelled."""
-        loaded_files = await in_thread_or_here(self._signature)
+        if self._loaded_files is None:
+            self._loaded_files = await in_thread_or_here(self._signature)
         await self._read_again(only_changes=True)  # the files may have changed while the agent started
         while True:
             with suppress(TimeoutError):
@@ -149,10 +153,10 @@ class LiveSettings:
                 async with asyncio.timeout(to_tick(POLL_S)):
                     await self._reload_requested.wait()
             current_files = await in_thread_or_here(self._signature)
-            if self._reload_requested.is_set() or current_files != loaded_files:
+            if self._reload_requested.is_set() or current_files != self._loaded_files:
                 self._reload_requested.clear()
                 # The next poll catches changes during this reload, and files that the new settings add.
-                loaded_files = current_files
+                self._loaded_files = current_files
                 await self._read_again()
             elif self._refusal:
                 # The error may be in a certificate that only the rejected settings name. Such a file is not polled, so
@@ -167,42 +171,51 @@ class LiveSettings:
         """
         try:
             settings = await in_thread_or_here(self._load)
-        except SettingsError as error:
-            self._refusal = str(error)
+            existing = await in_thread_or_here(self._read_hosts, settings)
+            already_logged = self._need_restart()
+            is_news = not only_changes or (settings, existing) != (self._settings, self._existing_hosts)
+            if is_news:
+                self._apply(settings, existing)
+        except Exception as error:  # noqa: BLE001 (the same file reaches all agents)
+            self._refusal = str(error) if isinstance(error, SettingsError) else self._describe_bug(error)
             if self._refusal != logged:
                 self._observer.reloaded(good=False)
-                log.error("the settings stay as they are: %s", error)
+                log.error("the settings stay as they are: %s", self._refusal)
             return
         self._refusal = ""
-        existing = await in_thread_or_here(self._read_hosts, settings)
-        if only_changes and (settings, existing) == (self._settings, self._existing_hosts):
+        if not is_news:
             return
-        # Only a change in the file moves the kill switch. Otherwise any reload would undo a command's `switch`.
-        if settings.mirroring != self._settings.mirroring:
-            self._mirroring = settings.mirroring
-        already_logged = self._need_restart()
-        self._apply(settings, existing)
         for name in self._need_restart():
             if name not in already_logged:
                 log.warning("%s has changed: that needs a restart", name)
         self._observer.reloaded(good=True)
         log.info("the settings were read again")
 
+    def _describe_bug(self, error: Exception) -> str:
+        """Name the files and the code. The exception's text is left out, because it may quote a secret."""
+        files = filter(None, (self._file, self._settings.registries_dir, self._settings.registries_conf))
+        calls = " > ".join(f"{frame.f_code.co_name}:{line}" for frame, line in walk_tb(error.__traceback__))
+        return f"{' or '.join(map(str, files))}: unexpected {type(error).__name__} in {calls}; please report it"
+
     def _need_restart(self) -> list[str]:
         names = (setting.name for setting in fields(Settings) if setting.name not in RELOADED)
         return [name for name in names if getattr(self._settings, name) != getattr(self._at_start, name)]
 
     def _apply(self, settings: Settings, existing: RuntimeHosts) -> None:
-        self._settings, self._existing_hosts = settings, existing
-        for warning in docker_hub_warnings(settings.registries):
-            log.warning("%s", warning)
+        """Put settings into effect. All steps that can fail come before the first change."""
         rules = {name: each.policy for name, each in settings.registries.items()}
-        self._policy = Policy(rules, others=self._policy.others)
+        policy = Policy(rules, others=self._policy.others)
         endpoints_by_name = {name: each.endpoints for name, each in settings.registries.items() if each.endpoints}
         hosts, podman = existing
-        self.registries.replace(endpoints_by_name, hosts, self._is_protected, podman)
-        for warning in service_name_warnings(self.registries.configured_urls):
+        trial = Registries({})
+        trial.replace(endpoints_by_name, hosts, podman=podman)
+        for warning in (*docker_hub_warnings(settings.registries), *service_name_warnings(trial.configured_urls)):
             log.warning("%s", warning)
+        # Only a change in the file moves the kill switch. Otherwise any reload would undo a command's `switch`.
+        if settings.mirroring != self._settings.mirroring:
+            self._mirroring = settings.mirroring
+        self._settings, self._existing_hosts, self._policy = settings, existing, policy
+        self.registries.replace(endpoints_by_name, hosts, self._is_protected, podman)
         logging.getLogger().setLevel(settings.log_level.upper())
         self.switch(on=self._mirroring)
 

@@ -14,6 +14,7 @@ import json
 import re
 from dataclasses import dataclass
 from enum import Enum
+from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
@@ -154,6 +155,11 @@ def parse_registry(text: str) -> str:
     """
     if len(text) > NAME_CHARACTERS_MAX or not _REGISTRY.fullmatch(text):
         raise InvalidReferenceError("a registry is a host name or an address with an optional port")
+    if text.startswith("["):
+        try:
+            IPv6Address(text[1:].partition("]")[0])
+        except ValueError:
+            raise InvalidReferenceError("a registry in brackets is an IPv6 address") from None
     port = text.rpartition(":")[2]
     if port.isdecimal() and ":" in text.rpartition("]")[2] and not 0 < int(port) < 65536:
         raise InvalidReferenceError("the port of a registry is 1 to 65535")

@@ -17,6 +17,7 @@ from mirror.core.disk import FreeMin, Share
 from mirror.core.errors import without_credentials
 from mirror.core.image_words import image_words
 from mirror.core.oci import InvalidReferenceError, image_name
+from mirror.core.pasted_keys import has_pasted_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -54,6 +55,8 @@ def words(text: str) -> tuple[str, ...]:
 
 def quoted(text: str) -> str:
     """A refused value for an error message, without credentials, and shortened so that the reason stays visible."""
+    if has_pasted_key(text):
+        return "a pasted key or certificate"
     text = without_credentials(_LOGIN.sub(r"\1...@", text))
     return repr(text[:QUOTED_CHARACTERS_MAX]) + "..." * (len(text) > QUOTED_CHARACTERS_MAX)
 
@@ -255,7 +258,7 @@ def read_command(text: str) -> str:
 def read_path(text: str) -> Path:
     """Parse an absolute path."""
     path = Path(text)
-    if not text or not path.is_absolute():
+    if "\0" in text or not path.is_absolute():
         raise ValueError("an absolute path")
     return path
 

@@ -77,7 +77,7 @@ class Scripted:
 
 
 @asynccontextmanager
-async def scripted(script: Script) -> AsyncGenerator[Scripted]:
+async def scripted(script: Script, host: str = HOST) -> AsyncGenerator[Scripted]:
     """Run a server whose `script` writes raw responses, including ones that no real registry can be made to send."""
     heard: list[Heard] = []
     tasks: set[asyncio.Task[None]] = set()
@@ -100,9 +100,9 @@ async def scripted(script: Script) -> AsyncGenerator[Scripted]:
                 await writer.wait_closed()
 
     port = free_port()
-    server = await asyncio.start_server(answer, HOST, port)
+    server = await asyncio.start_server(answer, host, port)
     try:
-        yield Scripted(f"http://{HOST}:{port}", heard)
+        yield Scripted(f"http://{host}:{port}", heard)
     finally:
         server.close()
         for task in tasks:

@@ -60,6 +60,15 @@ def named_files(settings: Settings) -> list[NamedFile]:
     return list(dict.fromkeys(found))
 
 
+def hidden_file_warnings(settings: Settings) -> list[str]:
+    """Return a warning for each path that the service cannot see on any machine. This opens no file."""
+    return [
+        f"under systemd, the service cannot read {each.path} ({each.setting}): it does not see files below {hidden}"
+        for each in named_files(settings)
+        if (hidden := hidden_by(each.path))
+    ]
+
+
 def why_unreadable(path: Path) -> str:
     """Return why the service cannot read a path, or "". A missing file is no reason, because it may be added later."""
     real = Path(os.path.realpath(path))

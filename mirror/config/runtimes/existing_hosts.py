@@ -36,6 +36,7 @@ from urllib.parse import urlsplit
 from mirror.config.runtimes.certs_dirs import FILE_NAME, in_force, registries_in, split
 from mirror.config.runtimes.hosts_toml import HostsTextError, without_block
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+from mirror.core.pasted_keys import has_pasted_key
 from mirror.upstream.endpoints import FOR_ALL, Endpoint, ExistingHosts, usual_endpoint
 from mirror.upstream.error_responses import is_caused_by
 
@@ -221,6 +222,8 @@ def _usual_url(name: str) -> str:
 
 
 def _endpoint(url: str, table: Mapping[str, Any], directory: Path) -> Endpoint:
+    if has_pasted_key(str([table.get("ca"), table.get("client")])):
+        raise HostsTextError("`ca` and `client` take the paths of files, and not their content")
     if "://" not in url:
         url = f"https://{url}"
     headers = [

@@ -10,6 +10,7 @@ import re
 import tomllib
 from typing import Any, Final
 
+from mirror.core.pasted_keys import has_pasted_key
 from mirror.core.plain_text import BYTE_ORDER_MARK
 
 TOML_ERRORS: Final = (ValueError, RecursionError)
@@ -39,7 +40,7 @@ def parse_toml(text: str) -> dict[str, Any]:
             plain = "a space" if found[0].isspace() else "a plain quotation mark"
             raise ValueError(f"{error}: replace the character U+{ord(found[0]):04X} with {plain}") from error
         if (found := _UNQUOTED.fullmatch(line)) and not _is_toml(line.strip()):
-            value = found["value"].strip()
+            value = "..." if has_pasted_key(line) else found["value"].strip()
             value = value.lower() if value.lower() in {"true", "false"} else f'"{value}"'
             raise ValueError(f"{error}: write {found['key']} = {value}") from error
         raise

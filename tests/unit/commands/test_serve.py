@@ -8,9 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 
+from mirror.commands.serve import _raise_descriptor_limit
 from tests.support.ports import free_port
 
 PORTS = ("client_port", "peer_port", "publish_port", "router_port", "metrics_port")
@@ -66,3 +68,9 @@ def test_a_spool_directory_that_cannot_be_created_is_logged(tmp_path: Path) -> N
     assert f"spool_dir {tmp_path}/file/spool cannot be used" in start_and_stop(
         tmp_path, spool_dir=str(tmp_path / "file" / "spool")
     )
+
+
+def test_a_file_limit_that_cannot_be_raised_is_only_logged(caplog) -> None:
+    with patch("resource.getrlimit", return_value=(1024, 2**40)):  # the kernel refuses a limit above fs.nr_open
+        _raise_descriptor_limit()
+    assert "the limit on open files stays at 1024" in caplog.text

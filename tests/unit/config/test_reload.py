@@ -212,3 +212,17 @@ async def test_a_cancellation_that_arrives_with_a_reload_is_not_lost(
     watching.cancel()
     await until(watching.done)
     assert watching.cancelled()
+
+
+@pytest.mark.parametrize("step", ["read_existing_hosts", "service_name_warnings"])
+async def test_a_bug_in_a_reload_changes_nothing_and_is_shown_until_it_is_gone(stage, step, caplog):
+    async with stage.watching():
+        with patch.object(live_module, step, side_effect=KeyError("the secret")):
+            stage.write("mirroring = false")
+            await until(lambda: stage.sample("skvaller_settings_refused"))
+            assert stage.live.mirroring
+            assert stage.live.settings.mirroring
+        await until(lambda: not stage.live.mirroring)
+    assert stage.sample("skvaller_settings_refused") == 0
+    assert str(stage.file) in caplog.text
+    assert "the secret" not in caplog.text

@@ -76,3 +76,22 @@ def test_a_size_without_its_unit_causes_a_warning(capsys, name, value, warns) ->
     with pytest.raises(SystemExit, match="0"):
         main(["serve", "--check", f"--{name.replace('_', '-')}", value])
     assert (f"warning: {name} is only 500 bytes" in capsys.readouterr().err) == warns
+
+
+def test_a_file_that_systemd_hides_is_named_by_the_check_and_by_the_agent(capsys) -> None:
+    registries = "a.test=https://a.test,ca_file=/root/no-such-ca.pem"
+    with pytest.raises(SystemExit, match="0"):
+        main(["serve", "--check", "--registries", registries])
+    assert "the service cannot read /root/no-such-ca.pem" in capsys.readouterr().err
+    with pytest.raises(SettingsError, match="the service cannot read it"):
+        load({"registries": registries}, {}, None)
+
+
+@pytest.mark.parametrize("line", ['peer_key = "{}"', "peer_key = {}", 'registries."a.test".client_key_file = "{}"'])
+def test_a_pasted_key_is_refused_and_not_repeated(tmp_path, capsys, line) -> None:
+    (file := tmp_path / "skvaller.toml").write_text(line.format("LS0tLS1CRUdJTiBQUklWQVRFsecret"))
+    with pytest.raises(SystemExit, match="2"):
+        main(["serve", "--check", "--config", str(file)])
+    message = capsys.readouterr().err
+    assert line.split()[0] in message
+    assert "secret" not in message
