@@ -9,6 +9,8 @@ The watcher checks two things:
   for this check (`DownloadWatch.judge_rate`) only if another source could take over. Silence does not count against the
   peer while the *reader*, which consumes the body on this node, is behind.
 
+A holder that still delivers bytes is only slow. Its download is cut only once another source is known to work.
+
 The watcher also reports the rate to `mirror.p2p.coordination.overtaking`, which compares it with other sources: at once
 if it is steady, and otherwise as an average over `AVERAGE_S`.
 """
@@ -24,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.core.content.chunks import SocketChunk
 from mirror.core.content.throughput import unread_on
 from mirror.core.errors import TooSlowError
-from mirror.p2p.peers.health import Download
+from mirror.p2p.peers.health import Download, Probe
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 
     from mirror.core.content.chunks import Chunk
     from mirror.p2p.peers.client import PeerResponse
-    from mirror.p2p.peers.health import Health, Probe
+    from mirror.p2p.peers.health import Health
 
     AskUploader = Callable[[str, int], Awaitable[bool | None]]
     """Asks the uploader of this name whether it holds back bytes beyond a position. Returns None without an answer."""
@@ -66,6 +68,7 @@ class DownloadWatch:
     - `positions`: the byte range of the blob that the response carries. The caller sets it.
     - `ask_uploader`: asks the peer why it is silent. If None, no silence is excused.
     - `compare`: receives the download's rates, once `judge_rate` has been called.
+    - `can_leave`: finds out whether another source can serve the object. If None, that is assumed.
     """
 
     def __init__(self, name: str, answer: PeerResponse, health: Health, doubt: Doubt | None) -> None:
@@ -73,6 +76,8 @@ class DownloadWatch:
         self.positions = range(0)
         self.ask_uploader: AskUploader | None = None
         self.compare: Compare | None = None
+        self.can_leave: Callable[[], Awaitable[bool]] | None = None
+        self._leaving: asyncio.Task[None] | None = None
         self._comparing: asyncio.Task[None] | None = None
         self._checks: deque[tuple[float, int]] = deque(maxlen=3)  # the time, and how many bytes had arrived
         self._waiting_checks = 0  # how many checks in a row found this node waiting for the peer
@@ -93,19 +98,25 @@ class DownloadWatch:
 
     def close(self) -> None:
         """Stop watching."""
-        for running in (self._timer, self._judging, self._comparing):
+        for running in (self._timer, self._judging, self._comparing, self._leaving):
             if running is not None:
                 running.cancel()
         self._timer = self._judging = self._comparing = self._current_chunk = self.compare = None
+        self._leaving = self.can_leave = None
 
     def _check(self) -> None:
         if self._answer.over:
+            if self._leaving is not None:  # a body that was read into memory does not close its watcher
+                self._leaving.cancel()
             return
         self._timer = self._loop.call_later(self._health.timing.check_s, self._check)
         health, download, now = self._health, self._download, self._loop.time()
         came_before, came = download.came, self._answer.came  # the bytes received at the last check, and now
-        if (probe := health.progressed(download, came, now)) and self._doubt:
-            self._doubt(probe, self._cut)
+        probe = health.progressed(download, came, now)
+        if probe is Probe.COMPARE and health.is_needed(download.name, now):
+            self._start_leaving("")
+        elif probe and self._doubt:
+            self._doubt(probe, self._give_up)
         if self._current_chunk is None or came >= len(self.positions):
             return
         piece = self._current_chunk()
@@ -154,7 +165,28 @@ class DownloadWatch:
         """Ask the uploader about its silence, if it can be asked, and cut the download if `Health` says to leave."""
         holds_back = await self.ask_uploader(self._download.name, position) if self.ask_uploader else None
         if self._health.should_leave(self._download, holds_back, self._loop.time()):
-            self._cut("it stopped sending")
+            self._give_up("it stopped sending")
+
+    def _give_up(self, reason: str) -> None:
+        if self.can_leave and self._health.delivers(self._download.name, self._loop.time()):
+            self._start_leaving(reason)
+        else:
+            self._cut(reason)
+
+    def _start_leaving(self, reason: str) -> None:
+        if self.can_leave and not self._answer.over and (self._leaving is None or self._leaving.done()):
+            self._leaving = asyncio.create_task(self._leave(self.can_leave, reason))
+
+    async def _leave(self, can_leave: Callable[[], Awaitable[bool]], reason: str) -> None:
+        """Wait for another source, and cut the download. Without a recent `reason`, a new probe decides that."""
+        pause_s = self._health.timing.recheck_s
+        while not await can_leave():
+            await asyncio.sleep(pause_s)
+            reason, pause_s = "", min(2 * pause_s, self._health.timing.reprobe_s_max)
+        if reason:
+            self._cut(reason)
+        elif self._doubt:
+            self._doubt(Probe.COMPARE, self._cut)
 
     def _cut(self, reason: str) -> None:
         if not self._answer.over:  # otherwise its connection may carry another response by now

@@ -7,7 +7,8 @@
   asked for content until a probe succeeds.
 
 A peer *trickles* if it responds but sends very few bytes. A request that has no other source probes a down peer again
-early, and accepts one that is down only for trickling.
+early, and accepts one that is down only for being slow. That peer is then *needed*: it stays up as long as it delivers
+bytes, until a download finds another source (`mirror.p2p.peers.other_sources`).
 
 A peer is *busy* if its machine recently accepted a probe's connection, but its agent did not answer in time. Like any
 failed probe, that makes the peer down at first. Once it passes a probe, it is slow. A request that has no other source
@@ -135,6 +136,8 @@ class Timing:
     """
     needed_s: float = 60.0
     """How long a peer may trickle without going down, once a request had no other source."""
+    recheck_s: float = 5.0
+    """The first pause before a slow download looks for another source again. It doubles, up to `reprobe_s_max`."""
 
     silent_s: float = 1.5
     """The interval without bytes after which the uploader is asked whether it has any to send."""
@@ -236,6 +239,7 @@ class Health:
         self._silent_since: dict[str, float] = {}
         self._avoided: dict[str, tuple[float, str]] = {}  # until when, and why
         self._needed_until: dict[str, float] = {}
+        self._delivered_at: dict[str, float] = {}
         self._busy_until: dict[str, float] = {}
         self._probed_at: dict[tuple[str, int], float] = {}  # by name and size
         self._down_in_a_row = 0
@@ -292,19 +296,21 @@ class Health:
     def probe_failed(
         self, name: str, reason: str, began_at: float, *, counts: bool = True, is_busy: bool = False
     ) -> None:
-        """Record a failed probe, which marks the peer as down.
+        """Record a failed probe, which marks the peer as down unless it is needed and `delivers`.
 
         `counts` is False for a probe that immediately repeats another. Its failure does not count towards `stays_down`.
         `is_busy` says that the probe got a connection, and then timed out.
         """
         self._busy_until[name] = began_at + self.timing.busy_s if is_busy else NEVER
+        if self.is_needed(name, began_at) and self.delivers(name, began_at):
+            return
         before = self._down.get(name)
         self._down_in_a_row += before is None  # a peer that is already down is not counted again
         self._go_down(name, reason, began_at, trickles=False, failures=int(counts or before is None))
 
     def probe_trickled(self, name: str, reason: str, began_at: float, now: float) -> None:
         """Record that a sample took longer than `sample_s`. The peer goes down, unless it was recently `needed`."""
-        if self._is_needed(name, now):
+        if self.is_needed(name, now):
             self.probe_passed(name)
         else:
             self._go_down(name, reason, began_at, trickles=True, failures=1)
@@ -324,8 +330,25 @@ class Health:
         """Record that a request has no source but this peer, which may then trickle for `Timing.needed_s`."""
         self._sweep(now)
         self._needed_until[name] = now + self.timing.needed_s
-        if self.trickles(name):
+        if self.trickles(name) or self.delivers(name, now):
             self.probe_passed(name)
+
+    def not_needed(self, name: str) -> None:
+        """Record that a download from this peer has another source, so that its speed is compared again."""
+        if self._needed_until.pop(name, None) is not None:
+            self._probed_at.pop((name, Probe.COMPARE), None)
+
+    def is_needed(self, name: str, now: float) -> bool:
+        """Whether a request recently had no source but this peer."""
+        return now < self._needed_until.get(name, NEVER)
+
+    def all_needed(self, now: float) -> list[str]:
+        """The names of the peers that are needed."""
+        return [name for name in self._needed_until if self.is_needed(name, now)]
+
+    def delivers(self, name: str, now: float) -> bool:
+        """Whether some download has just received bytes from this peer, which is then at worst slow."""
+        return now - self._delivered_at.get(name, NEVER) < self.timing.stall_s
 
     def down(self) -> dict[str, str]:
         """The peers that are down, each with the reason."""
@@ -376,16 +399,19 @@ class Health:
         """Record that `came` bytes have arrived in total. Return the probe to send, or None as long as all is well.
 
         - `Probe.COMPARE`: the download trickles, which means that it has fewer bytes than that sample at its first
-          check. A peer that was recently `needed` is exempt.
+          check.
         - `Probe.SAMPLE`: the download stalls, which means that no bytes arrived for `Timing.stall_s` plus the
           allowance.
 
         The caller sends the probe only if the peer has the whole blob.
         """
         is_first = download.moved_at == NEVER
+        if came > download.came:
+            self._sweep(now)
+            self._delivered_at[download.name] = now
         if is_first or came != download.came:
             download.came, download.moved_at, download.quiet_since, download.silences = came, now, now, 0
-        if is_first and came < Probe.COMPARE and not self._is_needed(download.name, now):
+        if is_first and came < Probe.COMPARE:
             return Probe.COMPARE
         if now - download.moved_at < self.timing.stall_s + self.allowance_s(now):
             return None
@@ -434,9 +460,6 @@ class Health:
         """
         return ahead > rate * self.timing.silent_s + self.timing.buffered_bytes
 
-    def _is_needed(self, name: str, now: float) -> bool:
-        return now < self._needed_until.get(name, NEVER)
-
     def _go_down(self, name: str, reason: str, began_at: float, *, trickles: bool, failures: int) -> None:
         before = self._down.get(name) or _Down("", began_at, trickles, 0)
         self._down[name] = _Down(reason, before.since, trickles, before.failures + failures)
@@ -446,5 +469,6 @@ class Health:
             self._swept_at = now
             self._avoided = {name: avoided for name, avoided in self._avoided.items() if avoided[0] > now}
             self._needed_until = {name: until for name, until in self._needed_until.items() if until > now}
+            self._delivered_at = {name: at for name, at in self._delivered_at.items() if self.delivers(name, now)}
             self._busy_until = {name: until for name, until in self._busy_until.items() if until > now}
             self._probed_at = {key: at for key, at in self._probed_at.items() if now - at < self.timing.recompare_s}

@@ -37,6 +37,10 @@ class Rates:
         """Record the rate of a download or a sample from a registry."""
         self._registries[registry] = rate, now
 
+    def registry_failed(self, registry: str) -> None:
+        """Stop trusting the registry's last rate. An error says nothing about speed, so a new sample has to decide."""
+        self._registries[registry] = self.last_registry_rate(registry), float("-inf")
+
     def last_registry_rate(self, registry: str) -> float:
         """Return the registry's last rate, however old it is, or 0 if there is none."""
         return self._registries.get(registry, (0.0, 0.0))[0]

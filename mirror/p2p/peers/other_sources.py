@@ -1,0 +1,84 @@
+"""Finds out whether a request could do without a slow holder.
+
+A peer that sends next to nothing is normally left and avoided (`mirror.p2p.peers.health`). But any speed is better than
+a failed pull. So a download leaves such a peer only once another source is known to work, and a request that meets a
+*dead end* at the registry returns to it. A dead end is a failure that the client cannot get past by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.trace import RequestTrace
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.oci import Kind
+from mirror.upstream.challenge import Challenge
+from mirror.upstream.error_responses import CutOffError, is_caused_by
+from mirror.upstream.source import FIRST_BYTE
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Container
+
+    from mirror.core.content.source import Request, Source
+    from mirror.p2p.peers.source import Peers
+
+TOKEN_S_MAX: Final = 3.0
+"""How long a token server may take to show that a client could log in."""
+REFUSED_S: Final = 3600.0
+"""How long a refused login is not tested again. Repeating a wrong password can lock an account."""
+
+
+@dataclass(frozen=True, slots=True)
+class OtherSources:
+    """The other holders and the registries.
+
+    `pushed` has the registries that accept pushes, `is_down` says whether a registry has a known outage, and
+    `try_token` is `mirror.upstream.source.Upstream.try_token`.
+    """
+
+    peers: Peers
+    registries: Source
+    pushed: Container[str]
+    is_down: Callable[[str], bool]
+    try_token: Callable[[str, Challenge], Awaitable[object]]
+    _refused: ExpiringCache[bool] = field(default_factory=lambda: ExpiringCache(REFUSED_S, 64), repr=False)
+
+    async def can_serve(self, request: Request) -> bool:
+        """Whether the client can get the object without the peers in `request.left_out`."""
+        if self.peers.usable_holders(request):
+            return True
+        if request.only_cached or self._refused.get(request.authorization):
+            return False
+        # `hashes` keeps a small blob from being downloaded whole.
+        test = replace(request, range=FIRST_BYTE, hashes=True, gaps=None, missed=set(), trace=RequestTrace())
+        try:
+            if request.kind is Kind.MANIFEST:  # its download would count as a pull
+                await self.registries.resolve(test.in_part(None))
+            else:  # HEAD would not test the blob store
+                await (await self.registries.open(test)).body.aclose()
+        except SourceError as error:
+            is_dead_end = await self.is_dead_end(request, error)
+            if is_dead_end and request.authorization and isinstance(error, RefusedError) and error.status != 404:
+                self._refused.put(request.authorization, True)
+            return not is_dead_end
+        except OSError:
+            return False
+        return True
+
+    async def is_dead_end(self, request: Request, error: SourceError) -> bool:
+        """Whether the pull would fail if the client got this error of the registry."""
+        registry = request.repository.registry
+        if (request.all_or_nothing and request.kind is Kind.BLOB) or registry in self.pushed or self.is_down(registry):
+            return True
+        if not isinstance(error, RefusedError):
+            return isinstance(error, UnavailableError) and not isinstance(error, CutOffError)
+        if challenge := Challenge.find(error.headers):
+            try:
+                async with asyncio.timeout(TOKEN_S_MAX):
+                    await self.try_token(registry, challenge)
+            except (UnavailableError, TimeoutError) as failure:
+                return not is_caused_by(failure, RefusedError)
+        return error.status == 404
