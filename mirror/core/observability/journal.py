@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 from cachetools import FIFOCache
 
+from mirror.core.content.trace import Step, StepKind
 from mirror.core.observability.logs import ResponseLogRecord
 from mirror.core.observability.pulls import PullTracker
 from mirror.core.observability.text import route_text, short_reference, size_text, steps_text
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mirror.core.content.source import Request
-    from mirror.core.content.trace import Observer, ResponseRecord, Step
+    from mirror.core.content.trace import Observer, ResponseRecord
 
 log = logging.getLogger("mirror.journal")
 
@@ -54,6 +55,7 @@ PIECE: Final = "piece"
 """The value of `face` for pieces sent to peers. These responses are listed while in progress, but not kept
 afterwards.
 """
+_REST_FROM_REGISTRY: Final = str(Step(StepKind.RESUMED, "upstream"))
 
 
 @dataclass(slots=True)  # not frozen, which would make creating one three times as slow
@@ -263,7 +265,10 @@ def _line(entry: Entry) -> str:
     if entry.resolved:
         line = f"{entry.repository}:{entry.tag} resolved to {entry.resolved} in {entry.seconds:.2f} s"
     elif entry.digest:
-        line = f"{what}: {size_text(entry.bytes)} {route_text(entry.source, entry.holder, reader)} {_timing(entry)}"
+        route = route_text(entry.source, entry.holder, reader)
+        if entry.holder and _REST_FROM_REGISTRY in entry.steps:
+            route += " and the registry"
+        line = f"{what}: {size_text(entry.bytes)} {route} {_timing(entry)}"
     else:
         whom = "" if reader is None else f" to {reader or 'another node'}"
         why = f": {entry.message}" if entry.message else ""

@@ -32,6 +32,7 @@ from mirror.compat import released
 from mirror.core.content.gaps import PieceMap
 from mirror.core.content.resuming import ResumingBody, resuming
 from mirror.core.content.source import MemoryBody
+from mirror.core.content.trace import StepKind
 from mirror.core.content.verification import (
     IN_MEMORY_BYTES_MAX,
     VERIFY_FIRST_BYTES_MAX,
@@ -193,11 +194,14 @@ class Transfers:
         relay = self._relays.get(key)
         if relay is None or key in self._transfers or key in self._openings or (restarted := relay.restart()) is None:
             return False
+        restarted = replace(restarted, replaces_peer=request.replaces_peer)
         with suppress(SourceError, OSError):
             async with relay.replacing:
                 content = await self._begin(restarted, relay.source, verify=False, instead_of=relay)
                 if content is not None and (transfer := self._transfers.get(key)):
                     relay.move_to(transfer)
+                    if content.origin == "upstream":
+                        restarted.trace.note(StepKind.RESUMED, "upstream")
             if content is not None:
                 await content.body.aclose()
         return transfer is not None

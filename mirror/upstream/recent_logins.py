@@ -1,0 +1,95 @@
+"""Remembers the login with which a client has just resolved a name.
+
+containerd sends its login while it resolves a name, and afterwards only when it is challenged. Peers do not challenge
+it, so the rest of a pull from the cluster carries no login. The agent needs one to report the pull
+(`mirror.pull.retention`), and to move a private blob away from a slow peer (`mirror.p2p.coordination.overtaking`).
+
+The agent cannot tell its clients apart. So a login must never fetch bytes for a client that would not get them anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import RefusedError
+from mirror.core.expiring_cache import ExpiringCache
+from mirror.upstream.prefetch_logins import is_ticket
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.oci import Descriptor, Repository
+
+KEEP_S: Final = 600.0
+"""How long a login is used after its lookup. The last layer of a large image begins minutes into the pull."""
+REPOSITORIES_MAX: Final = 256
+"""The maximum number of repositories with a login. The oldest is dropped first."""
+
+
+@dataclass(slots=True, repr=False)
+class Login:
+    """An Authorization header. It may be wrong, because the cluster answers some lookups without the registry."""
+
+    header: str
+    seen_at: float = 0.0
+    is_accepted: bool = False
+    is_refused: bool = False
+    first_use: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class RecentLogins:
+    """The latest login for each repository."""
+
+    def __init__(self) -> None:
+        self._logins: ExpiringCache[Login] = ExpiringCache(KEEP_S, REPOSITORIES_MAX)
+
+    def record(self, request: Request) -> None:
+        """Remember the login of a successful lookup. One that was refused stays so."""
+        if request.authorization:
+            login = self._logins.get(request.repository)
+            if login is None or login.header != request.authorization:
+                login = Login(request.authorization)
+            login.seen_at, login.is_accepted = asyncio.get_running_loop().time(), False
+            self._logins.put(request.repository, login)
+
+    def find(self, repository: Repository, age_s_max: float = KEEP_S) -> Login | None:
+        """Return a repository's login, unless it is too old or was refused."""
+        login, now = self._logins.get(repository), asyncio.get_running_loop().time()
+        return login if login and not login.is_refused and now - login.seen_at < age_s_max else None
+
+
+@dataclass(frozen=True, slots=True)
+class WithRecentLogin:
+    """Wraps the registries, and adds the recent login to a request that `replaces_peer` and has none of its own."""
+
+    registries: Source
+    logins: RecentLogins
+    is_protected: Callable[[str], bool]
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object with the client's own credentials."""
+        return await self.registries.resolve(request)
+
+    async def open(self, request: Request) -> Content:
+        """Open an object. If the registry refuses the recent login, the request is repeated without it."""
+        if login := self._login_for(request):
+            # Several layers must not try a wrong password at once, which can lock an account.
+            async with nullcontext() if login.is_accepted else login.first_use:
+                try:
+                    if not login.is_refused:
+                        content = await self.registries.open(replace(request, authorization=login.header))
+                        login.is_accepted = True
+                        return content
+                except RefusedError:
+                    login.is_refused = True
+        return await self.registries.open(request)
+
+    def _login_for(self, request: Request) -> Login | None:
+        if not request.replaces_peer or request.authorization or self.is_protected(request.repository.registry):
+            return None
+        login = self.logins.find(request.repository)
+        return None if login is None or is_ticket(login.header) else login  # a prefetch's logins serve only its job
