@@ -48,6 +48,8 @@ class Pull:
         try:
             async with asyncio.timeout(PULL_S_MAX), asyncio.TaskGroup() as layers:
                 await self._ask_in_turn(f"manifests/{image.tag}", image.index, None)
+                if image.is_private:  # containerd downloads without a login until it is challenged again
+                    self._headers = list(HEADERS)
                 await self._download("manifests", image.index)
                 await self._download("manifests", image.manifest)
                 await self._download("blobs", image.config)
