@@ -12,6 +12,7 @@ An agent accepts pushes only with `push = true`. Read `service.py` first.
     replica       builds and runs this node's part in replication, with the durations in `timing`:
       commits       confirms pushes and removals
       replicator    decides which copies to make or drop; `copier` makes them, and `fetcher` downloads their objects
+      lasting       copies all images to this node if an autoscaler leaves it alone
       balancer      moves images to emptier nodes
       handover      passes all copies to other nodes, in a drain or at shutdown
       collector     removes images; `expiry` tracks which are in use, and when enough nodes have voted

@@ -11,6 +11,9 @@ would choose instead of this one. The image has to fit there.
 - Any other image moves only if that also holds with the image added to the target, so that none moves back and forth.
 
 One image moves at a time, and this node drops its copy only when the target's copy is complete.
+
+A lasting node moves images only when it is too full to take them back (`mirror.push.lasting`). One lasting holder of an
+image does not move it at all, except to free the space of a push that it has just received.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mirror.push.catalog import Name, Record, Report, State
+from mirror.push.lasting import LASTING_PERCENT_MAX
 from mirror.push.placement import LEVEL_PERCENT
 from mirror.push.timing import Timing, monotonic
 
@@ -90,18 +94,30 @@ class Balancer:
     def _should_move(self, record: Record, placement: Placement, percent: int, *, is_new: bool = False) -> bool:
         """Whether to move an image. `percent` is how full this node is. `is_new` means that it was just pushed.
 
-        An image stays if its name now has another record, if it is already moving, or if a node that is not chosen
-        still has a copy. `mirror.push.placement` explains why a move would be unsafe in the last case.
+        An image stays if its name now has another record, if it is already moving, or if it has a spare copy.
+        `mirror.push.placement` explains why a move would be unsafe in the last case.
         """
-        me, copies, chosen = self._reports.me, placement.catalog.copies(record), placement.chosen(record)
+        me, holders, chosen = self._reports.me, placement.holders(record), placement.chosen(record)
         if (
             placement.catalog.find(record.name) != record
-            or copies.moving
-            or not set(placement.holders(record)) <= set(chosen)
+            or placement.catalog.copies(record).moving
+            or not all(name in chosen or placement.should_last_on(name, record) for name in holders)
         ):
             return False
+
+        def may_move(name: str) -> bool:
+            is_full = placement.usage[name].percent >= LASTING_PERCENT_MAX + MARGIN_PERCENT
+            is_first = [name] == placement.lasting_holders(record)[:1]
+            return not placement.should_last_on(name, record) or (is_full and (is_new or not is_first))
+
+        if me not in holders or not may_move(me):
+            return False
+        successors = set(placement.chosen(record, moving=me))
+        if successors <= set(holders) - {me}:
+            # A lasting node has a further copy. Only one holder may count on it, because this move takes no time.
+            return is_new or me == max(filter(may_move, holders), key=lambda name: placement.usage[name].percent)
         # The target is the node that is chosen only if this one requests a move. There may be none.
-        for name in set(placement.chosen(record, moving=me)) - set(chosen):
+        for name in successors - set(chosen):
             target = placement.usage[name]
             afterwards = target.percent + 100 * record.size / max(1, target.capacity)
             return afterwards < 100 and (target.percent if is_new else afterwards) + MARGIN_PERCENT <= percent

@@ -162,6 +162,10 @@ class State(Enum):
     """The member reports its `Usage`, as two numbers in the report's reason. This report has no record."""
     MOVES = "moves"
     """The member holds the image, and requests that another node hold it instead."""
+    LASTS = "lasts"
+    """The member is a lasting node (`mirror.push.lasting`). This report has no record."""
+    LACKS = "lacks"
+    """The member could not take a copy as a lasting node, for the given reason. It can still be chosen."""
     RETAINS = "retains"
     """A member still has all blobs of this replaced image. Reports of this and the following kinds name no member."""
     PLATFORMS = "platforms"
@@ -207,7 +211,12 @@ class Report:
         """Read a key. Returns None for one that this release does not understand."""
         try:
             match orjson.loads(key[1:]):
-                case [State.ACCEPTS.value | State.FILLED.value as state, str(member), str(reason), *_]:
+                case [
+                    State.ACCEPTS.value | State.FILLED.value | State.LASTS.value as state,
+                    str(member),
+                    str(reason),
+                    *_,
+                ]:
                     return cls(State(state), member, None, reason)
                 case [str(state), str(member), str(reason), record, *_]:
                     return cls(State(state), member, Record.from_json(record), reason)
@@ -231,7 +240,7 @@ class Copies:
     - `holders` lists the members that have its blobs, including those in `offering`.
     - `offering`, `expiring` and `moving` list the members that report `OFFERS`, `EXPIRES` and `MOVES`.
     - `platforms` is None until a member has reported the image's platforms.
-    - `declined` maps each member that could not make a copy to its reason.
+    - `declined` maps each member that could not make a copy to its reason, and `lacking` does so for `LACKS`.
     - `reports` counts the reports, so that the entry can be deleted with the last of them.
     """
 
@@ -241,6 +250,7 @@ class Copies:
     moving: list[str] = field(default_factory=list)
     platforms: list[str] | None = None
     declined: dict[str, str] = field(default_factory=dict)
+    lacking: dict[str, str] = field(default_factory=dict)
     reports: int = 0
 
 
@@ -253,6 +263,7 @@ class Catalog:
     def __init__(self) -> None:
         self.accepting: dict[str, str] = {}
         """The members that keep copies, each with its space-separated features."""
+        self.lasting: set[str] = set()
         self.usage: dict[str, Usage] = {}
         self.winners: dict[Name, Record] = {}
         self.revision = 0
@@ -361,6 +372,8 @@ class Catalog:
         if record is None:
             if report.state is State.ACCEPTS:
                 self.accepting[report.member] = report.reason
+            elif report.state is State.LASTS:
+                self.lasting.add(report.member)
             elif usage := _usage(report):
                 self.usage[report.member] = usage
             return
@@ -369,8 +382,8 @@ class Catalog:
         copies.reports += 1
         for members in _lists(copies, report.state):
             insort(members, report.member)
-        if report.state is State.DECLINES:
-            copies.declined[report.member] = report.reason
+        if (reasons := _reasons(copies, report.state)) is not None:
+            reasons[report.member] = report.reason
         elif report.state in {State.HOLDS, State.KNOWS}:
             self.remember(record)
         elif report.state is State.RETAINS:
@@ -386,6 +399,8 @@ class Catalog:
         if record is None:
             if report.state is State.ACCEPTS:
                 self.accepting.pop(report.member, None)
+            elif report.state is State.LASTS:
+                self.lasting.discard(report.member)
             elif self.usage.get(report.member) == _usage(report):
                 self.usage.pop(report.member, None)
             return
@@ -395,8 +410,8 @@ class Catalog:
         copies.reports -= 1
         for members in _lists(copies, report.state):
             members.remove(report.member)
-        if report.state is State.DECLINES and copies.declined.get(report.member) == report.reason:
-            del copies.declined[report.member]
+        if (reasons := _reasons(copies, report.state)) and reasons.get(report.member) == report.reason:
+            del reasons[report.member]
         elif report.state is State.RETAINS:
             self._retained.pop(record, None)
         if not copies.reports:
@@ -457,6 +472,10 @@ def _lists(copies: Copies, state: State) -> list[list[str]]:
     if state in {State.READY, State.HOLDS}:
         return [copies.holders]
     return {State.EXPIRES: [copies.expiring], State.MOVES: [copies.moving]}.get(state, [])
+
+
+def _reasons(copies: Copies, state: State) -> dict[str, str] | None:
+    return {State.DECLINES: copies.declined, State.LACKS: copies.lacking}.get(state)
 
 
 def _usage(report: Report) -> Usage | None:

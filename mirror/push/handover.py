@@ -12,9 +12,12 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
+from mirror.push.catalog import Report, State
 from mirror.push.timing import Timing, monotonic
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from gossip import Node
     from mirror.push.catalog import Record
     from mirror.push.directory import Directory
@@ -32,19 +35,27 @@ class Handover:
     """
 
     def __init__(
-        self, node: Node, reports: Reports, directory: Directory, timing: Timing, *, keeps_copies: bool
+        self,
+        node: Node,
+        reports: Reports,
+        directory: Directory,
+        timing: Timing,
+        *,
+        keeps_copies: bool,
+        is_lasting: Callable[[], bool],
     ) -> None:
         self._node = node
         self._reports = reports
         self._directory = directory
         self._timing = timing
         self._keeps_copies = keeps_copies
+        self._is_lasting = is_lasting
         self._kept_copies_at = monotonic()
         self._saw_others_at = -math.inf
         self.is_leaving = False
 
     def announce(self) -> None:
-        """Publish whether this node keeps copies.
+        """Publish whether this node keeps copies, and whether it is lasting.
 
         Call this regularly, because it also updates the timer behind `empties`. A node that shuts down, or whose keys
         no longer all fit into gossip's index, accepts no new copies but does not delete those that it has.
@@ -54,6 +65,7 @@ class Handover:
         if is_willing or self.is_leaving:  # a node that only restarts keeps what it has
             self._kept_copies_at = monotonic()
         is_full = reports.is_index_full and reports.joined.is_set()
+        reports.publish(None, "lasts", [Report(State.LASTS, reports.me)] if self._is_lasting() else [])
         reports.accept(is_willing and not self.is_leaving and not is_full)
 
     def observe(self, placement: Placement) -> None:

@@ -29,6 +29,8 @@ own copy for the spare one. Three rules keep the image from being lost that way:
 - A holder that requests a move may drop its copy even if it has the highest hash. So a holder requests a move only
   while the image has no spare copy. A node that then makes a further copy has seen the request, and does not count on
   that holder.
+
+A lasting node also takes and keeps images for which it is not chosen (`mirror.push.lasting`). Such a copy is not spare.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ import hashlib
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Final
 
+from mirror.prefetch.cover.extra_copies import LASTING_NODES_MAX
 from mirror.push.catalog import COLLECTS, KEEPS_USED, Usage
 
 if TYPE_CHECKING:
@@ -65,6 +68,8 @@ class Placement:
         self._up = zones
         self._nodes = {name: zone for name, zone in zones.items() if name in catalog.accepting}
         self._zones = set(self._nodes.values())
+        self.lasting = self._nodes.keys() & catalog.lasting
+        """The lasting nodes that are up and keep copies."""
 
     @property
     def copies_wanted(self) -> int:
@@ -93,7 +98,7 @@ class Placement:
 
         When they change, every name has to be placed again.
         """
-        return self._up, dict(self.catalog.accepting), {name: self._level(name) for name in self._nodes}
+        return self._up, self.lasting, dict(self.catalog.accepting), {name: self._level(name) for name in self._nodes}
 
     def holders(self, record: Record) -> list[str]:
         """The members that are up and have the record, including those that are shutting down."""
@@ -138,6 +143,21 @@ class Placement:
             chosen.append(name)
         return chosen
 
+    def lasting_holders(self, record: Record) -> list[str]:
+        """The holders in `lasting`, with the highest hash first."""
+        holders = self.lasting.intersection(self.catalog.copies(record).holders)
+        return sorted(holders, key=lambda name: _rank(name, str(record.name.repository)), reverse=True)
+
+    def should_last_on(self, member: str, record: Record) -> bool:
+        """Whether a member should have an image because it is lasting. In a large pool, only one member should."""
+        copies = self.catalog.copies(record)
+        if member not in self.lasting or record.digest is None or member in copies.moving:
+            return False
+        if len(self.lasting) <= LASTING_NODES_MAX:
+            return True
+        able = self.lasting_holders(record) or self.lasting.difference(copies.declined, copies.lacking) | {member}
+        return member == max(able, key=lambda name: _rank(name, str(record.name.repository)))
+
     def is_settled(self, record: Record) -> bool:
         """Whether all chosen members have the record."""
         return set(self.chosen(record)) <= set(self.holders(record))
@@ -173,7 +193,7 @@ class Placement:
 
         - The winner is a tombstone (a record of a removal) that is too old to be kept. The copy is deleted at once.
         - The record was replaced. The copy is deleted once enough members have the winner.
-        - `me` is chosen, or a chosen member still lacks the image. The copy stays.
+        - `me` is chosen or has the image as a lasting node, or a chosen member still lacks the image. The copy stays.
         - The image can expire, and an agent of 0.2.0 is chosen. The copy stays.
         - `me` keeps copies. Its spare copy is deleted if `COPIES` members are chosen.
         - `me` no longer keeps copies. Its copy is deleted if `empties` (`Handover.empties`) and `is_confirmed` hold.
@@ -185,7 +205,7 @@ class Placement:
             successors = len(self.catalog.copies(winner).holders)
             return winner.order > record.order and successors >= min(CONFIRMED_COPIES, self.copies_wanted)
         chosen = self.chosen(record)
-        if me in chosen or not self.is_settled(record):
+        if me in chosen or self.should_last_on(me, record) or not self.is_settled(record):
             return False
         # Agents of 0.2.0 delete an image by their own clock when it expires, so do not rely on their copies.
         if record.expires_at and record.digest and not all(self._has(name, KEEPS_USED) for name in chosen):

@@ -20,6 +20,7 @@ from mirror.push.expiry import Expiry
 from mirror.push.fetcher import Fetcher
 from mirror.push.files import NoSpaceError
 from mirror.push.handover import Handover
+from mirror.push.lasting import LastingCopies
 from mirror.push.platforms import PlatformReports
 from mirror.push.replicator import Replicator
 from mirror.push.reports import Reports
@@ -47,6 +48,7 @@ class Replica:
     - `holders` serves the blobs in other nodes' push directories.
     - `runtimes` serves the blobs in the nodes' stores, for repairs.
     - `keeps_copies` is false for a node that accepts pushes but passes the images on to other nodes.
+    - `is_lasting` returns whether this is a lasting node.
     - `now` returns Unix time.
     """
 
@@ -59,6 +61,7 @@ class Replica:
         *,
         runtimes: Source | None = None,
         keeps_copies: bool = True,
+        is_lasting: Callable[[], bool] = lambda: False,
         timing: Timing | None = None,
         now: Callable[[], float] = time.time,
     ) -> None:
@@ -70,11 +73,12 @@ class Replica:
         self.reports = reports = Reports(node, directory)
         self.repositories = Repositories(reports, directory, holders)
         self.fetcher = Fetcher(node, reports, directory, holders, runtimes)
-        self.handover = Handover(node, reports, directory, timing, keeps_copies=keeps_copies)
+        self.handover = Handover(node, reports, directory, timing, keeps_copies=keeps_copies, is_lasting=is_lasting)
         self.commits = Commits(reports, directory, tags, self.handover, timing=timing, now=now)
         self.collector = Collector(reports, directory, self.repositories, Expiry(node), timing=timing, now=now)
         self.balancer = Balancer(reports, directory, timing)
         self._replicator = Replicator(reports, directory, self.fetcher, self.handover, timing=timing, now=now)
+        self._lasting = LastingCopies(reports, directory, self.fetcher, timing)
         self._platforms = PlatformReports(reports, directory)
 
     @property
@@ -106,6 +110,7 @@ class Replica:
             partial(self.collector.run, has_met=has_met),
             self.collector.watch_untagged,
             self.balancer.run,
+            self._lasting.run,
         ]
 
     async def hand_over(self, within_s: float) -> None:
@@ -113,13 +118,16 @@ class Replica:
         await asyncio.gather(self.handover.hand_over(within_s), self._save_names())
 
     async def _run(self, joining_s: float) -> None:
-        await self._join(joining_s)
+        try:
+            await self._join(joining_s)
+        finally:  # pulls wait for this
+            self.reports.joined.set()
         while True:
             await asyncio.sleep(self._timing.members_s)
             await (self.load() if self.directory.files.problem else self._save_names())
 
     async def _join(self, within_s: float) -> None:
-        """Wait up to `within_s` until this node knows the cluster's state, and then set `Reports.joined`.
+        """Wait up to `within_s` until this node knows the cluster's state.
 
         The state is known once another node reports that it keeps copies, and the keys of all known members have
         arrived.
@@ -129,7 +137,6 @@ class Replica:
             if self.catalog.accepting.keys() - {self._node.me.name} and not self._node.gauges().owners_behind:
                 break
             await asyncio.sleep(self._timing.poll_s)
-        self.reports.joined.set()
 
     async def _save_names(self) -> None:
         """Save the newest record of each name and the marks to disk, if they have changed."""

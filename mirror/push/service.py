@@ -22,6 +22,7 @@ from mirror.core.errors import SourceError
 from mirror.core.oci import Repository, Tag, parse_image_name
 from mirror.core.options import SettingsError
 from mirror.p2p.cluster.images_in_use import PLATFORM
+from mirror.p2p.cluster.index import JOBS
 from mirror.p2p.discovery.known_members import KnownMembers
 from mirror.push.api import PushApi
 from mirror.push.catalog import IMAGES_MAX, REPLACED_S, Name, Record, State, object_key
@@ -30,6 +31,7 @@ from mirror.push.drain import DrainApi
 from mirror.push.files import Files
 from mirror.push.lifetimes import follows_subject, subject_of
 from mirror.push.names import REGISTRY, Names
+from mirror.push.placement import CONFIRMED_COPIES
 from mirror.push.registries_file import keep_registries, registries_file
 from mirror.push.replica import Replica
 from mirror.push.source import ForClients, ForPeers, PushedImages, PushedOrUpstream, Registries
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
     from mirror.core.observability.metrics import Metrics
     from mirror.core.oci import Descriptor, Digest, Kind
     from mirror.p2p.cluster.tags import ClusterTags
+    from mirror.push.placement import Placement
     from mirror.push.replica import Task
     from mirror.upstream.source import Upstream
 
@@ -70,6 +73,7 @@ class PushService:
     - `runtimes` fetches blobs from the stores of all nodes.
     - `protects` returns whether any registry is protected.
     - `guard` limits this node's copies when the disk is short of space.
+    - `is_lasting` returns whether this is a lasting node.
     """
 
     def __init__(
@@ -84,6 +88,7 @@ class PushService:
         protects: Callable[[], bool],
         runtimes: Source | None = None,
         guard: DiskGuard | None = None,
+        is_lasting: Callable[[], bool] = lambda: False,
     ) -> None:
         # Advertises the objects in this node's push directory, as they come and go.
         def changed(digest: Digest, kind: Kind, is_here: bool) -> None:
@@ -98,7 +103,13 @@ class PushService:
         self._directory, peers = directory, _Holders(peers)
         is_named = any(fnmatchcase(settings.name, each) for each in settings.push_nodes or ["*"])
         self.replica = Replica(
-            node, tags, directory, peers, runtimes=runtimes, keeps_copies=is_named and not settings.job_registries
+            node,
+            tags,
+            directory,
+            peers,
+            runtimes=runtimes,
+            keeps_copies=is_named and not settings.job_registries,
+            is_lasting=is_lasting,
         )
         self._images = PushedImages(registries, self.replica, peers)
         expiry_s = math.ceil(settings.push_expiry_days * 86400)
@@ -216,6 +227,21 @@ class PushService:
             "platforms": sorted({each.attributes.get(PLATFORM, "") for each in members} - {""}),
         }
 
+    def copies(self) -> dict[str, Any]:
+        """Describe the images that are not lost, and the lasting nodes that take copies, for the outage check."""
+        placement = self.replica.reports.placement()
+        images = [
+            {
+                "digest": record.digest,
+                "size": record.size,
+                "holders": placement.keepers(record),
+                "declined": placement.catalog.copies(record).lacking | placement.catalog.copies(record).declined,
+            }
+            for record in placement.catalog.images()
+            if placement.holders(record)
+        ]
+        return {"lasting": placement.lasting, "images": images}
+
     def _view(self, ending: set[Record]) -> list[dict[str, Any]]:
         """Describe each image for the API.
 
@@ -230,6 +256,7 @@ class PushService:
         """
         soon = int(time.time() + REPLACED_S)
         placement = self.replica.reports.placement()
+        wanted = self._copies_wanted(placement)
         return [
             {
                 "name": str(record.name),
@@ -237,7 +264,7 @@ class PushService:
                 "subject": record.subject and str(record.subject),
                 "size": record.size,
                 "holders": placement.keepers(record),
-                "copies_wanted": placement.copies_wanted,
+                "copies_wanted": wanted,
                 "declined": dict(placement.catalog.copies(record).declined),
                 "lost": not placement.holders(record),
                 "in_use": self.replica.collector.is_in_use(record),
@@ -271,7 +298,13 @@ class PushService:
 
     def _under_replicated(self) -> int:
         placement = self.replica.reports.placement()
-        return sum(len(placement.keepers(each)) < placement.copies_wanted for each in placement.catalog.images())
+        wanted = self._copies_wanted(placement)
+        return sum(len(placement.keepers(each)) < wanted for each in placement.catalog.images())
+
+    def _copies_wanted(self, placement: Placement) -> int:
+        """One copy is enough only in a cluster of one node, even if no other node keeps copies."""
+        nodes = sum(JOBS not in each.attributes for each in (self._node.me, *self._node.members()))
+        return max(placement.copies_wanted, min(CONFIRMED_COPIES, nodes))
 
 
 class _Holders:

@@ -25,13 +25,17 @@ if TYPE_CHECKING:
     """Returns the bytes that the node with this name allows, or None if it does not say."""
 
 
-def needed_space(platform: str, images: Collection[Assessment], lasting: Collection[str]) -> dict[str, Any]:
+def needed_space(
+    platform: str, images: Collection[Assessment], lasting: Collection[str], pushed: Collection[Mapping[str, Any]]
+) -> dict[str, Any]:
     """Add up one copy of each image. A layer that several images share counts once.
 
     `missing_copies` has the number of images that each lasting node lacks. An image that no node can serve is left out,
-    because waiting for it would save nothing. In a large pool, no node is meant to hold all.
+    because waiting for it would save nothing. In a large pool, no node is meant to hold all. The `pushed` images
+    count whether or not a workload needs them, because they cannot be downloaded again.
     """
-    held = [each for each in images if each.covered or each.risk is Risk.UNCHECKED]
+    held = [each.holders for each in images if each.covered or each.risk is Risk.UNCHECKED]
+    held += [each["holders"] for each in pushed]
     nodes = sorted(lasting) if held and len(lasting) <= LASTING_NODES_MAX else []
     blobs, unsized = dict[bytes, int](), 0
     for image in images:
@@ -41,8 +45,9 @@ def needed_space(platform: str, images: Collection[Assessment], lasting: Collect
         "platform": platform,
         "needed_bytes": min(sum(blobs.values()), SIZE_BYTES_MAX),
         "unsized_images": unsized,
+        "pushed_bytes": min(sum({each["digest"]: each["size"] for each in pushed}.values()), SIZE_BYTES_MAX),
         "lasting_nodes": name_list(lasting, SENTENCE_NAMES_MAX),
-        "missing_copies": {name: sum(name not in each.holders for each in held) for name in nodes},
+        "missing_copies": {name: sum(name not in each for each in held) for name in nodes},
     }
 
 
@@ -58,4 +63,7 @@ async def with_allowed_space(needed: Mapping[str, Any], ask: AskSpace) -> dict[s
         others = needed["lasting_nodes"]["count"] - len(known)
         known += [f"an unknown amount on {others:,} more"] * bool(others)
         summary += f" The lasting nodes allow {', '.join(known)}."
+    if needed["pushed_bytes"]:
+        pushed = f"Pushed images need up to {size_text(needed['pushed_bytes'])} in push_dir."
+        summary = f"{summary} {pushed}" if needed["needed_bytes"] or needed["unsized_images"] else pushed
     return {**needed, "allowed_bytes": allowed, "summary": summary}

@@ -139,9 +139,9 @@ async def test_old_and_new_agents_meet_while_api_server_is_turned_on_and_off(sta
         await cluster.rolled_out()
 
 
-async def follow_tutorial(cluster, company, directory):
+async def follow_tutorial(cluster, company, directory, **more_values):
     """Fill in the tutorial's values, run its commands, and return what the check prints."""
-    values = yaml.safe_load(code_block(TUTORIAL, "Install", 0))
+    values = yaml.safe_load(code_block(TUTORIAL, "Install", 0)) | more_values
     del values["image"]  # the packaged chart names its own
     values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
     (directory / "values.yaml").write_text(yaml.safe_dump(values))

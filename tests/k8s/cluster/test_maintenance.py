@@ -1,8 +1,12 @@
-"""The tutorial's cover lasts through a node group update, a new password and a release. No timer is shortened."""
+"""The tutorial's cover and pushed images last through a scale-down, a node group update, a new password and a release.
+
+No timer is shortened, and no node gets `skvaller drain`.
+"""
 
 import asyncio
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 
@@ -29,6 +33,8 @@ from tests.lab.process import CommandError, run
 from tests.waiting import until
 
 SYSTEM = {"key": "CriticalAddonsOnly", "operator": "Exists"}
+PUSH = {"enabled": True}
+PUSHED_IMAGES = 6
 TERMINATIONS_APART_S = 90
 """The fastest pace of EKS."""
 
@@ -60,7 +66,22 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     await until_running(plane, worker, rollback)
     await plane.kubectl("set", "image", "deployment/shop", f"main={shop.name}")
     await until_running(plane, worker, shop)
-    assert "6 of 6 running and listed images" in await follow_tutorial(cluster, company, tmp_path)
+    assert "6 of 6 running and listed images" in await follow_tutorial(cluster, company, tmp_path, push=PUSH)
+
+    # With three workers, all three copies of a pushed image can be on workers.
+    workers = [await boot_cloud_node(cluster, provider, "workers") for _ in "ab"]
+    for node, zone in zip(workers, "ab", strict=True):
+        node.labels[ZONE] = zone
+    await plane.kubectl("label", "--overwrite", "node", worker.name, f"{ZONE}=c")
+    await cluster.join(workers)
+    await cluster.rolled_out()
+    cluster.nodes = [*workers, *old, worker]  # the first node receives the pushes
+    pushed = [await load(cluster, f"tool{number}", tmp_path) for number in range(PUSHED_IMAGES)]
+    await until_check_says(cluster, "Pushed images need", *(f" {each.name} holds all spare copies" for each in old))
+    cluster.nodes = [*old, worker]
+    *_, worker = await asyncio.gather(
+        *(delete_node(cluster, each) for each in workers), replace_worker(cluster, provider, proxy, shop)
+    )
 
     [tag] = lab.directory.glob("registry-*/storage/docker/registry/v2/repositories/team/shop/_manifests/tags/1")
     shutil.rmtree(tag)
@@ -78,9 +99,8 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
             run("kubectl", f"--kubeconfig={plane.kubeconfig}", *drain, timeout_s=TERMINATIONS_APART_S),
             asyncio.sleep(TERMINATIONS_APART_S),
         )
-        await node.power_off()
         cluster.nodes.remove(node)
-        await plane.kubectl("delete", "node", node.name)
+        await delete_node(cluster, node)
     await until_check_says(
         cluster, "6 of 6", *(f" {each.name} holds all spare copies" for each in new), within_s=START_S_MAX
     )
@@ -111,6 +131,23 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
         for name, image in {"more-dns": dns, "more-ingress": ingress}.items():
             await create(plane, "Deployment", name, image, IMPATIENT)
         await until_running(plane, fresh, rollback, next_report, backup, dns, ingress)
+        for number, image in enumerate(pushed):
+            await create(plane, "Deployment", f"tool{number}", image, IMPATIENT)
+        await until_running(plane, fresh, *pushed)
+
+    await cluster.follow("guides/push.md", "Back up the images", tmp_path)
+    assert (tmp_path / "backup.tar").stat().st_size > PUSHED_IMAGES * MEGABYTE
+
+
+async def load(cluster, name, directory):
+    image = await publish_runnable(cluster.registry, f"lib/{name}:1", [MEGABYTE], directory / name)
+    await cluster.load(image, pushed := f"skvaller.internal/{name}:1")
+    return replace(image, name=pushed)
+
+
+async def delete_node(cluster, node):
+    await node.power_off()
+    await cluster.plane.kubectl("delete", "node", node.name)
 
 
 async def add_lasting_nodes(cluster, provider, group):
