@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from mirror.prefetch.cover.listed import ListedImages
 
 FIRST_LIST_S_MAX: Final = 600.0
-"""The time after an agent's start in which a missing list is normal. The job must run, and a kubelet mount its list."""
+"""The time after an agent's start in which a missing list is normal. The pod must run, and a kubelet mount its list."""
 
-_CHECK_JOB: Final = "Read the job's log with `kubectl --namespace skvaller logs deployment/skvaller-workloads`."
+_CHECK_JOB: Final = "Read the pod's log with `kubectl --namespace skvaller logs deployment/skvaller-workloads`."
 
 
 class Gap(StrEnum):
