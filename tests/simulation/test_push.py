@@ -174,9 +174,11 @@ class Scenario:
             assert resolved in self.allowed[name], name
             if resolved is not None:
                 holders = self.world.holders(name, resolved)
-                assert len(holders) == 3, name
+                lasting = {each for each in self.world.running if each.is_lasting}
+                assert lasting <= set(holders), name
+                assert 3 <= len(holders) <= 3 + len(lasting), name
                 zones = {each.zone for each in self.world.running}
-                assert len({each.zone for each in holders}) == min(3, len(zones)), name
+                assert len({each.zone for each in holders}) >= min(3, len(zones)), name
         for name, digest in self.used:
             assert await self.world.meanings(Name(name.repository, digest)) == {digest}, name
             assert (
@@ -185,7 +187,8 @@ class Scenario:
 
 
 @pytest.mark.parametrize("seed", first_in_ci(3, range(int(os.environ.get("PUSH_SEEDS", "8")))))
-def test_all_nodes_agree_on_each_tag_and_no_confirmed_image_is_lost(tmp_path, seed):
+@pytest.mark.parametrize("lasting", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_all_nodes_agree_on_each_tag_and_no_confirmed_image_is_lost(tmp_path, seed, lasting):
     async def play():
         async with World(tmp_path, seed, count=5 + seed % 3, zones=1 + seed % 4) as world:
             scenario = Scenario(world)
@@ -193,6 +196,8 @@ def test_all_nodes_agree_on_each_tag_and_no_confirmed_image_is_lost(tmp_path, se
             events += [scenario.interrupted_push, scenario.lose_two, scenario.switch_off, scenario.switch_on]
             events += [scenario.use, scenario.use, scenario.wrong_clock, scenario.full_disk, scenario.replace_three]
             for _ in range(25):
+                if lasting:
+                    world.chance.choice(world.running).is_lasting ^= True
                 await world.chance.choice(events)()
             await scenario.switch_on()
             await scenario.expire()

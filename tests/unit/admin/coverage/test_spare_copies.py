@@ -148,7 +148,7 @@ async def test_an_odd_name_in_a_workload_is_reported_and_does_not_end_the_watche
     assert report["listed"] + len(report["gaps"]) == 1
 
 
-async def test_pushed_images_the_agents_image_and_other_platforms_need_no_lasting_copy(scene):
+async def test_a_pushed_image_needs_a_lasting_copy_but_the_agents_image_and_other_platforms_do_not(scene):
     pushed, agent, job = map(scene.build, ("push.test/a:1", "r.test/skvaller:1", JOB))
     scene.pushed[pushed.use.image] = pushed.objects[AMD]
     scene.add("a", [*pushed.running(), *stored(agent), agent_image_key(agent.use.digest), *stored(job)])
@@ -156,6 +156,8 @@ async def test_pushed_images_the_agents_image_and_other_platforms_need_no_lastin
     scene.list_workloads([agent.use.image, JOB])
     scene.copy(scene.app)
     scene.copy(job)
+    assert ((await scene.run("images", "--at-risk", "--wait"))[0], await alerted(scene)) == (1, {"no_lasting_copy"})
+    scene.copy(pushed)
     assert ((await scene.run("images", "--at-risk", "--wait"))[0], await alerted(scene)) == (0, set())
 
 
