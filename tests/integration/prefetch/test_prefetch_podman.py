@@ -16,14 +16,14 @@ async def start_on_small_disk(lab, registry):
     within = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /var/lib && exec "$@"', str(disk))
     agent = Agent(node, "", [registry], ["--store=oci-layout"], within=within)
     await agent.start()
-    assert "the store keeps at most 2 MB" in agent.process.log()
+    assert "the store keeps at most 7 MB" in agent.process.log()
     return agent
 
 
-async def test_a_prefetched_image_may_take_more_than_a_tenth_of_the_disk(lab):
+async def test_a_prefetched_image_may_take_more_than_a_quarter_of_the_disk(lab):
     registry = await lab.add_registry()
     agent = await start_on_small_disk(lab, registry)
-    image = await registry.publish("lib/app:v1", [4 * MEGABYTE])
+    image = await registry.publish("lib/app:v1", [10 * MEGABYTE])
     assert await reasons(agent, image.name) == ""
     await all_see([agent], image.objects(), agent.node.name)
 
@@ -32,7 +32,7 @@ async def test_a_prefetched_image_may_take_more_than_a_tenth_of_the_disk(lab):
 async def test_a_pull_after_a_restart_does_not_displace_a_prefetched_image(lab):
     registry = await lab.add_registry()
     agent = await start_on_small_disk(lab, registry)
-    prefetched = await registry.publish("lib/app:v1", [4 * MEGABYTE])
+    prefetched = await registry.publish("lib/app:v1", [10 * MEGABYTE])
     other = await registry.publish("lib/tool:v1", [10_000])
     assert await reasons(agent, prefetched.name) == ""
     await agent.process.stop()
