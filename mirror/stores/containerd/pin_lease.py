@@ -74,6 +74,7 @@ class PinLease:
         expiries = await self._containerd.lease_expiries(self._namespace)
         if COLLECTING in expiries:
             await self._containerd.delete_lease(self._namespace, COLLECTING)
+        self._expires_at = expiries.get(RENEWING, 0.0)
         if LEASE in expiries:
             self._held, self._expires_at = await self._containerd.leased(self._namespace, LEASE), expiries[LEASE]
         else:
@@ -126,16 +127,17 @@ class PinLease:
         await self._containerd.delete_lease(self._namespace, COLLECTING, collect=True)
 
     async def _create(self, name: str) -> None:
-        self._name, self._held, self._expires_at = name, set(), time.time() + self._lifetime_s()
+        self._name, self._held = name, set()
+        self._expires_at = max(self._expires_at, time.time() + self._lifetime_s())
         await self._containerd.create_lease(self._namespace, name, self._expires_at)
 
     def _is_due(self) -> bool:
         """Whether the lease must be renewed, because it is older than `RENEWAL_INTERVAL_S`.
 
-        Its age is derived from its expiry. If the clock was set back by more than that interval, the lease would expire
-        too late, and is renewed too.
+        Its age is derived from its expiry. A renewal never shortens the lease: if the clock is behind, the new lease
+        would expire as soon as the clock is corrected.
         """
-        return abs(self._expires_at - time.time() - self._lifetime_s()) > RENEWAL_INTERVAL_S
+        return time.time() + self._lifetime_s() - self._expires_at > RENEWAL_INTERVAL_S
 
     def _lifetime_s(self) -> float:
         return COPIES_LIFETIME_S if self._keeps_copies() else LIFETIME_S
