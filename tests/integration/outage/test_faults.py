@@ -242,14 +242,27 @@ async def test_a_spool_on_a_full_disk_costs_no_pull(scene: Scene) -> None:
 
 
 @asynccontextmanager
-async def slow_link(node: Node) -> AsyncGenerator[None]:
-    """Limit the node's outgoing rate to `SLOW`."""
-    shape = ("tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", SLOW, "burst", "64kb", "latency", "200ms")
+async def slow_link(node: Node, rate: str = SLOW) -> AsyncGenerator[None]:
+    """Limit the node's outgoing rate."""
+    shape = ("tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", rate, "burst", "64kb", "latency", "200ms")
     await node.run(*shape)
     try:
         yield
     finally:
         await node.run("tc", "qdisc", "del", "dev", "eth0", "root")
+
+
+async def held_by_the_second_node(scene: Scene, name: str) -> Image:
+    image = await scene.publish(name)
+    await scene.nodes[1].pull(image.name)
+    await scene.would_ask(scene.nodes[1].name, image, *image.objects())
+    return image
+
+
+async def readers(scene: Scene, image: Image) -> int:
+    """How many clients of the first agent are in the middle of the large layer."""
+    answers = (await scene.agents[0].ask("transfers"))["answers"]
+    return sum(each["digest"] == str(large(image)) and each["bytes"] > SMALL for each in answers)
 
 
 @asynccontextmanager
@@ -260,14 +273,11 @@ async def pulling_from_a_slow_holder(
     `dies`.
     """
     one, two = scene.nodes[:2]
-    image = await scene.publish(name)
-    await two.pull(image.name)
-    await scene.would_ask(two.name, image, *image.objects())
+    image = await held_by_the_second_node(scene, name)
 
     async def reading(clients: int) -> bool:
         assert not pull.done()
-        answers = (await scene.agents[0].ask("transfers"))["answers"]
-        return sum(each["digest"] == str(large(image)) and each["bytes"] > SMALL for each in answers) >= clients
+        return await readers(scene, image) >= clients
 
     # The other client starts first and waits, because on a busy machine its start takes as long as the download.
     asked = one.directory / name / "asked"
@@ -289,12 +299,17 @@ async def pulling_from_a_slow_holder(
 
 
 async def test_a_layer_that_is_garbage_collected_while_it_is_read_is_read_to_its_end(scene: Scene) -> None:
-    async with pulling_from_a_slow_holder(scene, "collected") as (image, pull):
-        await scene.upstream.process.kill()  # the other client can now get the whole layer only from the holder
-        await scene.nodes[1].remove(image.name)
-        assert large(image) not in scene.nodes[1].content()
-        assert not pull.done()
-        await pull
+    # The plain client reads alone. A second connection could starve it on the full link, and it has no other source.
+    one, two = scene.nodes[:2]
+    image = await held_by_the_second_node(scene, "collected")
+    async with slow_link(two, "20mbit"), slow_link(scene.upstream.node, "20mbit"):
+        reading = asyncio.create_task(endings(one, image))
+        await until(lambda: readers(scene, image), READY_TIMEOUT_S)
+        await scene.upstream.process.kill()
+        await two.remove(image.name)
+        assert large(image) not in two.content()
+        assert not reading.done()
+        assert [each.whole for each in await reading] == [True, True]
 
 
 async def test_a_holder_that_is_stopped_finishes_its_uploads(scene: Scene) -> None:
