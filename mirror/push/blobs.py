@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.disk import Disk
+from mirror.core.file_systems import finish_deletions
 from mirror.core.oci import Kind
 from mirror.push.catalog import Usage
 from mirror.push.files import NoSpaceError, cannot_write
@@ -75,6 +76,7 @@ class Blobs:
         self._uploaded: dict[Digest, float] = {}  # until when each is kept
         self._spare: dict[Digest, float] = {}  # until when each is kept
         self._renaming_or_deleting = asyncio.Lock()  # a blob may be pushed again while a thread deletes it
+        self._has_deleted = False  # whether the disk may have more free space than it shows
         self._background = BackgroundTasks()
         self._move: asyncio.Event | None = None  # exists during `moving`, and fires when that ends
 
@@ -154,6 +156,10 @@ class Blobs:
         self._uploaded = {digest: until for digest, until in self._uploaded.items() if until > cutoff}
         self.sweep()
         await self.settled()
+        if self._has_deleted and self._disk and self._disk.frees_late:
+            with suppress(OSError):
+                await self._files.run(finish_deletions, self._files.path)
+            self._has_deleted = False
         await self.measure()
 
     # Adding.
@@ -278,3 +284,4 @@ class Blobs:
         async with self._renaming_or_deleting:
             if digest not in self.sizes:
                 await self._files.delete(self._files.blob(digest))
+                self._has_deleted = True

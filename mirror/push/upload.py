@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import CorruptError
+from mirror.core.file_systems import allocate_exactly
 from mirror.core.oci import Digest
 from mirror.push.files import NoSpaceError
 
@@ -100,6 +101,7 @@ class Upload:
     def _write(self, batch: list[bytes]) -> None:
         with self._file.open("ab") as file:
             start = file.tell()
+            allocate_exactly(file.fileno(), start, start + sum(map(len, batch)))
             for chunk in batch:
                 self._hash.update(chunk)
                 file.write(chunk)

@@ -38,6 +38,7 @@ from mirror.core.content.incoming_file import IncomingFile
 from mirror.core.content.socket_to_file import WriteError
 from mirror.core.error_text import describe_error
 from mirror.core.errors import CorruptError
+from mirror.core.file_systems import allocate_exactly
 from mirror.core.oci import (
     MANIFEST_BYTES_MAX,
     OCTET_STREAM,
@@ -327,7 +328,7 @@ class PartialBlob:
         self._temporary = temporary
         self._target = target
         self._file = IncomingFile(
-            lambda: FileIO(temporary, "x+", opener=partial(os.open, mode=0o600)), digest, self._limit
+            lambda: FileIO(temporary, "x+", opener=partial(os.open, mode=0o600)), digest, self._prepare
         )
         self._is_discarded = False
 
@@ -410,9 +411,10 @@ class PartialBlob:
         self._file.finish()
         self._temporary.unlink(missing_ok=True)
 
-    def _limit(self, _file: int, _start: int, stop: int) -> None:
+    def _prepare(self, file: int, start: int, stop: int) -> None:
         if stop > self._bytes_max:
             raise WriteError(f"it is larger than the store's limit of {self._bytes_max} bytes")
+        allocate_exactly(file, start, stop)
 
     def _discard(self, reason: str) -> None:
         if not self._is_discarded:

@@ -1,4 +1,4 @@
-"""A node's own disk: ext4 in a sparse file, so that only the bytes that a test writes use space on this machine."""
+"""A node's own disk. It is in a sparse file, so only the bytes that a test writes use space on this machine."""
 
 from __future__ import annotations
 
@@ -12,19 +12,28 @@ from tests.lab.requirements import require
 
 LOOP_MAJOR = 7
 LOOP_DEVICES = 256
+FILE_SYSTEMS = {
+    "ext4": (
+        "-m 0 -O ^has_journal,^resize_inode,sparse_super2 -E lazy_itable_init=1,nodiscard",
+        "loop,nobarrier,noinit_itable",
+    ),
+    "xfs": ("-K", "loop"),
+    "btrfs": ("-K", "loop,nobarrier"),
+}
+"""The flags of mkfs, and the mount options. XFS needs a disk of at least 300 MiB."""
 
 
-async def mount_disk(directory: Path, size: int) -> None:
+async def mount_disk(directory: Path, size: int, file_system: str = "ext4") -> None:
     """Mount an empty disk on `directory`, which is created if necessary. The lab unmounts it when it closes."""
-    require("mkfs.ext4", root=True)
+    require(f"mkfs.{file_system}", root=True)
     file = directory.with_suffix(".disk")
     directory.mkdir(exist_ok=True)
     with file.open("wb") as sparse:
         sparse.truncate(size)
-    features = "^has_journal,^resize_inode,sparse_super2"
-    await run("mkfs.ext4", "-q", "-m", "0", "-O", features, "-E", "lazy_itable_init=1,nodiscard", file)
+    flags, options = FILE_SYSTEMS[file_system]
+    await run(f"mkfs.{file_system}", "-q", *flags.split(), file)
     _create_loop_devices()
-    await run("mount", "-o", "loop,nobarrier,noinit_itable", file, directory)
+    await run("mount", "-o", options, file, directory)
     file.unlink()  # its space is freed when the disk is unmounted
 
 
@@ -41,9 +50,11 @@ def fill_disk(directory: Path, percent: float) -> None:
     """Resize a ballast file until the disk is this full."""
     with (directory / "ballast").open("ab") as ballast:
         disk = os.statvfs(directory)
-        size = ballast.tell() + int(disk.f_bavail - disk.f_blocks * (1 - percent / 100)) * disk.f_frsize
-        ballast.truncate(size)
-        os.posix_fallocate(ballast.fileno(), 0, size)
+        more = int(disk.f_bavail - disk.f_blocks * (1 - percent / 100)) * disk.f_frsize
+        if more > 0:  # XFS wants free space for the whole range, even for what is already allocated
+            os.posix_fallocate(ballast.fileno(), ballast.tell(), more)
+        else:
+            ballast.truncate(ballast.tell() + more)
 
 
 def used_percent(directory: Path) -> float:

@@ -14,7 +14,8 @@ The store changes two things in containerd:
 
 - `labels` saves what the agent knows about an image's tags, as labels on the image's manifest.
 - `pins` and `pin_lease` *pin* layers: they add them to a containerd lease, so that containerd does not discard them
-  after unpacking. It also keeps spare copies. `pin_ranks` and `pin_order` decide which pins stay.
+  after unpacking. It also keeps spare copies. `pin_ranks` and `pin_order` decide which pins stay, and
+  `damaged_pins` finds those that fail a pull.
 
 `mirror.prefetch` also uses `client`, to write layers into containerd.
 

@@ -100,6 +100,9 @@ class ContentDirectory:
         """The sizes of the objects that containerd or the agent has verified, as far as they are known."""
         self._damaged: dict[Digest, _State] = {}  # each with its file's state when the damage was found
         self._verifying: dict[Digest, asyncio.Task[None]] = {}
+        self._hashing = asyncio.Lock()  # one file at a time, which leaves threads for pulls
+        self.opened: set[Digest] | None = None
+        """If this is a set, it gets the objects that the agent opens to serve them as blobs, or to hash them."""
         self._idle_timeout: asyncio.Timeout | None = None  # set while `changes` waits for an event
         self._listing_requested = False
         self._watched: _Watched | None = None  # set while inotify keeps the reported objects up to date
@@ -180,6 +183,7 @@ class ContentDirectory:
         def open_file() -> tuple[int, int]:
             descriptor = os.open(self.file(digest), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             with closed_on_failure(descriptor):
+                self._note_opened(digest)
                 return descriptor, os.fstat(descriptor).st_size
 
         self._refuse_damaged(digest)
@@ -194,6 +198,14 @@ class ContentDirectory:
 
     open_at_hand = released.Method("cached_objects.open_at_hand")
     read_at_hand = released.Method("cached_objects.read_at_hand")
+
+    def _note_opened(self, digest: Digest) -> None:
+        if (opened := self.opened) is not None:
+            opened.add(digest)
+
+    def is_damaged(self, digest: Digest) -> bool:
+        """Whether an object was withdrawn."""
+        return digest in self._damaged
 
     def _refuse_damaged(self, digest: Digest) -> None:
         if digest in self._damaged:
@@ -211,6 +223,11 @@ class ContentDirectory:
         if digest not in self._verifying:
             task = self._verifying[digest] = asyncio.create_task(self._inspect(digest))
             task.add_done_callback(lambda _: self._verifying.pop(digest))
+
+    async def verify(self, digest: Digest) -> None:
+        """Call `doubt`, and wait for the result."""
+        self.doubt(digest)
+        await self._verifying[digest]
 
     def withdraw(self, digest: Digest, reason: str, state: _State | None = None) -> None:
         """Stop serving and advertising a damaged object, until its file is repaired or containerd commits a new one.
@@ -241,8 +258,11 @@ class ContentDirectory:
     async def _inspect(self, digest: Digest) -> None:
         file = self.file(digest)
         try:
-            state = await in_thread(_state, file)
-            if await in_thread(is_intact, file, digest):
+            async with self._hashing:
+                state = await in_thread(_state, file)
+                self._note_opened(digest)
+                matches = await in_thread(is_intact, file, digest)
+            if matches:
                 self.sizes[digest] = state.size
             else:
                 self.withdraw(digest, "it cannot be read, or has other bytes", state)

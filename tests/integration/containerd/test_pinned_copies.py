@@ -18,11 +18,13 @@ from tests.lab.disk import fill_disk, mount_disk, used_percent
 from tests.waiting import until
 
 PERCENT = 1_000_000
+SIZES = {"ext4": (107 * PERCENT, 4 * PERCENT), "xfs": (320_000_000, 10_000_000), "btrfs": (500_000_000, 20_000_000)}
+"""The size of a disk, and 4 % of what its file system offers."""
 DAY_S = 24 * 3600
 
 
 @asynccontextmanager
-async def pins_of(node, *, keeps_copies=True):
+async def store_of(node, *, keeps_copies=True):
     """Run a store that pins no layers, under a kubelet that evicts pods at 90 %."""
     settings = ContainerdSettings(node.socket, keeps_copies=keeps_copies)
     store, started = ContainerdStore(settings, DiskGuard(Share(12), kubelet=True)), asyncio.Event()
@@ -35,17 +37,24 @@ async def pins_of(node, *, keeps_copies=True):
         following = tasks.create_task(follow())
         await started.wait()
         await store.pins.pin(())
-        yield store.pins
+        yield store
         following.cancel()
 
 
-async def node_with_copies(lab, *needs):
+@asynccontextmanager
+async def pins_of(node, **options):
+    async with store_of(node, **options) as store:
+        yield store.pins
+
+
+async def node_with_copies(lab, *needs, file_system="ext4"):
     """Return a node, and an image of 4 % of its disk for each need. A cleaner has removed the images."""
     registry, [node] = await lab.add_registry(), await lab.add_nodes(1)
     await node.containerd.stop()
-    await mount_disk(node.root, 107 * PERCENT)
+    disk_bytes, layer_bytes = SIZES[file_system]
+    await mount_disk(node.root, disk_bytes, file_system)
     await node.start()
-    images = [await registry.publish(f"lib/app:{number}", [4 * PERCENT]) for number in range(len(needs))]
+    images = [await registry.publish(f"lib/app:{number}", [layer_bytes]) for number in range(len(needs))]
     async with pins_of(node, keeps_copies=False) as pins:
         for image in images:
             await node.pull(image.name)
@@ -62,14 +71,15 @@ def whole(node, images):
     return [image.objects() <= node.content() for image in images]
 
 
-async def test_needed_copies_outlast_garbage_and_yield_to_pods_in_their_order_right_after_a_restart(lab):
-    node, images = await node_with_copies(lab, Need.LISTED, Need.EARLIER, Need.RUNNING)
+@pytest.mark.parametrize("file_system", ["ext4", "xfs"])
+async def test_needed_copies_outlast_garbage_and_yield_to_pods_in_their_order_right_after_a_restart(lab, file_system):
+    node, images = await node_with_copies(lab, Need.LISTED, Need.EARLIER, Need.RUNNING, file_system=file_system)
     for percent, expected in ((87, [True] * 3), (89, [True, False, True]), (89, [False, False, True])):
         fill_disk(node.root, percent)
         async with pins_of(node) as pins:
             assert whole(node, images) == expected
             assert used_percent(node.root) < 88
-            assert "nearly full" in pins.copy_refusal({Digest.of(b"again"): 4 * PERCENT}, Need.EARLIER)
+            assert "nearly full" in pins.copy_refusal({Digest.of(b"again"): SIZES[file_system][1]}, Need.EARLIER)
 
     async with connect(node.socket) as containerd:
         assert 7 * DAY_S < (await containerd.lease_expiries("k8s.io"))[LEASE] - time.time() < 8 * DAY_S

@@ -12,9 +12,10 @@ from tests.waiting import until
 WAIT_S = 30
 
 
-@pytest.mark.both_containerds
-async def test_pinned_layers_give_way_to_pods_and_not_to_unused_images(lab):
-    async with ordinary_cluster(lab, nodes=1, values="eks.yaml", disk_bytes=10 * 2**30, disk_percent=85) as cluster:
+@pytest.mark.parametrize("file_system", [pytest.param("ext4", marks=pytest.mark.both_containerds), "xfs"])
+async def test_pinned_layers_give_way_to_pods_and_not_to_unused_images(lab, file_system):
+    disk = {"disk_bytes": 10 * 2**30, "file_system": file_system}
+    async with ordinary_cluster(lab, nodes=1, values="eks.yaml", disk_percent=85, **disk) as cluster:
         await cluster.add_nodes(values="talos.yaml", disk_percent=84)
         registry, (eks, talos) = cluster.registry, cluster.agents
         layers = set()
@@ -54,7 +55,7 @@ async def pods_fill_the_disk(agent, layers, percent):
     assert await agent.metric("skvaller_keeps_layers") == 1
     fill_disk(agent.node.root, percent)
     await until(lambda: not layers & agent.node.content(), WAIT_S)
-    assert used_percent(agent.node.root) < percent
+    await until(lambda: used_percent(agent.node.root) < percent)
     assert await agent.metric("skvaller_keeps_layers") == 0
     [finding] = [each for each in (await agent.ask("status"))["problems"] if each["check"] == "layers"]
     assert "MB free, disk_free_min keeps" in finding["what"]
