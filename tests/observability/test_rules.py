@@ -16,8 +16,6 @@ from tests.observability.prometheus import RULES
 
 HERE = Path(__file__).parent
 
-pytestmark = pytest.mark.timeout(300)
-
 
 def promtool(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     require("promtool")

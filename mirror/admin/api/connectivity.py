@@ -124,9 +124,11 @@ class Connectivity:
 
     def unreachable(self) -> set[str]:
         """The members that are healthy in gossip, but fail the probes of their peer port."""
-        health = self._peers.paths.health
-        # A very slow peer still serves a pull that has no other source.
-        down = [name for name in health.down() if health.stays_down(name) and not health.trickles(name)]
+        paths = self._peers.paths
+        # A busy or very slow peer still serves a pull that has no other source.
+        down = [name for name in paths.closed() if not paths.is_busy(name) and not paths.health.trickles(name)]
+        # A pull notices a lost node before gossip does, so the member must have gossiped since.
+        down = [name for name in down if self._node.heard_within(name, paths.closed_s(name))]
         return {
             name for name in (*down, *self._failing) if self._node.member(name) and not self._node.ranked_last(name)
         }

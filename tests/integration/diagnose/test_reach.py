@@ -7,11 +7,13 @@ import json
 from typing import Any
 
 import pytest
+import trustme
 
 from tests.benchmark.dead_ends import NEXT_TO_NOTHING, SLOW, limit, pull
 from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, ROUTER_PORT, Agent, all_met, all_see
 from tests.lab import Lab, Node
 from tests.lab.process import run
+from tests.unit.p2p.peers.test_tls import write
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
@@ -23,12 +25,17 @@ MIRROR = f"http://127.0.0.1:{CLIENT_PORT}"
 async def nodes(lab: Lab) -> list[Node]:
     """Two agents that know each other, without a runtime."""
     nodes = await lab.add_machines(2)
+    await start(nodes)
+    return nodes
+
+
+async def start(nodes: list[Node], flags=lambda _node: ()) -> list[Agent]:
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes)
     store = [("--store", "oci-layout", "--layout-dir", str(node.directory / "layout")) for node in nodes]
-    agents = [Agent(node, seeds, [], extra) for node, extra in zip(nodes, store, strict=True)]
+    agents = [Agent(node, seeds, [], (*extra, *flags(node))) for node, extra in zip(nodes, store, strict=True)]
     await asyncio.gather(*(agent.start() for agent in agents))
     await all_met(agents)
-    return nodes
+    return agents
 
 
 async def problems(node: Node, *checks: str) -> list[dict[str, Any]]:
@@ -79,6 +86,7 @@ async def test_a_later_pull_does_not_retry_a_peer_that_an_earlier_pull_found_unr
     assert asked[0] == asked[1] > 0
     # Lost packets look like a busy peer at first.
     await until(lambda: f"peer {holder.name} cannot be reached" in agents[1].process.log())
+    await until(lambda: agents[1].metric("skvaller_peers_unreachable"))
 
 
 @pytest.mark.parametrize("port", [29991, 29992, 29993])
@@ -100,6 +108,37 @@ async def test_one_way_reachability_is_named_on_both_sides(nodes: list[Node]) ->
     assert f"{two.address}:29991" in there["what"]
     [here] = await problems(two, "ports")
     assert f"from {one.name}" in here["what"]
+
+
+@pytest.mark.release
+@pytest.mark.timeout(400)
+async def test_idle_agents_export_a_peer_port_that_is_closed_one_way_until_it_opens(lab: Lab) -> None:
+    worker, lasting = await start(await lab.add_machines(2))
+
+    async def exported(*counts: int) -> bool:
+        return [await each.metric("skvaller_peers_unreachable") for each in (worker, lasting)] == list(counts)
+
+    await drop(lasting.node, "--dport", "29991")
+    await until(lambda: exported(1, 0), 180)
+    await lasting.node.run("iptables", "-F", "INPUT")
+    await until(lambda: exported(0, 0), 180)
+
+
+async def test_an_expired_certificate_is_named_on_both_sides_until_it_is_renewed(lab: Lab) -> None:
+    authority, nodes = trustme.CA(), await lab.add_machines(2)
+
+    def issue(node: Node, *, expired: bool = False) -> tuple[object, ...]:
+        files = write(node.directory / "tls", authority, expired=expired)
+        return "--peer-certificate", files.certificate, "--peer-key", files.key, "--peer-authority", files.authority
+
+    await start(nodes, issue)
+    issue(nodes[0], expired=True)
+    for node in nodes:
+        [finding] = await problems(node, "ports", "tls")
+        assert finding["remedy"].startswith("Renew peer_certificate")
+        assert ("this node's certificate has expired" in finding["what"]) == (node is nodes[0])
+    issue(nodes[0])
+    assert await problems(nodes[0], "ports", "tls") == []
 
 
 async def test_a_very_slow_link_is_named_on_both_sides(nodes: list[Node]) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from mirror.admin.api.connectivity import WATCH_INTERVAL_S, Connectivity
 from mirror.core.errors import UnavailableError
-from mirror.p2p.peers.health import Health
+from mirror.p2p.peers.probes import Paths
 from tests.support.simulated_time import run
 
 
@@ -16,8 +16,8 @@ class Cluster:
     """Stands in for gossip, the index and the peers, so that hours pass at once."""
 
     def __init__(self, *names):
-        self.names, self.suspected, self.errors = list(names), set(), {}
-        self.paths = SimpleNamespace(health=Health())
+        self.names, self.errors = list(names), {}
+        self.paths = Paths(None)
         self.connectivity = Connectivity(self, self, self, ())
 
     def members(self):
@@ -27,7 +27,10 @@ class Cluster:
         return SimpleNamespace(name=name, target=SimpleNamespace(name=name)) if name in self.names else None
 
     def ranked_last(self, name):
-        return name in self.suspected
+        return name == "suspected"
+
+    def heard_within(self, name, seconds):
+        return seconds > (3 if name == "just lost" else 1)
 
     async def fetch_sample(self, holder, _size):
         if error := self.errors.get(holder.name):
@@ -36,7 +39,8 @@ class Cluster:
 
     async def unreachable_after(self, intervals):
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(self.connectivity.watch(), intervals * WATCH_INTERVAL_S)
+            async with asyncio.timeout(intervals * WATCH_INTERVAL_S):
+                await self.connectivity.watch()
         return self.connectivity.unreachable()
 
 
@@ -67,10 +71,13 @@ def test_an_agent_without_peers_or_file_descriptors_reports_no_peer(names):
     run(scene())
 
 
-def test_the_probes_of_pulls_count_unless_the_peer_is_lost_slow_or_failed_only_once():
-    cluster = Cluster("closed", "lost", "slow", "once")
-    cluster.suspected.add("lost")
-    for name in ("closed", "closed", "lost", "lost", "slow", "once"):
-        cluster.paths.health.probe_failed(name, "no answer", 0)
-    cluster.paths.health.probe_trickled("slow", "too little", 0, 0)
-    assert cluster.connectivity.unreachable() == {"closed"}
+def test_the_probes_of_pulls_count_unless_the_peer_is_lost_slow_or_busy():
+    async def scene():
+        cluster, now = Cluster("closed", "just lost", "suspected", "slow", "busy"), asyncio.get_running_loop().time()
+        for name in cluster.names:
+            cluster.paths.health.probe_failed(name, "no answer", now, is_busy=name == "busy")
+        cluster.paths.health.probe_trickled("slow", "too little", now, now)
+        await asyncio.sleep(2)
+        assert cluster.connectivity.unreachable() == {"closed"}
+
+    run(scene())
