@@ -12,10 +12,15 @@ from mirror.prefetch import automatic, copies, in_use, worker
 
 IMPATIENT = (sys.executable, "-m", "tests.integration.impatient")
 
-if __name__ == "__main__":
+
+def run_impatiently():
     copies.PATIENCE_S, automatic.COPIES_S, in_use.LIST_INTERVAL_S_MIN = 3.0, 1.0, 1.0
     worker.EXPIRE_S = 1.0
     python, _, module, *arguments = sys.argv[1:]
     assert module == "mirror", f"{python} is to run an agent"
     sys.argv = [module, *arguments]
     sys.exit(main())
+
+
+if __name__ == "__main__":
+    run_impatiently()

@@ -129,13 +129,14 @@ async def test_a_reload_applies_an_odd_file_or_explains_it_without_repeating_a_k
     rules = {"exclude": ["a/*"], "tag_rules": {"*": "cluster"}, "tag_ttl_s": 60, "mirrors": [dict(tls)]}
     paths = {"registries_dir": str(hosts.parent.parent), "registries_conf": str(tmp_path / "registries.conf")}
     host = {"ca": [pem], "client": [[pem, pem]], "header": {"a": ["b"]}, "capabilities": ["pull"]}
+    host["rewrite"] = {"a{99999999999999999999}": "b"}
     mirrors = [{"location": "127.0.0.1:29990/a.test"}, {"location": "b.test", "insecure": True}]
     documents = {
         file: {"registry_auth_file": pem, "grace_s": 1, "registries": {"a.test": tls | rules}},
         hosts: {"server": "https://a.test", "host": {"https://b.test": host}},
         tmp_path / "registries.conf": {"registry": [{"prefix": "a.test", "location": "a.test", "mirror": mirrors}]},
     }
-    texts = ("/a\0", "/" + "a-" * 200, f"{pem}/x", "http://[a.b]", "https://a..b:x", "[", "nan", "9" * 5000, "a{9" * 9)
+    texts = ("/a\0", "/" + "a-" * 200, f"{pem}/x", "http://[a.b]", "https://a..b:x", "[", "nan", "9" * 5000)
     values = [each for each in VALUES if each not in (None, [None])] + [*texts, *PASTED]
 
     def write(path, document):

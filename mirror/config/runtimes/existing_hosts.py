@@ -253,7 +253,7 @@ def _rewrites(table: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
     for pattern, replacement in _table(table.get("rewrite")).items():
         try:
             re.compile(pattern)
-        except re.error as error:
+        except (re.error, OverflowError) as error:
             log.warning("a %s rewrites names by %r, which is no regular expression: %s", FILE_NAME, pattern, error)
         else:
             rewrites.append((pattern, str(replacement)))
