@@ -27,6 +27,7 @@ def complaints(**changes) -> list[tuple[Level, str]]:
         ({"problem": "push_dir is read-only"}, Level.WARNING, "push_dir is read-only"),
         ({"draining": True}, Level.HINT, "--undo"),
         ({"drained": ["b"]}, Level.HINT, "are drained: b"),
+        ({"keepers": 1, "images": [IMAGE]}, Level.WARNING, "drain --undo"),
         ({"keepers": 0}, Level.WARNING, "push_nodes"),
         ({"images": [IMAGE], "used_percent": {"a": 80, "no-holder": 100}}, Level.WARNING, "used up on a (80 %)."),
         ({"images": [IMAGE] * 4, "images_max": 5}, Level.WARNING, "4 of at most 5"),
