@@ -153,18 +153,23 @@ def parse_registry(text: str) -> str:
 
     `index.docker.io` is normalized to `docker.io`, as Docker does.
     """
-    if len(text) > NAME_CHARACTERS_MAX or not _REGISTRY.fullmatch(text):
-        raise InvalidReferenceError("a registry is a host name or an address with an optional port")
+    check_registry_form(text)
     if text.startswith("["):
         try:
             IPv6Address(text[1:].partition("]")[0])
         except ValueError:
             raise InvalidReferenceError("a registry in brackets is an IPv6 address") from None
+    registry = text.lower()
+    return DOCKER_HUB if registry == "index.docker.io" else registry
+
+
+def check_registry_form(text: str) -> None:
+    """Check a registry's characters and port. Its brackets may hold only a part of an address, as in a pattern."""
+    if len(text) > NAME_CHARACTERS_MAX or not _REGISTRY.fullmatch(text):
+        raise InvalidReferenceError("a registry is a host name or an address with an optional port")
     port = text.rpartition(":")[2]
     if port.isdecimal() and ":" in text.rpartition("]")[2] and not 0 < int(port) < 65536:
         raise InvalidReferenceError("the port of a registry is 1 to 65535")
-    registry = text.lower()
-    return DOCKER_HUB if registry == "index.docker.io" else registry
 
 
 def parse_name(text: str) -> str:

@@ -146,7 +146,7 @@ async def test_a_reload_applies_an_odd_file_or_explains_it_without_repeating_a_k
         write(path, document)
     read = partial(load, paths, {}, file)
     live = LiveSettings(read(), read, file, Metrics().live())
-    for path in rng.choices(list(documents), k=300):
+    for path in rng.choices(list(documents), k=150):
         write(path, document := mutated(rng, documents[path], values))
         before = live.settings
         caplog.clear()

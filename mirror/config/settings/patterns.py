@@ -12,7 +12,7 @@ import re
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.oci import InvalidReferenceError, Tag, parse_name, parse_registry
+from mirror.core.oci import InvalidReferenceError, Tag, check_registry_form, parse_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,7 +25,7 @@ _STAR_FILLERS: Final = ("1", "", "[1", "1]")
 
 def matches_some_registry(pattern: str) -> bool:
     """Whether a valid registry name can match the pattern."""
-    return any(_parses(parse_registry, pattern.replace("?", "1").replace("*", filler)) for filler in _STAR_FILLERS)
+    return any(_parses(check_registry_form, pattern.replace("?", "1").replace("*", filler)) for filler in _STAR_FILLERS)
 
 
 def matches_some_image(pattern: str) -> bool:
