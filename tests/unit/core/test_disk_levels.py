@@ -14,7 +14,8 @@ from mirror.core.kubelet_thresholds import KubeletThresholds
 from mirror.core.options import read_free_min
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "reference" / "disk-levels.md"
+PAGE = ROOT / "docs" / "concepts" / "disk-space.md"
+LEVELS_PAGE = ROOT / "docs" / "reference" / "disk-levels.md"
 GB = 10**9
 DISK = Disk(1, Space(100 * GB, 1000), Space(50 * GB, 1000))
 
@@ -51,16 +52,16 @@ def column_of(levels):
     ("column", "platforms", "eviction"), [(0, "talos", "15%"), (1, "eks aks gke", "10%"), (2, "k3s rke2", "5%")]
 )
 def test_the_manual_has_the_levels_of_each_platform_and_of_its_kubelet(column, platforms, eviction):
-    table = [float(row[column]) for row in re.findall(r"\| ([\d.]+) % " * 3, PAGE.read_text())]
+    table = [float(row[column]) for row in re.findall(r"\| ([\d.]+) % " * 3, LEVELS_PAGE.read_text())]
     assert column_of(levels_under(configuration(eviction))) == table
-    table[7] = float(re.search(r"at ([\d.]+) % without \[the kubelet's answer", PAGE.read_text())[1])
+    table[7] = float(re.search(r"at ([\d.]+) % without \[the kubelet's answer", LEVELS_PAGE.read_text())[1])
     for platform in platforms.split():
         [value] = re.findall("(?m)^diskFreeMin: (.*)", (ROOT / "k8s" / "values" / f"{platform}.yaml").read_text())
         assert column_of(levels_under(None, read_free_min(value))) == table
 
 
 def test_the_short_table_of_levels_agrees_with_the_whole_one():
-    pages = (ROOT / "docs" / "concepts" / "disk-space.md", PAGE)
+    pages = (PAGE, LEVELS_PAGE)
     short, whole = (set(re.findall(r"\| ([\d.]+) % " * 3, page.read_text())) for page in pages)
     assert short
     assert short <= whole
