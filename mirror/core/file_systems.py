@@ -1,6 +1,7 @@
 """Handles the ways in which XFS and btrfs count free space differently from ext4. All functions block.
 
-- While a file grows, XFS allocates about as much again behind its end. `statvfs` and the kubelet count that space.
+- While a file grows, XFS allocates space behind its end: up to twice its size, rounded down to a power of two.
+  `statvfs` and the kubelet count that space.
 - XFS frees a deleted file in the background, and btrfs at its next commit, up to 30 seconds later.
 """
 

@@ -85,7 +85,17 @@ async def test_a_push_gets_the_space_of_the_abandoned_upload_that_it_has_deleted
     assert not blobs.sizes
 
 
-async def test_a_copy_on_xfs_needs_space_for_its_largest_layer_twice(lab):
+@pytest.mark.parametrize("write_bytes", [32 * 1024, MIB, 3 * MIB])
+async def test_xfs_allocates_no_more_ahead_of_a_file_than_the_agent_expects(lab, write_bytes):
+    directory = await empty_disk(lab, "xfs")
+    with (directory / "ingest").open("wb", buffering=0) as file:
+        while file.tell() < 40 * MIB:
+            file.write(bytes(write_bytes))
+            ahead = os.fstat(file.fileno()).st_blocks * 512 - file.tell()
+            assert ahead <= Disk.of(directory).preallocated(file.tell()) + MIB
+
+
+async def test_a_copy_on_xfs_needs_space_for_what_its_largest_layer_may_allocate(lab):
     node, _ = await node_with_copies(lab, file_system="xfs")
     fill_disk(node.root, 80)
     percent = Disk.of(node.root).total.bytes // 100
