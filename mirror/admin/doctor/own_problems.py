@@ -10,7 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.coverage.totals import some_names
-from mirror.admin.doctor.checks import check_cpu, check_prefetching, check_settings, check_store, check_switches
+from mirror.admin.doctor.checks import (
+    check_cpu,
+    check_prefetching,
+    check_settings,
+    check_store,
+    check_switches,
+    check_tasks,
+)
 from mirror.admin.doctor.cluster_checks import (
     check_cut_off,
     check_encryption,
@@ -85,6 +92,7 @@ def find(agent: Mapping[str, Any], refused: Sequence[str]) -> Iterator[Finding]:
     yield from check_store(agent)
     yield from check_kept_layers(agent)
     yield from check_prefetching(agent)
+    yield from check_tasks(agent)
     yield from check_cpu(agent)
     if agent["members"] or agent["alone"] or not agent["seeds"]:  # otherwise the agent is still joining
         yield from check_members(facts)

@@ -54,6 +54,7 @@ def test_a_joining_agent_is_not_yet_reported_as_alone() -> None:
         (registry("down"), "r.test has been down since 1970-01-02 00:00 UTC: an error."),
         (registry("rate_limited"), "r.test has been rate limited since"),
         ({"conflicts": 1}, "has the name a too"),
+        ({"failed_tasks": ["CoverageReport.run"]}, "CoverageReport.run"),
         ({"refused": ("10.0.0.9 does not show the secret",)}, "10.0.0.9"),
     ],
 )
