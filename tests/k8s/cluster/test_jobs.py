@@ -12,6 +12,7 @@ import pytest
 from mirror.commands.demo.image_builder import build_image
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX
 from tests.k8s.cluster.nodes import _programs, publish_runnable
+from tests.k8s.tools import CHART
 from tests.lab.images import HERE
 from tests.waiting import until
 
@@ -96,3 +97,54 @@ async def test_a_job_pulls_and_pushes_through_the_service_and_a_deployment_runs_
 
     await cluster.uninstall()
     assert not any((each.node.certs_d / "skvaller.internal").exists() for each in cluster.nodes)
+
+
+async def test_the_manuals_rotation_reaches_job_agents_and_a_second_node_pool(cluster: Cluster, tmp_path: Path) -> None:
+    plane, registry, (first, second) = cluster.plane, cluster.registry, cluster.nodes
+    for each in cluster.nodes:
+        await plane.kubectl("label", "node", each.name, f"pool={each.name}")
+    shared = {
+        "image.repository": f"{registry.name}/skvaller",
+        "registries[0].name": registry.name,
+        "registries[0].url": registry.url,
+        "seeding.service": False,
+        "seeds": f"{{{first.node.address}:29993,{second.node.address}:29993}}",
+        "push.enabled": True,
+    }
+    jobs = {
+        "jobs.enabled": True,
+        "jobs.replicas": 1,
+        "jobs.registries[0]": registry.name,
+        "jobs.pushNamespaces[0]": "default",
+        "jobs.resources.requests.ephemeral-storage": "0Mi",
+    }
+    await cluster.install(**shared, **jobs, **{"nodeSelector.pool": first.name})
+    await cluster.ready()
+    pool = shared | {"nodeSelector.pool": second.name, "secret.existingSecret": "skvaller"}
+    await cluster.helm("install", "skvaller-pool", CHART, *(f"--set={name}={value}" for name, value in pool.items()))
+    service = (await plane.get("service", "skvaller-jobs"))["spec"]["clusterIP"]
+    listeners = [(first, "127.0.0.1:29990"), (second, "127.0.0.1:29990"), (first, f"{service}:29988")]
+
+    async def read_token() -> str:
+        return (
+            await plane.kubectl("-n=skvaller", "exec", "ds/skvaller", "-c=agent", "--", "skvaller", "token")
+        ).strip()
+
+    async def upload_statuses(token: str) -> list[str]:
+        curl = f"curl -s -m 10 -o /dev/null -w '%{{http_code}}' -X POST -u 'ci:{token}'"
+        return [
+            await each.node.run("sh", "-c", f"{curl} http://{address}/v2/skvaller.internal/app/blobs/uploads/ || true")
+            for each, address in listeners
+        ]
+
+    async def all_met_and_accept(token: str) -> bool:
+        return await cluster.members() == [2, 2] and await upload_statuses(token) == ["202"] * 3
+
+    old = await read_token()
+    await until(lambda: all_met_and_accept(old), START_S_MAX)
+
+    await cluster.follow("guides/rotate-the-secret.md", "On Kubernetes", tmp_path)
+
+    new = await read_token()
+    await until(lambda: all_met_and_accept(new), START_S_MAX)
+    assert await upload_statuses(old) == ["401"] * 3
