@@ -48,8 +48,10 @@ class OtherSources:
 
     async def can_serve(self, request: Request) -> bool:
         """Whether the client can get the object without the peers in `request.left_out`."""
-        if self.peers.usable_holders(request):
-            return True
+        return bool(self.peers.usable_holders(request)) or await self.registry_can_serve(request)
+
+    async def registry_can_serve(self, request: Request) -> bool:
+        """Whether the client can get the object from the registry, through the agent or by itself."""
         if request.only_cached or self._refused.get(request.authorization):
             return False
         # `hashes` keeps a small blob from being downloaded whole.
