@@ -10,6 +10,7 @@ Words in a repository's name choose how it behaves:
 | word | effect |
 |---|---|
 | `basic` | the registry asks for a password instead of a token |
+| `large` | the layer has about 10 MB |
 | `mirrored` | `mirror.test` has the image too |
 | `moved` | blobs redirect to `moved.test`, which asks for a login of its own |
 | `blocked` | blobs redirect to `blocked.test` |
@@ -40,7 +41,10 @@ def image(registry, repository):
         return {"digest": str(Digest.of(blob)), "size": len(blob), "mediaType": "application/octet-stream"}
 
     label = f"CONTENT OF {registry}/{repository}"
-    config, layer = json.dumps({"author": label}).encode(), label.encode() * 4000
+    config, layer = (
+        json.dumps({"author": label}).encode(),
+        label.encode() * (300_000 if "large" in repository else 4000),
+    )
     document = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": describe(config), "layers": [describe(layer)]}
     manifest = json.dumps(document | {"annotations": {"label": label}}).encode()
     blobs = {f"blobs/{Digest.of(each)}": each for each in (config, layer)}

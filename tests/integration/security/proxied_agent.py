@@ -82,11 +82,11 @@ class ProxiedAgent:
         """Run a command, and return all that it prints."""
         return self._python("-m", "mirror", *arguments, output=subprocess.PIPE).communicate()[0].decode()
 
-    def get(self, target, authorization="", port="client_port"):
+    def get(self, target, authorization="", port="client_port", method="GET"):
         """Return the status, or 0 without a response, and the headers and body as one text."""
         with closing(http.client.HTTPConnection("127.0.0.1", self.ports[port], timeout=HANG_S)) as connection:
             try:
-                connection.request("GET", target, headers={"Authorization": authorization} if authorization else {})
+                connection.request(method, target, headers={"Authorization": authorization} if authorization else {})
                 response = connection.getresponse()
                 return response.status, f"{response.headers}{response.read().decode('latin-1')}"
             except (OSError, http.client.HTTPException):
@@ -106,6 +106,13 @@ class ProxiedAgent:
             if status != 200:
                 return False
         return True
+
+    def resolve(self, registry, repository, password):
+        """Look up the tag as containerd does, and return the Authorization header that has worked."""
+        target = f"/v2/{repository}/manifests/v1?ns={registry}"
+        authorization = self._log_in(self.get(target, method="HEAD")[1], registry, password)
+        assert self.get(target, authorization, method="HEAD")[0] == 200
+        return authorization
 
     def _log_in(self, response, registry, password):
         """Answer a challenge. The password is used only if the registry itself asks."""

@@ -135,6 +135,31 @@ async def test_an_anonymous_client_gets_no_protected_byte_on_any_port_even_after
         assert not leaking_ports(later)
 
 
+@pytest.mark.parametrize("repository", ["large", pytest.param("basic_large", marks=pytest.mark.release)])
+async def test_the_login_of_a_lookup_fetches_only_a_layer_that_a_peer_is_sending(hosts, settings, tmp_path, repository):
+    holder = ProxiedAgent(hosts, tmp_path / "holder", **settings, upload_rate=100_000)
+    node = ProxiedAgent(hosts, tmp_path / "node", **settings, seeds=holder.seed)
+
+    def get_anonymously(registry):
+        """The statuses for the layer, which the peer holds, and for the config, which no node holds."""
+        *_, config, layer = (f"/v2/{repository}/{path}?ns={registry}" for path in image(registry, repository))
+        return node.get(layer)[0], node.get(config)[0]
+
+    with holder, node:
+        for registry in ("private.test", "protected.test"):
+            *_, layer = image(registry, repository)
+            login = holder.resolve(registry, repository, Marker("client", registry))
+            assert holder.get(f"/v2/{repository}/{layer}?ns={registry}", login)[0] == 200
+            await until(lambda path=layer: "holder" in node.run("find", path.removeprefix("blobs/")).split())
+            node.resolve(registry, repository, Marker("client", registry))
+        assert get_anonymously("private.test") == (200, 401)
+        assert get_anonymously("protected.test") == (401, 401)
+        record_api(node)
+    hosts.record("the log", log := (node.directory / "log").read_text())
+    assert "from holder and the registry" in log
+    assert [each for each in hosts.received if not each[1].may_reach(each[0])] == []
+
+
 def record_api(agent):
     """Record the metrics, and every route of the local API. The error for an unknown route lists them."""
     agent.hosts.record("the metrics", agent.get("/metrics", port="metrics_port")[1])

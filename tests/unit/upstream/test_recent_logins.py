@@ -1,0 +1,61 @@
+"""The login of a lookup serves only a blob that a peer is already sending, and only until it is refused."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from mirror.core.errors import RefusedError, UnavailableError
+from mirror.core.oci import Repository
+from mirror.upstream.challenge import basic_header
+from mirror.upstream.prefetch_logins import USERNAME
+from mirror.upstream.recent_logins import KEEP_S, RecentLogins, WithRecentLogin
+from tests.support.fakes import BLOB, FakeRegistry
+from tests.support.simulated_time import run
+
+PASSWORD = basic_header("alice", "secret")
+MOVING = replace(BLOB, replaces_peer=True)
+
+
+async def sent(request=MOVING, login=PASSWORD, after_s=0, is_protected=False, failure=None, pulls=1, layers=1):
+    """The Authorization headers that reach the registry."""
+    logins, registry = RecentLogins(), FakeRegistry(failure=failure)
+    source = WithRecentLogin(registry, logins, lambda _: is_protected)
+    for _ in range(pulls):
+        logins.record(replace(BLOB, authorization=login))
+        await asyncio.sleep(after_s)
+        await asyncio.gather(*(source.open(request) for _ in range(layers)), return_exceptions=True)
+    return [each.authorization for each in registry.opened]
+
+
+@pytest.mark.parametrize("login", [PASSWORD, "Bearer token"])
+@pytest.mark.parametrize("after_s", [0, 60, KEEP_S - 1])
+def test_a_layer_gets_the_login_also_late_in_the_pull(login, after_s):
+    assert run(sent(login=login, after_s=after_s)) == [login]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"request": BLOB},
+        {"request": replace(MOVING, repository=Repository(BLOB.repository.registry, "other/app"))},
+        {"request": replace(MOVING, repository=Repository("other.test", BLOB.repository.name))},
+        {"is_protected": True},
+        {"after_s": KEEP_S + 1},
+        {"login": basic_header(USERNAME, "ticket")},
+    ],
+    ids=["no peer sends it", "repository", "registry", "protected", "old", "prefetch"],
+)
+def test_no_other_request_gets_the_login(options):
+    assert run(sent(**options)) == [None]
+
+
+def test_a_clients_own_login_takes_precedence():
+    assert run(sent(replace(MOVING, authorization="Bearer own"))) == ["Bearer own"]
+
+
+@pytest.mark.parametrize(
+    ("failure", "times"), [(RefusedError(401), 1), (RefusedError(403), 1), (UnavailableError(), 6)]
+)
+def test_a_refused_login_is_not_sent_again(failure, times):
+    assert run(sent(failure=failure, pulls=2, layers=3)).count(PASSWORD) == times
