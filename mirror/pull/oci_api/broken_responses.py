@@ -10,18 +10,17 @@ Source: containerd core/remotes/docker/httpreadseeker.go, `maxRetry`.
 from __future__ import annotations
 
 import asyncio
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from cachetools import TTLCache
 
-from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.core.errors import UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Container
 
-    from mirror.core.content.source import Request, Source
+    from mirror.core.content.source import Request
     from mirror.core.oci import Reference, Repository
 
 BROKEN_MAX: Final = 3
@@ -29,16 +28,16 @@ BROKEN_MAX: Final = 3
 OBJECTS_MAX: Final = 1024
 REMEMBERED_S: Final = 60.0
 """How long a broken response counts. The next one may first wait for a silent source."""
-REGISTRY_S_MAX: Final = 3.0
+REGISTRY_S_MAX: Final = 5.0
 """How long the registry may take to confirm that it could serve the object."""
 
 
 class BrokenResponses:
-    """Counts the broken responses of each object. `is_unavailable` is true for a registry that is down or pushed to."""
+    """Counts the broken responses of each object. `pushed` has the registries that exist only in the agents."""
 
-    def __init__(self, upstream: Source, is_unavailable: Callable[[str], bool]) -> None:
-        self._upstream = upstream
-        self._is_unavailable = is_unavailable
+    def __init__(self, registry_can_serve: Callable[[Request], Awaitable[bool]], pushed: Container[str]) -> None:
+        self._registry_can_serve = registry_can_serve
+        self._pushed = pushed
         self._counts: TTLCache[tuple[Repository, Reference], int] = TTLCache(OBJECTS_MAX, REMEMBERED_S)
 
     def ended(self, request: Request, broken_after: int | None) -> None:
@@ -56,14 +55,10 @@ class BrokenResponses:
             raise UnavailableError(f"the agent's last {BROKEN_MAX} responses for it broke off")
 
     async def _has_fallback(self, request: Request) -> bool:
-        uses_only_agent = request.all_or_nothing or request.user_agent == OWN_CLIENT
-        if uses_only_agent or self._is_unavailable(request.repository.registry):
+        if request.all_or_nothing or request.user_agent == OWN_CLIENT or request.repository.registry in self._pushed:
             return False
         try:
-            async with asyncio.timeout(REGISTRY_S_MAX):  # a pull from peers may not have noticed an outage
-                await self._upstream.resolve(request.in_part(None))
-        except RefusedError as refusal:
-            return refusal.status == HTTPStatus.UNAUTHORIZED  # containerd sends its login only after this challenge
-        except (SourceError, TimeoutError):
+            async with asyncio.timeout(REGISTRY_S_MAX):
+                return await self._registry_can_serve(request)
+        except TimeoutError:
             return False
-        return True

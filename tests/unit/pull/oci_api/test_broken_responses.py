@@ -1,17 +1,20 @@
 """A client whose responses keep breaking off is sent to the registry, unless it cannot pull there."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
-from mirror.core.errors import NotFoundError, RefusedError, UnavailableError
+from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
+from mirror.p2p.peers.other_sources import OtherSources
 from mirror.pull.oci_api.broken_responses import BrokenResponses
 from tests.support.fakes import BLOB, FakeRegistry
 
 
-async def steps_aside(history=(0, 0, 0), request=BLOB, failure=None, *, is_unavailable=False):
-    broken = BrokenResponses(FakeRegistry(failure=failure), lambda _: is_unavailable)
+async def steps_aside(history=(0, 0, 0), request=BLOB, failure=None, pushed=()):
+    others = OtherSources(Mock(), FakeRegistry(failure=failure), (), lambda _: False, Mock())
+    broken = BrokenResponses(others.registry_can_serve, pushed)
     for each in history:
         await broken.check(request)
         broken.ended(request, each)
@@ -34,11 +37,10 @@ async def test_containerds_last_attempt_goes_to_the_registry(scene):
         pytest.param({"history": (0, 0, 1, 0, 1, 1, 1)}, id="progress"),
         pytest.param({"history": (0, 0, None, 0, 0)}, id="a complete response"),
         pytest.param({"request": replace(BLOB, all_or_nothing=True)}, id="podman"),
+        pytest.param({"pushed": [BLOB.repository.registry]}, id="a pushed image"),
         pytest.param({"request": replace(BLOB, user_agent=OWN_CLIENT)}, id="a spare copy"),
-        pytest.param({"is_unavailable": True}, id="a pushed image, or a known outage"),
         pytest.param({"failure": UnavailableError()}, id="an outage that no pull has noticed"),
-        pytest.param({"failure": NotFoundError()}, id="deleted from the registry"),
-        pytest.param({"failure": RefusedError(403, (), b"")}, id="forbidden by the registry"),
+        pytest.param({"failure": RefusedError(404, (), b"")}, id="deleted from the registry"),
     ],
 )
 async def test_the_agent_keeps_serving(scene):
