@@ -66,6 +66,7 @@ class PinLease:
         self._held: set[Digest] = set()
         self._settled: Sequence[Digest] | None = None  # what the last step wanted, if the lease holds just that
         self._expires_at = 0.0
+        self._created_for_s = self._lifetime_s()
         self._previous = ""  # the lease to delete once the current one is complete
         self._previously_held: set[Digest] = set()
 
@@ -127,17 +128,19 @@ class PinLease:
         await self._containerd.delete_lease(self._namespace, COLLECTING, collect=True)
 
     async def _create(self, name: str) -> None:
-        self._name, self._held = name, set()
-        self._expires_at = max(self._expires_at, time.time() + self._lifetime_s())
+        earliest = 0.0 if self._lifetime_s() < self._created_for_s else self._expires_at
+        self._name, self._held, self._created_for_s = name, set(), self._lifetime_s()
+        self._expires_at = max(earliest, time.time() + self._created_for_s)
         await self._containerd.create_lease(self._namespace, name, self._expires_at)
 
     def _is_due(self) -> bool:
-        """Whether the lease must be renewed, because it is older than `RENEWAL_INTERVAL_S`.
+        """Whether the lease must be renewed, because it is older than `RENEWAL_INTERVAL_S` or copies were turned off.
 
-        Its age is derived from its expiry. A renewal never shortens the lease: if the clock is behind, the new lease
-        would expire as soon as the clock is corrected.
+        Its age is derived from its expiry. A clock that is behind does not shorten the lease, which would then
+        expire as soon as the clock is corrected.
         """
-        return time.time() + self._lifetime_s() - self._expires_at > RENEWAL_INTERVAL_S
+        lifetime_s = self._lifetime_s()
+        return lifetime_s < self._created_for_s or time.time() + lifetime_s - self._expires_at > RENEWAL_INTERVAL_S
 
     def _lifetime_s(self) -> float:
         return COPIES_LIFETIME_S if self._keeps_copies() else LIFETIME_S
