@@ -22,6 +22,7 @@ from asyncinotify import Inotify, Mask
 
 from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.threads import in_thread, in_thread_or_here
+from mirror.core.ticks import to_tick
 from mirror.stores import TagSet
 from mirror.stores.blob_files import digest_of
 from mirror.stores.inventory import take_inventory
@@ -79,20 +80,20 @@ class DamagedPins:
                     if not self._has_warned:
                         _log.warning("pinned layers cannot be checked for damage now: %s", error)
                     self._has_warned = True
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await asyncio.sleep(to_tick(POLL_INTERVAL_S))
         finally:
             await self._checks.aclose()
 
     async def _watch(self, path: Path) -> None:
         """Return when the content directory has moved or was deleted. Raises `OSError`."""
         while not self._pinned():  # noqa: ASYNC110 (the directory need not exist before the first pin)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(to_tick(POLL_INTERVAL_S))
         inotify = Inotify(cache_size=256, sync_timeout=0)
         try:
             await in_thread(inotify.add_watch, path / "blobs" / _ALGORITHM, Mask.OPEN)
             self._content.opened = set()
             while path == self._content.path:
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(to_tick(POLL_INTERVAL_S))
                 events = list(islice(inotify, EVENTS_MAX))
                 own, self._content.opened = self._content.opened, set()
                 if any(Mask.IGNORED in each.mask for each in events):
