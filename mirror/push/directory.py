@@ -130,11 +130,15 @@ class Directory:
 
     def usage(self) -> Usage:
         """How full the node is, counting only the blobs of its current images."""
+        return self.blobs.usage(self.needed())
+
+    def needed(self) -> dict[Digest, int]:
+        """The sizes of the blobs of this node's current images."""
         needed: dict[Digest, int] = {}
         for record, stored in self._stored.items():
             if stored.objects and record not in self.replaced:
                 needed |= stored.objects
-        return self.blobs.usage(needed)
+        return needed
 
     async def save(self, record: Record, objects: Iterable[Digest]) -> None:
         """Write a record, unless this node already has it or a newer one. The `objects` must be here and pinned.

@@ -62,6 +62,7 @@ class Fetcher:
         foreign_too: bool = False,
         partial: bool = False,
         from_runtimes: bool = False,
+        admit: Callable[[dict[Digest, int]], None] | None = None,
     ) -> dict[Digest, int]:
         """Fetch the missing objects of the image whose top manifest is `root`. Return the sizes of all its objects.
 
@@ -69,6 +70,7 @@ class Fetcher:
         - `foreign_too` also requires foreign layers (layers with external URLs). Otherwise they may be missing.
         - `partial` skips the manifests in an index that no node has, such as platforms that were not pushed.
         - `from_runtimes` also uses the nodes' stores. It is for repairs only.
+        - `admit` is called with the sizes of the objects that a manifest lists, and may raise before they are fetched.
 
         Raises `NotFoundError` if no node has a required object, another `SourceError`, or `InvalidManifestError`.
         """
@@ -94,6 +96,8 @@ class Fetcher:
                 pin(part.digest)
                 if not exists(part.digest):
                     raise NotFoundError(f"the image lists {part.digest}, which no node has; push it again")
+            if admit:
+                admit({each.digest: each.size for each in parts})
             await self._directory.blobs.require(
                 sum(each.size for each in set(parts) if each.digest not in self._directory.blobs.sizes)
             )
@@ -107,7 +111,9 @@ class Fetcher:
         self._directory.blobs.approve(manifests)
         return sizes
 
-    async def gather_record(self, record: Record, pin: Callable[[Digest], None]) -> Collection[Digest]:
+    async def gather_record(
+        self, record: Record, pin: Callable[[Digest], None], admit: Callable[[dict[Digest, int]], None] | None = None
+    ) -> Collection[Digest]:
         """Fetch the objects of a record or an offer, and return their digests. Raises what `gather` raises.
 
         The first attempt uses the holders. If they cannot supply the image, a repair follows, provided that the record
@@ -121,7 +127,7 @@ class Fetcher:
         for from_runtimes in (False, True) if may_repair else (False,):
             # The error of the first attempt is ignored only if a second attempt follows.
             with suppress(*(NotFoundError, UnavailableError) if may_repair and not from_runtimes else ()):
-                sizes = await self.gather(repository, root, pin, partial=True, from_runtimes=from_runtimes)
+                sizes = await self.gather(repository, root, pin, partial=True, from_runtimes=from_runtimes, admit=admit)
                 # `partial` skips the platforms that no node has, so check that all pushed ones were found.
                 if sum(sizes.values()) >= record.size:
                     return sizes

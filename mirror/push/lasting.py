@@ -18,7 +18,10 @@ from mirror.push.manifests import InvalidManifestError
 from mirror.push.timing import monotonic
 
 if TYPE_CHECKING:
-    from mirror.push.catalog import Record, Usage
+    from collections.abc import Mapping
+
+    from mirror.core.oci import Digest
+    from mirror.push.catalog import Record
     from mirror.push.directory import Directory
     from mirror.push.fetcher import Fetcher
     from mirror.push.placement import Placement
@@ -42,6 +45,7 @@ class LastingCopies:
         self._timing = timing
         self._retry_at: dict[Record, float] = {}
         self._reasons: dict[Record, str] = {}
+        self._sizes: dict[Record, dict[Digest, int]] = {}  # saves reading the manifests again at each retry
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -52,10 +56,11 @@ class LastingCopies:
                 await self._copy_missing()
 
     async def _copy_missing(self) -> None:
-        placement, usage = self._reports.placement(), None
+        placement, space = self._reports.placement(), None
         missing = [each for each in placement.catalog.winners.values() if self._is_missing(each, placement)]
         for record in self._retry_at.keys() - missing:
             del self._retry_at[record]
+            self._sizes.pop(record, None)
             self._report(record, "")
         due = [each for each in missing if self._retry_at.get(each, 0) <= monotonic()]
         # Images without a lasting copy get the space first, and among them the newest, which workloads tend to need.
@@ -64,10 +69,10 @@ class LastingCopies:
             # `mirror.push.copier` makes the copies for which this node is chosen.
             if not self._is_missing(record, placement) or placement.should_take(self._reports.me, record):
                 continue
-            usage = usage or self._directory.usage()
-            if _fits(record, usage):
-                await self._copy(record)
-                placement, usage = self._reports.placement(), None
+            space = space or _Space(self._directory)
+            if space.fits(self._sizes.get(record, {})):
+                await self._copy(record, space)
+                placement, space = self._reports.placement(), None
             else:
                 self._decline(record, self._directory.files.problem or _FULL)
 
@@ -78,10 +83,18 @@ class LastingCopies:
             and placement.should_last_on(self._reports.me, record)
         )
 
-    async def _copy(self, record: Record) -> None:
+    async def _copy(self, record: Record, space: _Space) -> None:
+        sizes: dict[Digest, int] = {}
+
+        def admit(listed: Mapping[Digest, int]) -> None:
+            sizes.update(listed)
+            if not space.fits(sizes):
+                self._sizes[record] = sizes
+                raise NoSpaceError(_FULL)
+
         try:
             with self._directory.blobs.pinned() as pin:
-                await self._directory.save(record, await self._fetcher.gather_record(record, pin))
+                await self._directory.save(record, await self._fetcher.gather_record(record, pin, admit))
         except (SourceError, InvalidManifestError) as error:
             if record in self._retry_at or isinstance(error, NoSpaceError):
                 self._decline(record, str(error))
@@ -102,5 +115,13 @@ class LastingCopies:
         self._reports.publish(record.name, "lasting", reports)
 
 
-def _fits(record: Record, usage: Usage) -> bool:
-    return usage.percent + 100 * record.size / max(1, usage.capacity) <= LASTING_PERCENT_MAX
+class _Space:
+    """This node's space at one moment. A layer that one of its images already has takes none."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._held = directory.needed()
+        self._usage = directory.blobs.usage(self._held)
+
+    def fits(self, sizes: Mapping[Digest, int]) -> bool:
+        added = sum(size for digest, size in sizes.items() if digest not in self._held)
+        return self._usage.percent + 100 * added / max(1, self._usage.capacity) <= LASTING_PERCENT_MAX

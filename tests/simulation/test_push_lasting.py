@@ -8,7 +8,7 @@ import pytest
 from mirror.core.oci import Repository, Tag
 from mirror.push import placement
 from mirror.push.catalog import Name
-from tests.simulation.push_world import CALM_S, World, scene
+from tests.simulation.push_world import CALM_S, NAMES, World, scene
 from tests.support import simulated_time
 from tests.support.repetitions import first_in_ci
 
@@ -62,6 +62,18 @@ async def test_a_new_lasting_node_has_every_image_when_all_other_nodes_vanish_at
     await asyncio.sleep(CALM_S)
     await asyncio.gather(*(each.crash() for each in old))
     assert {name: await new.pull(name) for name in pushed} == pushed
+
+
+@scene(3)
+async def test_a_layer_that_several_images_share_counts_once(world):
+    for name in NAMES:
+        await world.running[0].push(name, bytes(400_000))
+    await asyncio.sleep(CALM_S)
+    new = world.add_machine()
+    new.is_lasting = True
+    await new.start()
+    await asyncio.sleep(CALM_S)
+    assert new.directory.records.keys() == set(NAMES)
 
 
 @scene(8)
