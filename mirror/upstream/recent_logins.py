@@ -48,18 +48,19 @@ class RecentLogins:
         self._logins: ExpiringCache[Login] = ExpiringCache(KEEP_S, REPOSITORIES_MAX)
 
     def record(self, request: Request) -> None:
-        """Remember the login of a successful lookup. One that was refused stays so."""
+        """Remember the login of a successful lookup. One that was refused stays so until it expires."""
         if request.authorization:
             login = self._logins.get(request.repository)
             if login is None or login.header != request.authorization:
                 login = Login(request.authorization)
             login.seen_at, login.is_accepted = asyncio.get_running_loop().time(), False
-            self._logins.put(request.repository, login)
+            if not login.is_refused:
+                self._logins.put(request.repository, login)
 
     def find(self, repository: Repository, age_s_max: float = KEEP_S) -> Login | None:
-        """Return a repository's login, unless it is too old or was refused."""
+        """Return a repository's login, unless it is too old."""
         login, now = self._logins.get(repository), asyncio.get_running_loop().time()
-        return login if login and not login.is_refused and now - login.seen_at < age_s_max else None
+        return login if login and now - login.seen_at < age_s_max else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +85,8 @@ class WithRecentLogin:
                         content = await self.registries.open(replace(request, authorization=login.header))
                         login.is_accepted = True
                         return content
-                except RefusedError:
-                    login.is_refused = True
+                except RefusedError as refusal:
+                    login.is_refused |= refusal.status in {401, 403}
         return await self.registries.open(request)
 
     def _login_for(self, request: Request) -> Login | None:

@@ -52,7 +52,8 @@ class OtherSources:
 
     async def registry_can_serve(self, request: Request) -> bool:
         """Whether the client can get the object from the registry, through the agent or by itself."""
-        if request.only_cached or self._refused.get(request.authorization):
+        login = request.repository, request.authorization
+        if request.only_cached or self._refused.get(login):
             return False
         # `hashes` keeps a small blob from being downloaded whole.
         test = replace(request, range=FIRST_BYTE, hashes=True, gaps=None, missed=set(), trace=RequestTrace())
@@ -63,8 +64,8 @@ class OtherSources:
                 await (await self.registries.open(test)).body.aclose()
         except SourceError as error:
             is_dead_end = await self.is_dead_end(request, error)
-            if is_dead_end and request.authorization and isinstance(error, RefusedError) and error.status != 404:
-                self._refused.put(request.authorization, True)
+            if is_dead_end and request.authorization and isinstance(error, RefusedError) and error.status == 401:
+                self._refused.put(login, True)
             return not is_dead_end
         except OSError:
             return False
@@ -83,4 +84,4 @@ class OtherSources:
                     await self.try_token(registry, challenge)
             except (UnavailableError, TimeoutError) as failure:
                 return not is_caused_by(failure, RefusedError)
-        return error.status == 404
+        return error.status == 404 or (error.status == 403 and request.authorization is not None)

@@ -55,7 +55,8 @@ def test_a_clients_own_login_takes_precedence():
 
 
 @pytest.mark.parametrize(
-    ("failure", "times"), [(RefusedError(401), 1), (RefusedError(403), 1), (UnavailableError(), 6)]
+    ("failure", "times"),
+    [(RefusedError(401), 1), (RefusedError(403), 1), (RefusedError(404), 6), (UnavailableError(), 6)],
 )
 def test_a_refused_login_is_not_sent_again(failure, times):
     assert run(sent(failure=failure, pulls=2, layers=3)).count(PASSWORD) == times

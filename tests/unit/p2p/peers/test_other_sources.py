@@ -79,6 +79,7 @@ DEAD_ENDS = {
     "error": {"failure": UnavailableError("503", 1)},
     "rate limit": {"failure": OverQuotaError("429", 60)},
     "deleted": {"failure": RefusedError(404)},
+    "forbidden": {"failure": RefusedError(403), "request": replace(BLOB, authorization="Bearer valid")},
     "silence": {"hangs": True},
     "token server": {"failure": CHALLENGE, "tokens_fail": True},
     "podman": {"failure": CHALLENGE, "request": PODMAN},
