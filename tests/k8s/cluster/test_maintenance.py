@@ -135,6 +135,8 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
             await create(plane, "Deployment", f"tool{number}", image, IMPATIENT)
         await until_running(plane, fresh, *pushed)
 
+    # kubectl could choose the pod of a deleted node, which stays for about a minute.
+    monkeypatch.setenv("AGENT", (await cluster.agents())[fresh.name]["metadata"]["name"])
     await cluster.follow("guides/push.md", "Back up the images", tmp_path)
     assert (tmp_path / "backup.tar").stat().st_size > PUSHED_IMAGES * MEGABYTE
 
