@@ -1,6 +1,7 @@
 """A damaged file that only a pin keeps fails at most two attempts to pull. No pull here goes through the agent."""
 
-from contextlib import suppress
+import asyncio
+from contextlib import asynccontextmanager, suppress
 from unittest.mock import Mock
 
 import pytest
@@ -21,6 +22,14 @@ def short_back_off(monkeypatch):
     monkeypatch.setattr(retries, "RETRY_S_MIN", 0.01)
 
 
+@asynccontextmanager
+async def checking_store(node):
+    async with store_of(node) as store, asyncio.TaskGroup() as tasks:
+        checking = tasks.create_task(store.check_pins())
+        yield store
+        checking.cancel()
+
+
 async def polled(store):
     """Wait until the store has seen all reads so far. Each poll replaces the set."""
     for _ in range(2):
@@ -36,7 +45,7 @@ async def test_the_third_attempt_works_and_intact_copies_stay(lab, caplog, fault
         file = node.content_dir / "blobs/sha256" / digest.hex
         data = file.read_bytes()
         file.write_bytes(data[:8192] + bytes(4096) + data[12288:] if fault == "a bad block" else b"")
-    async with store_of(node) as store:
+    async with checking_store(node) as store:
         await polled(store)
         with pytest.raises(PullError):
             await node.pull(image.name)
@@ -54,7 +63,7 @@ async def test_neither_pulls_that_work_nor_uploads_hash_a_layer(lab, monkeypatch
     node, [image] = await node_with_copies(lab, Need.LISTED)
     [layer] = image.layers()
     monkeypatch.setattr(content, "is_intact", hashing := Mock(wraps=content.is_intact))
-    async with store_of(node) as store:
+    async with checking_store(node) as store:
         for _ in range(2):
             await polled(store)
             await node.pull(image.name)
