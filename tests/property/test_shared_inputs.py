@@ -2,6 +2,7 @@
 
 import base64
 import json
+import ssl
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -34,7 +35,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.release) for each in range(1, 9))]),
 ]
-KEY = trustme.CA().private_key_pem.bytes().decode()
+KEY = ssl.DER_cert_to_PEM_cert(b"\x30\x77" + Random(0).randbytes(0x77)).replace("CERTIFICATE", "EC PRIVATE KEY")
 PASTED = (KEY, base64.b64encode(KEY.encode()).decode(), "".join(KEY.splitlines()[1:-1]), KEY.replace("\n", " "))
 
 

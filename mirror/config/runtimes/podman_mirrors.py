@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.runtimes.existing_hosts import is_this_agent
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+from mirror.core.pasted_keys import has_pasted_key
 from mirror.upstream.endpoints import Endpoint, usual_endpoint
 
 if TYPE_CHECKING:
@@ -45,7 +46,8 @@ def read_podman_mirrors(main: Path, own_ports: Collection[int]) -> dict[str, tup
         except FileNotFoundError:
             continue
         except (OSError, AttributeError, KeyError, TypeError, *TOML_ERRORS) as error:  # podman rejects such a file too
-            log.warning("ignoring %s, which is not a readable registries.conf: %s", file, error)
+            cause = "it has a pasted key or certificate" if has_pasted_key(str(error)) else error
+            log.warning("ignoring %s, which is not a readable registries.conf: %s", file, cause)
 
     def is_other(mirror: Endpoint) -> bool:
         return not any(is_this_agent(mirror, port) for port in own_ports)
