@@ -180,7 +180,8 @@ TABLE = [
 
 
 async def test_each_printed_remedy_makes_the_check_pass(site):
-    assert {cause for cause, _, _ in TABLE} == set(Cause) - {Cause.OTHER_PLATFORM}, "that one fails no check"
+    # The first exception fails no check. The second needs four agents, so tests/unit/push/test_lasting.py has it.
+    assert {cause for cause, _, _ in TABLE} == set(Cause) - {Cause.OTHER_PLATFORM, Cause.DECLINED}
     foreign = await site.hub._registry.publish("team/mainframe:1", [1000], ["s390x", "ppc64le"])
     for cause, story, advice in TABLE:
         name = await anext(steps := story(site))

@@ -44,6 +44,7 @@ async def test_a_full_lasting_node_fails_the_check_and_raises_the_alert(tmp_path
         code, printed = await check(worker, capsys)
         assert code == 1
         assert "n0 lacks 1 image" in printed
+        assert "raise push_bytes_max" in printed
         assert "--restore" not in printed
         for _ in range(REPORTS_MIN):
             await reports[0].watch()
