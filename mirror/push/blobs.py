@@ -22,7 +22,7 @@ from mirror.push.catalog import Usage
 from mirror.push.files import NoSpaceError, cannot_write
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
     from pathlib import Path
 
     from mirror.core.disk import DiskGuard
@@ -65,6 +65,8 @@ class Blobs:
         """For each blob, its file's ctime in nanoseconds when it was last hashed, and the `clock` time of that
         hashing.
         """
+        self.make_room: Callable[[], Awaitable[bool]] | None = None
+        """Asks for an image to move to another node, and returns whether one will."""
         self._files = files
         self._clock = clock
         self._changed = changed
@@ -96,10 +98,14 @@ class Blobs:
         await self.measure()
         if self.shortage(size) and not self._files.problem:
             await self._free_space()
+            could_fit = size <= min(self._capacity, self.bytes_max)
             with suppress(TimeoutError):
                 async with asyncio.timeout(MOVE_S_MAX):
-                    while self._move is not None and self.shortage(size):
-                        await self._move.wait()
+                    while self.shortage(size):
+                        if self._move is not None:
+                            await self._move.wait()
+                        elif not (could_fit and self.make_room and await self.make_room()):
+                            break
                         await self._free_space()
         if reason := self.shortage(size):
             raise NoSpaceError(reason)

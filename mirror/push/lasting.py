@@ -18,7 +18,7 @@ from mirror.push.manifests import InvalidManifestError
 from mirror.push.timing import monotonic
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from mirror.core.oci import Digest
     from mirror.push.catalog import Record
@@ -36,13 +36,19 @@ log = logging.getLogger(__name__)
 
 
 class LastingCopies:
-    """Makes one copy at a time, so that each knows the space that is left, and gossips why it cannot make one."""
+    """Makes one copy at a time, so that each knows the space that is left, and gossips why it cannot make one.
 
-    def __init__(self, reports: Reports, directory: Directory, fetcher: Fetcher, timing: Timing) -> None:
+    `is_paused` returns whether a push needs the space.
+    """
+
+    def __init__(
+        self, reports: Reports, directory: Directory, fetcher: Fetcher, timing: Timing, is_paused: Callable[[], bool]
+    ) -> None:
         self._reports = reports
         self._directory = directory
         self._fetcher = fetcher
         self._timing = timing
+        self._is_paused = is_paused
         self._retry_at: dict[Record, float] = {}
         self._reasons: dict[Record, str] = {}
         self._sizes: dict[Record, dict[Digest, int]] = {}  # saves reading the manifests again at each retry
@@ -66,6 +72,8 @@ class LastingCopies:
         # Images without a lasting copy get the space first, and among them the newest, which workloads tend to need.
         for record in sorted(due, key=lambda each: (bool(placement.lasting_holders(each)), -each.version)):
             await asyncio.sleep(0)
+            if self._is_paused():
+                return
             # `mirror.push.copier` makes the copies for which this node is chosen.
             if not self._is_missing(record, placement) or placement.should_take(self._reports.me, record):
                 continue

@@ -58,6 +58,7 @@ class Names:
         self._blobs = replica.directory.blobs
         self._expiry_s = expiry_s
         self._protects = protects
+        self.receiving = replica.balancer.receiving
 
     async def admit(self) -> None:
         """Raise `NoSpaceError` if no node keeps pushed images."""

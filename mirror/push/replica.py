@@ -76,9 +76,9 @@ class Replica:
         self.handover = Handover(node, reports, directory, timing, keeps_copies=keeps_copies, is_lasting=is_lasting)
         self.commits = Commits(reports, directory, tags, self.handover, timing=timing, now=now)
         self.collector = Collector(reports, directory, self.repositories, Expiry(node), timing=timing, now=now)
-        self.balancer = Balancer(reports, directory, timing)
+        self.balancer = Balancer(reports, directory, timing, self.collector.is_in_use)
         self._replicator = Replicator(reports, directory, self.fetcher, self.handover, timing=timing, now=now)
-        self._lasting = LastingCopies(reports, directory, self.fetcher, timing)
+        self._lasting = LastingCopies(reports, directory, self.fetcher, timing, self.balancer.holds_room)
         self._platforms = PlatformReports(reports, directory)
 
     @property

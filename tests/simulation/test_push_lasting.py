@@ -7,7 +7,9 @@ import pytest
 
 from mirror.core.oci import Repository, Tag
 from mirror.push import placement
+from mirror.push.balancer import ROOM_S_MAX
 from mirror.push.catalog import Name
+from mirror.push.files import NoSpaceError
 from tests.simulation.push_world import CALM_S, NAMES, World, scene
 from tests.support import simulated_time
 from tests.support.repetitions import first_in_ci
@@ -106,3 +108,55 @@ def test_one_node_accepts_more_pushes_than_it_can_hold_and_no_lasting_copy_makes
             assert min(len(world.holders(*each)) for each in pushed.items()) == 3
 
     simulated_time.run(play())
+
+
+def make_lasting(world, count):
+    for machine in world.running[:count]:
+        machine.is_lasting = True
+    return world.running[:count]
+
+
+@pytest.mark.parametrize("seed", first_in_ci(2, range(6)))
+@pytest.mark.parametrize("percents", [[9] * 8 + [30], [35] * 5, [60] * 3], ids=["small", "third", "half"])
+def test_images_make_way_for_a_large_push_and_keep_three_copies(tmp_path, percents, seed):
+    async def play():
+        async with World(tmp_path, seed, count=12, zones=1 + seed // 3 * 2) as world:
+            lasting, pushed = make_lasting(world, 1 + seed % 3), {}
+            for percent in percents:
+                pushed |= await push(world, lasting[0], 1, percent * 10_000)
+                assert min(len(world.holders(*each)) for each in pushed.items()) >= 3
+            changes = watch(world, pushed)
+            await asyncio.sleep(2 * CALM_S)
+            assert not changes
+
+    simulated_time.run(play())
+
+
+@scene(8)
+async def test_images_in_use_keep_a_lasting_copy_and_the_others_return_after_refused_pushes(world):
+    lasting = make_lasting(world, 2)
+    pushed = await push(world, world.running[-1], 8, 90_000)
+    used = list(pushed)[:6]
+    for name in used:
+        world.running[-1].start_container(name, pushed[name])
+    await asyncio.sleep(CALM_S)
+    changes = watch(world, pushed)
+    with pytest.raises(NoSpaceError):
+        await lasting[0].push(NAMES[0], bytes(1_000_001))
+    assert not changes, "nothing makes way for a blob that could never fit"
+
+    pushes = (each.push(NAMES[0], bytes(950_000)) for each in lasting)
+    assert all(isinstance(each, NoSpaceError) for each in await asyncio.gather(*pushes, return_exceptions=True))
+    assert min(copies for *_, copies in changes) >= 2
+    assert all(any(name in each.directory.records for each in lasting) for name in used)
+    await asyncio.sleep(ROOM_S_MAX + CALM_S)
+    assert all(each.directory.records.keys() == pushed.keys() for each in lasting)
+
+
+@scene(4)
+async def test_no_image_is_lost_when_all_its_holders_get_a_large_push_at_once(world):
+    lasting = make_lasting(world, 4)
+    pushed = await push(world, lasting[0], 1, 700_000)
+    await asyncio.gather(*(each.push(NAMES[0], bytes(500_000)) for each in lasting), return_exceptions=True)
+    await asyncio.sleep(CALM_S)
+    assert {name: await lasting[0].pull(name) for name in pushed} == pushed

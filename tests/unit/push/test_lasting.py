@@ -74,3 +74,12 @@ async def test_a_single_copy_is_enough_on_a_single_machine(tmp_path):
     async with agents(tmp_path) as (agent,):
         assert (await agent.push("v1", b"layer")).status == 201
         assert (agent.metric("pushed_images"), agent.metric("pushed_images_under_replicated")) == (1, 0)
+
+
+async def test_a_lasting_node_accepts_a_push_that_is_larger_than_its_free_space(tmp_path):
+    async with agents(tmp_path, 6, push_bytes_max=100_000, **LASTING) as (lasting, worker, *_):
+        assert (await worker.push("v1", bytes(60_000))).status == 201
+        await until(lambda: lasting.replica.directory.records)
+        [first] = lasting.replica.catalog.images()
+        assert (await lasting.push("v2", bytes(50_000))).status == 201
+        await until(lambda: len(lasting.replica.reports.placement().keepers(first)) == 3)
