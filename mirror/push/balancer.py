@@ -15,7 +15,8 @@ One image moves at a time, and this node drops its copy only when the target's c
 A lasting node moves images only when it is too full to take them back (`mirror.push.lasting`). One lasting holder of an
 image does not move it at all, except to free the space of a push that it has just received.
 
-A lasting node is therefore fuller than the others, so its images also *make way* when a client's push does not fit.
+A lasting node is therefore fuller than the others, so its images also *make way* when a push does not fit. They do not
+make way for a repair, which is retried forever and could keep them moving.
 """
 
 from __future__ import annotations
@@ -62,12 +63,12 @@ class Balancer:
         self._room_until = 0.0
         self._received: dict[Name, None] = {}
         self._changed = asyncio.Event()
-        directory.watch(lambda _: self._changed.set())
+        directory.watch(self._note_change)
         directory.blobs.make_room = self._make_room
 
     @contextmanager
     def receiving(self) -> Iterator[None]:
-        """Mark a request of a client's push. Images make way only then, because a copy can go to another node."""
+        """Mark a request of a client's push."""
         self._requests += 1
         try:
             yield
@@ -81,7 +82,6 @@ class Balancer:
     def received(self, name: Name) -> None:
         """Record that a client has pushed an image to this node."""
         self._received[name] = None
-        self._room_until = 0
         self._changed.set()
 
     async def run(self) -> None:
@@ -102,8 +102,18 @@ class Balancer:
                 async with asyncio.timeout(self._timing.sweep_s):
                     await self._changed.wait()
 
+    def _note_change(self, name: Name) -> None:
+        if name in self._directory.records:  # an image has arrived and taken the room
+            self._room_until = 0
+        self._changed.set()
+
     async def _make_room(self) -> bool:
-        if not (self._requests and (self._needs_room or self._in_the_way())):
+        catalog = self._reports.catalog
+        if self._reports.me not in catalog.lasting:
+            return False
+        # A push through another node may need this one to confirm its offer.
+        is_push = self._requests or any(map(catalog.offers, catalog.names()))
+        if not (is_push and (self._needs_room or self._in_the_way())):
             return False
         self._needs_room, self._room_until = True, monotonic() + ROOM_S_MAX
         self._changed.set()
@@ -116,7 +126,7 @@ class Balancer:
         An image whose copies are still changing is worth waiting for, because it may be able to move afterwards.
         """
         me, placement = self._reports.me, self._reports.placement()
-        if me not in placement.lasting or not placement.usage:
+        if me not in placement.usage:
             return None
 
         def stays(record: Record) -> bool:

@@ -96,10 +96,11 @@ class Blobs:
         If they do not fit, this deletes blobs without a pin, and waits for images that are moving to other nodes.
         """
         await self.measure()
+        advice = ""
         if self.shortage(size) and not self._files.problem:
             await self._free_space()
             could_fit = size <= min(self._capacity, self.bytes_max)
-            with suppress(TimeoutError):
+            try:
                 async with asyncio.timeout(MOVE_S_MAX):
                     while self.shortage(size):
                         if self._move is not None:
@@ -107,8 +108,10 @@ class Blobs:
                         elif not (could_fit and self.make_room and await self.make_room()):
                             break
                         await self._free_space()
+            except TimeoutError:
+                advice = "; images are still moving to other nodes, so try again"
         if reason := self.shortage(size):
-            raise NoSpaceError(reason)
+            raise NoSpaceError(reason + advice)
 
     async def measure(self) -> None:
         """Measure the file system's free space. A failure is ignored here, because the next write will report it."""

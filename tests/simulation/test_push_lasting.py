@@ -160,3 +160,15 @@ async def test_no_image_is_lost_when_all_its_holders_get_a_large_push_at_once(wo
     await asyncio.gather(*(each.push(NAMES[0], bytes(500_000)) for each in lasting), return_exceptions=True)
     await asyncio.sleep(CALM_S)
     assert {name: await lasting[0].pull(name) for name in pushed} == pushed
+
+
+@scene(4)
+async def test_full_lasting_nodes_confirm_a_large_push_through_the_only_worker(world):
+    make_lasting(world, 3)
+    worker = world.running[-1]
+    pushed = await push(world, worker, 4, 180_000) | await push(world, worker, 1, 350_000)
+    assert {name: await worker.pull(name) for name in pushed} == pushed
+    await asyncio.sleep(ROOM_S_MAX)
+    changes = watch(world, pushed)
+    await asyncio.sleep(2 * CALM_S)
+    assert not changes
