@@ -32,6 +32,8 @@ class LayoutPuller:
     """
 
     disk_factor = 1.0
+    admit: Callable[[int], Awaitable[None]] | None = None
+    """Gets the bytes that the store lacks before the first blob is fetched, and raises if they do not fit."""
 
     def __init__(
         self,
@@ -56,12 +58,14 @@ class LayoutPuller:
         repository, reference = parse_image_name(image)
         root = self._last_digest(repository, reference)
         objects = await image_objects(self._store, root) if root else None
+        return objects is not None and all([await self._holds(repository, digest) for digest in objects])
+
+    async def _holds(self, repository: Repository, digest: Digest) -> bool:
         try:
-            for digest in objects or ():
-                await self._store.resolve(Request(repository, Kind.BLOB, digest))
+            await self._store.resolve(Request(repository, Kind.BLOB, digest))
         except SourceError:
             return False
-        return objects is not None
+        return True
 
     async def pull(self, image: str, login: Login | None) -> None:
         """Fetch the image's objects one at a time. Objects that are already in the store are read locally."""
@@ -70,7 +74,10 @@ class LayoutPuller:
             await self._before_pull()
         async with self._client.connect(repository, login) as agent:
             listed = descriptors((await agent.manifests(reference))[-1].data)
-            for digest in dict.fromkeys(each.digest for each in listed if each.kind is Kind.BLOB):
+            sizes = {each.digest: each.size or 0 for each in listed if each.kind is Kind.BLOB}
+            if self.admit:
+                await self.admit(sum([sizes[each] for each in sizes if not await self._holds(repository, each)]))
+            for digest in sizes:
                 async for _ in agent.read(digest):
                     pass
         if not await self.has(image):

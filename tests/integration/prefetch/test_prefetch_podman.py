@@ -28,6 +28,14 @@ async def test_a_prefetched_image_may_take_more_than_a_quarter_of_the_disk(lab):
     await all_see([agent], image.objects(), agent.node.name)
 
 
+async def test_an_image_that_does_not_fit_is_refused_before_any_layer_is_downloaded(lab):
+    registry = await lab.add_registry()
+    agent = await start_on_small_disk(lab, registry)
+    image = await registry.publish("lib/app:v1", [10 * MEGABYTE] * 3)
+    assert "the disk would be" in await reasons(agent, image.name)
+    assert not any(map(registry.requests_for, image.layers()))
+
+
 @pytest.mark.release
 async def test_a_pull_after_a_restart_does_not_displace_a_prefetched_image(lab):
     registry = await lab.add_registry()
