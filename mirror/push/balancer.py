@@ -15,8 +15,8 @@ One image moves at a time, and this node drops its copy only when the target's c
 A lasting node moves images only when it is too full to take them back (`mirror.push.lasting`). One lasting holder of an
 image does not move it at all, except to free the space of a push that it has just received.
 
-A lasting node is therefore fuller than the others, so its images also *make way* when a push does not fit. They do not
-make way for a repair, which is retried forever and could keep them moving.
+A lasting node is therefore fuller than the others, so its images also *make way* when a push does not fit. They do so
+only during a push or a removal, because a repair is retried forever and could keep them moving.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Balancer:
             self._requests -= 1
 
     def holds_room(self) -> bool:
-        """Whether images have made way for a push that has not completed yet."""
+        """Whether images have recently made way, and no name that this node holds has changed since."""
         return monotonic() < self._room_until
 
     def received(self, name: Name) -> None:
@@ -103,7 +103,7 @@ class Balancer:
                     await self._changed.wait()
 
     def _note_change(self, name: Name) -> None:
-        if name in self._directory.records:  # an image has arrived and taken the room
+        if name in self._directory.records:  # usually an image has arrived and taken the room
             self._room_until = 0
         self._changed.set()
 
