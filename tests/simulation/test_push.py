@@ -15,6 +15,7 @@ import pytest
 from mirror.core.errors import SourceError, UnavailableError
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.push import expiry
+from mirror.push.balancer import ROOM_S_MAX
 from mirror.push.catalog import Name
 from mirror.push.files import NoSpaceError
 from mirror.push.names import Names
@@ -129,6 +130,8 @@ class Scenario:
         await asyncio.sleep(CALM_S)
         assert set(machine.directory.blobs.sizes) <= before
         machine.guard.is_full = False
+        if machine.replica.balancer.holds_room():  # a lasting node keeps the space free for a retry
+            await asyncio.sleep(ROOM_S_MAX)
         await self.calm_down()
 
     async def replace_three(self):
