@@ -34,7 +34,8 @@ def test_each_section_names_its_modules() -> None:
     assert [section.partition("\n")[0] for section in sections if "\nModules:" not in section] == []
 
 
-def test_each_of_the_ten_steps_of_a_pull_names_one_file() -> None:
-    steps = re.findall(r"^\| (\d+)\. .* \| `mirror/(\S+)` \|$", GUIDE.read_text(), re.MULTILINE)
-    assert [int(number) for number, _ in steps] == list(range(1, 11))
-    assert all((ROOT / "mirror" / file).is_file() for _, file in steps)
+def test_each_source_and_step_of_a_pull_names_one_file() -> None:
+    section = GUIDE.read_text().partition("\n## The life of a pull\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| (?!source |step ).*", section, re.MULTILINE)
+    assert len(rows) > 20
+    assert [row for row in rows if not (ROOT / row.split("`")[-2]).is_file()] == []
