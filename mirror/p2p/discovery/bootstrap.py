@@ -26,6 +26,7 @@ from mirror.p2p.discovery.polling import POLL_INTERVAL_S, SeedError
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
+    from typing import NoReturn
 
     from mirror.p2p.discovery.polling import SeedSource
 
@@ -89,22 +90,29 @@ class Bootstrap:
 
         `name` is this agent's name, and `others` returns the names of the other members.
         """
-        now = asyncio.get_running_loop().time
-        booted_at = now() + BOOT_S
         try:
-            while self._sources:
-                # An agent that is alone is among the first too. A source's `must` is true while this agent holds its
-                # Lease.
-                is_among_first = sum(other < name for other in others()) < POLLERS_MAX
-                waits = [await self._poll(*each) for each in self._sources.items() if is_among_first or each[1].must]
-                if self._errors and now() < booted_at and not others():
-                    waits.append(BOOT_RETRY_S)
-                await asyncio.sleep(min(waits, default=POLL_INTERVAL_S))
+            # Each source has its own task, because a write to a Lease can take half a minute.
+            async with asyncio.TaskGroup() as tasks:
+                for seed, source in self._sources.items():
+                    tasks.create_task(self._keep_polling(seed, source, name, others))
         finally:
             with suppress(SeedError, TimeoutError):  # the Lease then expires
                 async with asyncio.timeout(LEAVE_S_MAX):
                     for source in self._sources.values():
                         await source.leave()
+
+    async def _keep_polling(
+        self, seed: str, source: SeedSource, name: str, others: Callable[[], Sequence[str]]
+    ) -> NoReturn:
+        now = asyncio.get_running_loop().time
+        booted_at = now() + BOOT_S
+        while True:
+            # An agent that is alone is among the first too. `must` is true while this agent holds the source's Lease.
+            is_among_first = sum(other < name for other in others()) < POLLERS_MAX
+            wait_s = await self._poll(seed, source) if is_among_first or source.must else POLL_INTERVAL_S
+            if seed in self._errors and now() < booted_at and not others():
+                wait_s = min(wait_s, BOOT_RETRY_S)
+            await asyncio.sleep(wait_s)
 
     async def _poll(self, seed: str, source: SeedSource) -> float:
         """Poll one source, and log a change of its seeds or its error. Return the seconds until the next poll."""

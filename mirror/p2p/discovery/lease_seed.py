@@ -6,10 +6,12 @@ through that address.
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from mirror.core.options import read_addresses
-from mirror.p2p.discovery.election import Election
+from mirror.p2p.discovery.election import RENEW_S, Election
 from mirror.p2p.discovery.kubernetes import ApiError, ConflictError
 from mirror.p2p.discovery.lease import LeaseObject
 from mirror.p2p.discovery.polling import SeedError
@@ -17,6 +19,7 @@ from mirror.p2p.discovery.polling import SeedError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from mirror.p2p.discovery.election import Lease
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
 
@@ -42,13 +45,25 @@ class LeaseSeed:
         try:
             if self._election.observe(await self._lease.read(), now):
                 try:
-                    self._election.observe(await self._lease.write(self._me), now)
+                    self._election.observe(await self._write(), now)
                 except ConflictError:  # another agent took it first, and is the seed
                     self._election.observe(await self._lease.read(), now)
         except ApiError as error:
             raise SeedError(str(error)) from error
         self.seeds = _addresses(self._election.holder)
         return self._election.wait_s(now)
+
+    async def _write(self) -> Lease:
+        """Take or renew the Lease. While an admission webhook holds the write, keep `seeds` up to date."""
+        write = asyncio.create_task(self._lease.write(self._me))
+        try:
+            while not (await asyncio.wait({write}, timeout=RENEW_S))[0]:
+                with suppress(ApiError):  # the write may still succeed
+                    self.seeds = _addresses((await self._lease.read()).holder)
+            return write.result()
+        finally:
+            write.cancel()
+            await asyncio.gather(write, return_exceptions=True)
 
     async def leave(self) -> None:
         """Release the Lease, so that the next holder need not wait for it to expire."""
