@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.core.errors import UnavailableError
 from mirror.core.threads import in_thread_or_here
 from mirror.p2p.cluster.keys import agent_image_key
-from mirror.prefetch.in_use import NAMESPACE, RETRY_S_MAX, RETRY_S_MIN, uses
+from mirror.prefetch.in_use import NAMESPACE, RETRY_S_MAX, RETRY_S_MIN, current_tags, uses
 from mirror.stores.containerd.connection import connect
 
 if TYPE_CHECKING:
@@ -50,4 +50,4 @@ async def find_agent_image(socket: Path, mounts: Path) -> set[Digest]:
     cri = await in_thread_or_here(import_module, "mirror.stores.containerd.cri")
     async with connect(socket) as containerd, cri.connect(socket) as runtime:
         own = [each for each in await runtime.containers() if (each.pod, each.name) == (sandbox[1].decode(), CONTAINER)]
-        return {use.digest for use in uses(own, await containerd.images(NAMESPACE))}
+        return {use.digest for use in uses(own, await containerd.images(NAMESPACE), await current_tags(runtime))}
