@@ -1,15 +1,13 @@
-"""Provides the `lab` fixture and the `--containerd` option, orders the test files, and reports the lab's logs."""
+"""Provides the `lab` fixture, orders the test files, and reports the lab's logs."""
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.lab import Lab
-from tests.lab.cache import FetchError
-from tests.lab.fetch_containerd import find
+from tests.lab.requirements import require_containerd
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Generator
@@ -20,33 +18,15 @@ RUN_LAST = ("test_containerd_pins.py", "test_containerd_store.py", "test_lab.py"
 """Files with many short tests. They keep one worker busy while the other finishes its last long file."""
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add `--containerd`."""
-    parser.addoption(
-        "--containerd",
-        metavar="NAME-OR-DIRECTORY",
-        help="the containerd of the lab's nodes: what `python -m tests.lab.fetch_containerd` fetched under this name, "
-        "or the directory of its programs; default: the one on PATH",
-    )
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    """Put the chosen containerd first on PATH, where the lab finds its programs (and containerd finds its shim)."""
-    chosen = config.getoption("containerd")
-    if chosen is None:
-        return
-    try:
-        directory = find(chosen)
-    except FetchError as error:
-        raise pytest.UsageError(f"--containerd: {error}") from error
-    patch = pytest.MonkeyPatch()
-    patch.setenv("PATH", str(directory), prepend=os.pathsep)
-    config.add_cleanup(patch.undo)
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start with long files and end with short tests. xdist's own order ends with files of few, slow tests."""
     items.sort(key=lambda item: (item.path.name not in RUN_FIRST, item.path.name in RUN_LAST))
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Choose the containerd also for the tests that run it without a lab."""
+    if item.get_closest_marker("both_containerds"):
+        require_containerd()
 
 
 @pytest.fixture

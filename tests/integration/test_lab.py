@@ -13,6 +13,7 @@ import pytest
 
 from mirror.commands.demo.image_builder import build_image
 from tests.lab import Lab, Login, PullError, require
+from tests.lab.fetch_containerd import TRANSFER_SERVICE_SINCE, version
 from tests.lab.images import HERE
 from tests.lab.network import RUNS_MAX, claim
 from tests.lab.node import Client
@@ -34,6 +35,18 @@ async def test_two_nodes_pull_from_the_registry_by_ctr_and_by_cri(lab: Lab) -> N
     assert image.pinned in await two.images()
     await two.remove(image.pinned)
     assert await two.images() == {}
+
+
+async def test_the_lab_leaves_containerds_choice_of_the_transfer_service_alone(lab: Lab) -> None:
+    if tuple(map(int, version().split(".")[:2])) < TRANSFER_SERVICE_SINCE:
+        pytest.skip("this containerd's CRI does not use the transfer service")
+    usual, discarding = await lab.add_machines(2)
+    discarding.configure(discard_unpacked_layers=True)  # the transfer service cannot do that, on any cluster
+    await asyncio.gather(usual.start(), discarding.start())
+    falls_back = ["falling back to local image pull" in node.containerd.log().lower() for node in (usual, discarding)]
+    assert falls_back == [False, True]
+    dumped = await run("containerd", "--config", usual.directory / "config.toml", "config", "dump")
+    assert "use_local_image_pull = false" in dumped
 
 
 @pytest.mark.parametrize("via", get_args(Client))

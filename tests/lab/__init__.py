@@ -13,6 +13,8 @@ Each node is a network namespace with its own address and a real containerd. Eac
 behind a proxy, the *front*, which counts the bytes that it sends. A `Lab` owns all of these, needs root, and stops
 everything when it is closed. The next run removes whatever a crashed run left behind.
 
+The containerd is of version 2, unless `tests.lab.fetch_containerd` was told to use another.
+
 Every wait has a timeout. The report of a failed test includes the output of the processes.
 """
 

@@ -1,30 +1,58 @@
-"""Fetches other containerd versions than the host's, without installing them.
+"""Fetches containerd versions without installing them, and chooses the one that the lab runs.
 
-    python -m tests.lab.fetch_containerd [trixie] [forky] [newest]
+    python -m tests.lab.fetch_containerd [bookworm] [trixie] [forky] [newest]
 
-`trixie` and `forky` are unpacked from the packages of those Debian releases. `newest` is built from the Go module
-proxy, which takes minutes. The results stay in the user's cache directory, so a second call does nothing. Delete one
-there to update it. The names refer to the origin, because the versions behind them change over time.
+`bookworm`, `trixie` and `forky` are unpacked from the packages of those Debian releases. `newest` is built from the Go
+module proxy, which takes minutes. The results stay in the user's cache directory, so a second call does nothing. Delete
+one there to update it. The names refer to the origin, because the versions behind them change over time.
+
+The choice is the first containerd on PATH, because containerd finds its shim there, and child processes inherit it.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import platform
 import sys
 from pathlib import Path
 from typing import Final
 
-from tests.lab.cache import FetchError, cached, go_install, place, run
+from tests.lab.cache import FetchError, cached, go_install, installed, place, run
 
-SUITES: Final = ("trixie", "forky")
-"""Debian releases whose containerd also runs with the C library of the previous release."""
+SUITES: Final = ("bookworm", "trixie", "forky")
+"""Debian releases whose containerd runs with the C library of the first of them."""
+DEFAULT: Final = "forky"
+TRANSFER_SERVICE_SINCE: Final = (2, 1)
+"""From this version on, a kubelet's pulls go through the transfer service, as they do in current clusters."""
 NEWEST: Final = "newest"
 NAMES: Final = (*SUITES, NEWEST)
 
 PROGRAMS: Final = ("containerd", "ctr", "containerd-shim-runc-v2")
 MODULE: Final = "github.com/containerd/containerd/v2"
 KEYRING: Final = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
+
+_accepted: set[Path] = set()
+"""The directories that were passed to `use`, or whose version has been checked."""
+
+
+def use(directory: Path) -> None:
+    """Make the lab run the containerd in `directory`, whatever its version."""
+    _accepted.add(directory)
+    os.environ["PATH"] = f"{directory}{os.pathsep}{os.environ['PATH']}"
+
+
+def choose() -> Path:
+    """Return the directory of the containerd that the lab runs, which is then the first on PATH. Raises `FetchError`.
+
+    The one on PATH stays if someone has chosen it, or if it is recent. Otherwise `DEFAULT` is fetched.
+    """
+    found = installed(*PROGRAMS)
+    if found and (found in _accepted or _is_fetched(found) or _is_recent(found)):
+        _accepted.add(found)
+        return found
+    use(default := fetch(DEFAULT))
+    return default
 
 
 def find(name_or_directory: str) -> Path:
@@ -53,8 +81,8 @@ def fetch(name: str) -> Path:
 
 
 def version(directory: Path | None = None) -> str:
-    """Return the version of the containerd in `directory` or on PATH, such as `1.7.24`. Raises `FetchError`."""
-    program = str(directory / "containerd") if directory else "containerd"
+    """Return the version of the containerd in `directory` or of the lab's, such as `1.7.24`. Raises `FetchError`."""
+    program = (directory or choose()) / "containerd"
     # "containerd <module> <version, maybe with a suffix of the packager> <revision>"
     number = run(program, "--version").split()[2].lstrip("v")
     return number.partition("~")[0].partition("+")[0]
@@ -63,7 +91,7 @@ def version(directory: Path | None = None) -> str:
 def main() -> int:
     """Fetch the versions named on the command line, and return the exit code."""
     parser = argparse.ArgumentParser(
-        description="Fetches other containerd versions than the host's, without installing them.",
+        description="Fetches containerd versions without installing them.",
         epilog="Debian's versions need apt-get and dpkg, and the newest needs Go. Cached versions are kept.",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"which ones, of {', '.join(NAMES)}; default: all")
@@ -102,6 +130,14 @@ def unpack(work: Path, suite: str, *packages: str) -> Path:
     for package in work.glob("*.deb"):
         run("dpkg", "--extract", package, work / "unpacked")
     return work / "unpacked"
+
+
+def _is_fetched(directory: Path) -> bool:
+    return directory.resolve().parent == place("containerd").resolve()
+
+
+def _is_recent(directory: Path) -> bool:
+    return tuple(map(int, version(directory).split(".")[:2])) >= TRANSFER_SERVICE_SINCE
 
 
 def _debian_archive() -> str:

@@ -11,7 +11,7 @@ from tests.lab.network import claim
 from tests.lab.node import Node
 from tests.lab.process import run
 from tests.lab.registry import Login, Registry
-from tests.lab.requirements import require
+from tests.lab.requirements import require, require_containerd
 from tests.support.restarts import assert_no_restart
 
 if TYPE_CHECKING:
@@ -38,7 +38,8 @@ class Lab:
     @asynccontextmanager
     async def open(cls, first_network: int = 0) -> AsyncIterator[Lab]:
         """Open an empty lab. Skip or fail the test if the machine lacks a requirement."""
-        require("containerd", "ctr", "docker-registry", "ip", "nsenter", "runc", "setpriv", "skopeo", root=True)
+        require("docker-registry", "ip", "nsenter", "runc", "setpriv", "skopeo", root=True)
+        require_containerd()
         with claim(first_network) as network:
             # A container's files are on overlayfs, on which containerd cannot mount its snapshots.
             if "overlay" in await run("stat", "--file-system", "--format=%T", network.directory):

@@ -13,6 +13,8 @@ from typing import Any, NoReturn
 
 import pytest
 
+from tests.lab.cache import FetchError
+
 PACKAGES = {
     "chromium": "chromium",
     "containerd": "containerd",
@@ -50,6 +52,17 @@ def require(*programs: str, root: bool = False) -> None:
     if not reasons:
         return
     skip_or_fail(f"this test needs more than the machine has: {'; '.join(reasons)}")
+
+
+def require_containerd() -> None:
+    """Put the lab's containerd first on PATH. If it cannot be fetched, skip the test, or fail it on CI."""
+    # `python -m` warns about a module that its package has already imported.
+    from tests.lab.fetch_containerd import choose  # noqa: PLC0415
+
+    try:
+        choose()
+    except FetchError as error:
+        skip_or_fail(f"containerd 2.1 or later is not on PATH and cannot be fetched (see --containerd): {error}")
 
 
 def require_module(name: str) -> Any:

@@ -1,7 +1,6 @@
 """Runs the containerd tests against several containerd versions, and prints a matrix: `python -m tests.lab.runtimes`.
 
-It uses the containerd on PATH and those of `tests.lab.fetch_containerd`, which are fetched first if needed. Arguments
-are passed on to pytest.
+It uses those of `tests.lab.fetch_containerd`, which are fetched first if needed. Arguments are passed on to pytest.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ def main() -> int:
         return 1
     outcomes: dict[str, dict[str, str]] = {}
     failed = False
-    for directory in (None, *fetched):
+    for directory in fetched:
         version = fetch_containerd.version(directory)
         sys.stdout.write(f"\ncontainerd {version}\n")
         sys.stdout.flush()
@@ -58,13 +57,12 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def _run(containerd: Path | None) -> tuple[int, dict[str, str]]:
+def _run(containerd: Path) -> tuple[int, dict[str, str]]:
     """Run the tests on one containerd. Return pytest's exit code and the outcome of each test."""
     with tempfile.TemporaryDirectory() as work:
         report = Path(work, "report.xml")
         command = [sys.executable, "-m", "pytest", f"--junitxml={report}", *(str(test) for test in TESTS)]
-        command += [f"--containerd={containerd}"] if containerd else []
-        command += sys.argv[1:]
+        command += [f"--containerd={containerd}", *sys.argv[1:]]
         completed = subprocess.run(command, check=False, timeout=RUN_TIMEOUT_S)
         return completed.returncode, _outcomes(report) if report.exists() else {}
 

@@ -8,6 +8,7 @@ import sys
 import time
 from itertools import count
 
+from tests.lab.fetch_containerd import DEFAULT, NAMES, fetch, use
 from tests.storm.faults import possible
 from tests.storm.rounds import play
 from tests.storm.scene import opened
@@ -49,7 +50,10 @@ def main() -> None:
     parser.add_argument("--fault", action="append", choices=possible(), help="only this one; may be repeated")
     parser.add_argument("--pieces", action="store_true", help="large layers, which nodes exchange in pieces")
     parser.add_argument("--ranges", action="store_true", help="large layers, downloaded over several connections")
+    parser.add_argument("--containerd", choices=NAMES, help=f"by default a recent one on PATH, or else {DEFAULT}")
     options = parser.parse_args()
+    if options.containerd:
+        use(fetch(options.containerd))
     tally = asyncio.run(
         storm(
             options.seconds,

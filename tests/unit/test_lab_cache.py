@@ -1,4 +1,4 @@
-"""The cache of test tools stores each tool completely or not at all, and fetches it only once."""
+"""The cache of test tools stores each tool completely and only once, and the lab chooses its containerd from it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.cache import FetchError, cached, place, run
-from tests.lab.fetch_containerd import PROGRAMS, find
+from tests.lab.fetch_containerd import DEFAULT, PROGRAMS, find, use, version
 
 
 @pytest.fixture(autouse=True)
@@ -51,3 +51,30 @@ def test_find_accepts_a_directory_of_programs(tmp_path: Path) -> None:
     for program in PROGRAMS:
         (tmp_path / program).touch()
     assert find(str(tmp_path)) == tmp_path
+
+
+def _install(directory: Path, number: str) -> Path:
+    directory.mkdir(parents=True)
+    for program in PROGRAMS:
+        (directory / program).write_text(f"#!/bin/sh\necho containerd module {number} revision\n")
+        (directory / program).chmod(0o755)
+    return directory
+
+
+@pytest.mark.parametrize(
+    ("on_path", "runs"),
+    [("1.6.20~ds1", "2.1.9"), ("v2.0.5", "2.1.9"), ("v2.1.0", "2.1.0"), ("2.4.0-rc.1", "2.4.0-rc.1")],
+)
+def test_an_old_containerd_of_the_host_gives_way_to_the_default(on_path, runs, tmp_path, monkeypatch):
+    _install(place(f"containerd/{DEFAULT}"), "2.1.9+unknown")
+    monkeypatch.setenv("PATH", str(_install(tmp_path / "host", on_path)))
+    assert version() == runs
+    assert runs in run("containerd", "--version")
+
+
+def test_an_old_containerd_that_was_chosen_stays(tmp_path, monkeypatch):
+    _install(place(f"containerd/{DEFAULT}"), "2.1.9")
+    monkeypatch.setenv("PATH", str(_install(place("containerd/trixie"), "1.7.24")))
+    assert version() == "1.7.24"
+    use(_install(tmp_path / "own", "1.6.20"))
+    assert version() == "1.6.20"
