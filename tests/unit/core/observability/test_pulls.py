@@ -6,7 +6,7 @@ import pytest
 
 from mirror.app.coverage import is_making_copy
 from mirror.commands.top import _unserved_lines
-from mirror.core.observability.pulls import PULLS_MAX, QUIET_S
+from mirror.core.observability.pulls import PULLS_MAX, QUEUED_S_MAX, QUIET_S
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST
 from mirror.core.registry_state import State
@@ -115,6 +115,26 @@ def test_a_pull_whose_runtime_got_past_a_rate_limit_has_not_failed():
     node.blob("layer")
     node.now += 2 * QUIET_S
     assert node.outcomes() == [("v1", "served")]
+
+
+@pytest.mark.parametrize(("queue_s", "outcome"), [(120, "served"), (QUEUED_S_MAX + 1, "failed")])
+def test_a_pull_that_waits_behind_another_download_has_not_failed(queue_s, outcome):
+    node = History(State.RATE_LIMITED)
+    node.start("ahead", "large")
+    node.unfinished = ends = []
+    node.blob("large")
+    node.unfinished = None
+    node.tag("v1", 503)
+    for _ in range(int(queue_s)):
+        node.now += 1
+        node.report(State.RATE_LIMITED)
+    assert node.counts().get("failed_pulls", 0) == (outcome == "failed")
+    ends.pop()()
+    node.now += QUIET_S / 2
+    node.manifest("v1", "layer")
+    node.blob("layer")
+    node.now += 2 * QUIET_S
+    assert node.outcomes()[:2] == [("ahead", "served"), ("v1", outcome)]
 
 
 def test_lookups_at_a_working_registry_are_not_listed_and_the_list_is_bounded():
