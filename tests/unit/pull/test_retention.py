@@ -1,7 +1,9 @@
 """How often agents report pulls to a registry, over days of simulated time."""
 
 import asyncio
+import base64
 import random
+import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -76,6 +78,20 @@ def test_the_cluster_reports_an_image_once_on_each_day_with_a_pull():
         assert scene.requests == []
         assert not any(node.keys for node in scene.cluster.nodes.values())
         assert await scene.pull() == [None, "token", ANONYMOUS, ANONYMOUS]
+
+    run(story(Scene()))
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_a_manifest_that_waited_in_the_runtimes_queue_is_reported_with_its_lookups_token(has_expired):
+    claims = base64.urlsafe_b64encode(b'{"exp": %d}' % (time.time() + (-1 if has_expired else 3600))).decode()
+    token = f"Bearer e30.{claims}.signature"
+
+    async def story(scene):
+        scene.allowed.add(token)
+        scene.agents[0].resolved(scene.manifests(token)[0])
+        await asyncio.sleep(120)
+        assert (await scene.pull(nodes=1, count=1))[-1] == (ANONYMOUS if has_expired else token)
 
     run(story(Scene()))
 
