@@ -28,6 +28,7 @@ from cachetools import FIFOCache
 
 from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.errors import SourceError
+from mirror.p2p.transfers.early import QUEUE_S_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -155,10 +156,18 @@ class LayerOrder:
         return None
 
     async def _keep(self, image: _Image, digest: Digest, take: Take) -> None:
-        """Download an extra layer, and keep it until the runtime requests it or no longer downloads the image."""
+        """Download an extra layer, and keep it until the runtime requests it or downloads nothing more.
+
+        The request may wait in the runtime's queue behind the layers of other images, for up to `QUEUE_S_MAX`.
+        """
         with suppress(SourceError, OSError):  # the runtime gets the error when it requests the layer
             async with take(digest):
-                while digest in image.extra and self._downloading(image, image.asked):  # noqa: ASYNC110 (no event tells it)
+                clock = asyncio.get_running_loop().time
+                until = clock() + QUEUE_S_MAX
+                while digest in image.extra:
+                    ahead = self._images.values() if clock() < until else ()
+                    if not any(self._downloading(each, each.asked) for each in (image, *ahead)):
+                        break
                     await asyncio.sleep(KEEP_S)
 
     def _downloading(self, image: _Image, layers: Iterable[Digest]) -> list[Part]:

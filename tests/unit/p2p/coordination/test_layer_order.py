@@ -78,6 +78,22 @@ async def test_an_extra_layer_is_released_when_the_pull_ends_without_it(node):
     assert not node.kept
 
 
+@pytest.mark.parametrize("is_in_time", [True, False])
+async def test_an_extra_layer_waits_while_the_runtime_downloads_another_image(node, monkeypatch, is_in_time):
+    monkeypatch.setattr(in_step, "QUEUE_S_MAX", 600 * is_in_time)
+    other = Repository("registry.test", "lib/other")
+    node.in_step.expect(other, LAYERS[7:])
+    node.in_step.asked(other, LAYERS[7], node.take)
+    node.next_door = {0}
+    await node.asks(1)
+    node.coming = {7}
+    await node.asks()
+    assert node.kept == ({0} if is_in_time else set())
+    node.coming.clear()
+    await node.asks()
+    assert not node.kept
+
+
 async def test_a_runtime_that_requests_layers_in_order_causes_no_extra_download(node):
     node.next_door = set(range(8))
     await node.asks(0, 1, 2)

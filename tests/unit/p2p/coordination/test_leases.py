@@ -101,6 +101,38 @@ def test_the_first_node_that_claims_leads_and_the_others_follow() -> None:
     assert desk.claim("cyd") == Follow("ann"), "and not somebody who waits as well"
 
 
+def kept_by_ann() -> Desk:
+    """Ann has fetched the object early, two minutes ago."""
+    desk = Desk()
+    desk.claim("ann")
+    word = Release(desk.scope, OBJECT, End.DONE, small=Small("text/plain", b"small"), is_early=True)
+    desk.leases.answer("ann", word, desk.now)
+    desk.wait(120)
+    return desk
+
+
+def test_late_members_are_sent_to_the_node_that_keeps_an_object_for_its_runtime() -> None:
+    desk = kept_by_ann()
+    assert desk.claim("bob") == desk.claim("cyd") == Follow("ann")
+    desk.wait(leases.QUEUE_S_MAX)
+    assert desk.claim("bob") == Lead()
+
+
+@pytest.mark.parametrize("about", [{"absent": ("ann",)}, {"lost": ("ann",)}, {"waited_s": STRANDED_S}])
+def test_a_member_leads_if_the_keeper_has_not_served_it(about) -> None:
+    desk = kept_by_ann()
+    assert desk.contest("bob", **about) == [Lead()]
+    desk.release("bob", End.REFUSED)
+    assert desk.claim("cyd", known=True) == Lead()
+
+
+def test_a_keeper_that_is_gone_or_claims_again_is_not_followed() -> None:
+    assert kept_by_ann().claim("ann") == Lead()
+    desk = kept_by_ann()
+    desk.gone.add("ann")
+    assert desk.claim("bob") == Lead()
+
+
 def test_each_object_and_each_scope_has_a_lease_of_its_own() -> None:
     desk = Desk()
     assert desk.claim("ann") == Lead()

@@ -7,6 +7,7 @@ import asyncio
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest, Repository
 from mirror.p2p.transfers.early import AHEAD, EARLY_BYTES_MAX, IMAGES_MAX, EarlyFetches, Image
+from tests.waiting import until
 
 SMALL, LARGE = 1000, EARLY_BYTES_MAX + 1
 
@@ -54,6 +55,7 @@ async def test_a_failed_early_fetch_is_left_to_the_client() -> None:
 
     early, repository = EarlyFetches(), Repository("registry.test", "lib/app")
     early.expect(repository, {name(0): SMALL, name(1): SMALL}, fetch)
+    await asyncio.sleep(0)
     early.asked(repository, name(0), fetch)
     await asyncio.sleep(0)
     await early.aclose()
@@ -76,4 +78,23 @@ async def test_the_number_of_remembered_images_is_limited() -> None:
         early.asked(Repository("registry.test", f"lib/app{number}"), name(0), fetch)
     await asyncio.sleep(0)
     assert fetched == [name(AHEAD)]
+    await early.aclose()
+
+
+async def test_a_node_fetches_few_objects_at_a_time_and_skips_those_requested_meanwhile() -> None:
+    early, fetched, answered = EarlyFetches(), [], asyncio.Event()
+
+    async def fetch(digest: Digest) -> None:
+        fetched.append(digest)
+        await answered.wait()
+
+    first, second = Repository("registry.test", "first"), Repository("registry.test", "second")
+    early.expect(first, {name(number): SMALL for number in range(AHEAD)}, fetch)
+    early.expect(second, {name(100): SMALL, name(101): SMALL}, fetch)
+    await asyncio.sleep(0)
+    assert len(fetched) == AHEAD
+    early.asked(second, name(100), fetch)
+    answered.set()
+    await until(lambda: len(fetched) > AHEAD)
+    assert fetched[AHEAD:] == [name(101)]
     await early.aclose()

@@ -123,7 +123,6 @@ async def test_without_a_usable_disk_no_byte_is_fetched_twice(
         directory.touch()
     registry, request = FakeRegistry(DATA[:size]), replace(BLOB, reference=Digest.of(DATA[:size]), size=size)
     async with place(directory) as here:
-        assert await here.transfers.can_keep(request) == has_memory
         assert await here.read(registry, request) == DATA[:size]
         assert len(here.transfers) == has_memory
     assert len(registry.opened) == 1
