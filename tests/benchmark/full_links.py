@@ -11,7 +11,7 @@ import asyncio
 
 from tests.integration.agents import start_agents
 from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, code_of
-from tests.integration.pull.test_herd import MEGABYTE, Herd
+from tests.integration.pull.herd import MEGABYTE, Herd
 from tests.lab import Lab
 
 

@@ -16,7 +16,7 @@ import aiohttp
 
 from tests.k8s.cluster.build import kubernetes
 from tests.k8s.cluster.control_plane import API_PORT, ControlPlane
-from tests.k8s.cluster.test_workloads import install_job, stored
+from tests.k8s.cluster.releases import install_job, stored
 from tests.lab import Lab
 from tests.support.workloads import replica_set
 

@@ -15,7 +15,7 @@ from mirror.pull.oci_api.endpoints import Registry
 from tests.faults.pulls import WAYS
 from tests.faults.scene import SOON_S, open_files, scene
 from tests.faults.suite import gone, small_scale
-from tests.unit.pull.test_cancelled_pull import interrupted_at
+from tests.support.interruptions import interrupted_at
 
 
 class Timeouts:

@@ -16,18 +16,11 @@ from aiohttp.test_utils import RawTestServer
 
 from mirror.config.runtimes.containerd import ConfigureOptions, configure
 from mirror.config.settings.settings import load
-from tests.k8s.tools import KUBE_VERSION, ROOT, render
-from tests.lab.requirements import require_module
+from tests.k8s.chart_objects import kubernetes_validate, rendered, yaml
+from tests.k8s.tools import KUBE_VERSION, ROOT
 from tests.waiting import until
 
-yaml = require_module("yaml")
-kubernetes_validate = require_module("kubernetes_validate")
-
 pytestmark = pytest.mark.timeout(1800)  # the first test that needs helm may have to build it
-
-
-def rendered(*arguments: str) -> dict:
-    return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(render(*arguments)) if each}
 
 
 @asynccontextmanager

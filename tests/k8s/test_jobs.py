@@ -9,7 +9,7 @@ import pytest
 
 from mirror.config.settings.settings import load
 from mirror.core.options import read_size
-from tests.k8s.test_chart import EVERYTHING, OneOfEachKey, kubernetes_validate, objects, yaml
+from tests.k8s.chart_objects import EVERYTHING, OneOfEachKey, kubernetes_validate, objects, yaml
 from tests.k8s.tools import CHART, KUBE_VERSION, ROOT, helm, render
 
 ON: Final = "--set=jobs.enabled=true"

@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from tests.k8s.test_chart import container, environment, objects
-from tests.k8s.test_platforms import node_paths
+from tests.k8s.chart_objects import container, environment, node_paths, objects
 from tests.k8s.tools import HelmError, render
 
 DIRECT = "--set=apiServer=https://api.test"

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.k8s.test_chart import container, environment, objects, tokens
+from tests.k8s.chart_objects import container, environment, objects, tokens
 from tests.k8s.tools import HelmError, render
 
 TAINT = "--set=startupTaint=key"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.k8s.test_chart import VALUES_FILES, environment, objects, umbrella
+from tests.k8s.chart_objects import VALUES_FILES, environment, node_paths, umbrella
 from tests.k8s.tools import CHART, HELM_VERSIONS, KUBE_VERSION, default_values, helm, render
 
 RELEASE = ("--namespace=skvaller", f"--kube-version={KUBE_VERSION}")
@@ -20,14 +20,6 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("package")
     helm("package", CHART, "--destination", directory)
     return next(directory.iterdir())
-
-
-def node_paths(*arguments: str) -> dict[str, str]:
-    """The node's path for each read-only mount of the agent."""
-    pod = objects(*arguments)["DaemonSet"]["spec"]["template"]["spec"]
-    paths = {each["name"]: each["hostPath"]["path"] for each in pod["volumes"] if "hostPath" in each}
-    mounts = [each for each in pod["containers"][0]["volumeMounts"] if each.get("readOnly")]
-    return {each["mountPath"]: paths[each["name"]] for each in mounts if each["name"] in paths}
 
 
 @pytest.mark.parametrize("file", VALUES_FILES, ids=lambda file: file.stem)

@@ -14,7 +14,7 @@ import pytest
 
 from mirror.cli import make_parser
 from mirror.config.settings.settings import load
-from tests.k8s.test_chart import container, environment, objects
+from tests.k8s.chart_objects import container, environment, objects
 from tests.k8s.tools import CHART, ROOT, helm
 from tests.waiting import until
 

@@ -5,7 +5,7 @@ import pytest
 from mirror.cli import make_parser
 from mirror.prefetch.cover.workload_images import RESOURCES
 from mirror.prefetch.cover.workload_list import FILE_NAME
-from tests.k8s.test_gitops import kubernetes_validate, rendered
+from tests.k8s.chart_objects import kubernetes_validate, rendered
 from tests.k8s.tools import KUBE_VERSION, ROOT
 
 ON, NAME = "--set=prefetch.workloads=true", "skvaller-workloads"

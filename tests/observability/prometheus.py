@@ -6,6 +6,7 @@ import math
 import os
 import re
 import shutil
+import subprocess
 import time
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -110,3 +111,8 @@ async def prometheus(directory, targets):
         with suppress(ProcessLookupError):
             process.terminate()
         await process.wait()
+
+
+def promtool(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    require("promtool")
+    return subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=240, check=False)

@@ -7,8 +7,7 @@ import json
 
 import pytest
 
-from tests.observability.prometheus import COLLAPSED, FIRST_SCREEN
-from tests.observability.test_rules import promtool
+from tests.observability.prometheus import COLLAPSED, FIRST_SCREEN, promtool
 
 WINDOW, PAGE_MARGINS, GAP = 1440, 32, 8
 BESIDE_TITLE, BESIDE_TABLE, LETTER = 91, 18, 6.4

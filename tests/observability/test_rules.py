@@ -4,22 +4,15 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from k8s.dashboard import FILE, dashboard
-from tests.lab.requirements import require
 from tests.observability import events, healthy_day
-from tests.observability.prometheus import RULES
+from tests.observability.prometheus import RULES, promtool
 
 HERE = Path(__file__).parent
-
-
-def promtool(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    require("promtool")
-    return subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=240, check=False)
 
 
 def test_the_dashboard_matches_its_generator() -> None:

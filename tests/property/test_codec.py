@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.errors import DecodeError
-from gossip.state.membership import Claim, Member, Status
+from gossip.state.membership import Claim, Status
 from gossip.state.or_set import Epoch, Head, Interval, LiveSet, Snapshot
 from gossip.wire.codec import decode, encode
 from gossip.wire.messages import (
@@ -38,27 +38,8 @@ from gossip.wire.messages import (
     Versions,
 )
 from gossip.wire.payload import content_bytes
+from tests.property.member_strategies import epochs, members, names, u32, u64
 
-u32 = st.integers(0, 2**32 - 1)
-u64 = st.integers(0, 2**64 - 1)
-text = st.text(st.characters(categories=("L", "N", "P", "S")), max_size=20)
-names = st.text(st.characters(categories=("L", "N", "P")), min_size=1, max_size=20)
-epochs = st.builds(Epoch, st.integers(1, 2**63 - 1), u64)
-ports = st.integers(1, 65535)
-members = st.builds(
-    Member,
-    name=names,
-    epoch=epochs,
-    address=names,
-    publish_port=ports,
-    router_port=ports,
-    zone=text,
-    attributes=st.dictionaries(text, text, max_size=4),
-    server_key=st.just(b"") | st.binary(min_size=32, max_size=32),
-    protocol=st.integers(1, 5),
-    refutation=u32,
-    status=st.sampled_from(Status),
-)
 claims = members.flatmap(lambda m: st.builds(Claim, st.just(m), names if m.status is Status.SUSPECT else st.just("")))
 standings = st.tuples(names, epochs, u32)
 versions = st.builds(Version, names, epochs, u32, st.tuples(epochs, u32), st.sampled_from(Status))

@@ -22,7 +22,7 @@ from gossip.state.membership import Claim, Status
 from gossip.wire.codec import encode
 from gossip.wire.messages import Members, PingRequest, Sender
 from tests.integration.gossip.nodes import SECRET, WAIT_S, cluster, configs, member_keys, stranger
-from tests.property.test_codec import members
+from tests.property.member_strategies import members
 from tests.support.ports import free_ports
 from tests.waiting import until
 

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from tests.support.repetitions import first_in_ci
 from tests.support.troubles import Trouble, kubelet
+from tests.unit.pull.moving_tag import NEW, OLD
 from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, World, play
-from tests.unit.pull.test_tag_resolution import NEW, OLD
 
 FAILURES = [429, 500, 502, 503, 504, "reset", "refused", "dropped"]
 TROUBLES = st.lists(st.sampled_from(FAILURES), max_size=8)

@@ -3,62 +3,22 @@
 from __future__ import annotations
 
 import os
-import random
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from gossip.simulation import Faults, Simulation
+from gossip.simulation import Simulation
 from gossip.state import membership
 from gossip.state.membership import Visibility
+from tests.simulation.disturbances import cluster_of, play
 from tests.support.repetitions import first_in_ci
 
 CONVERGENCE_S = 20.0
 """Simulated seconds. By then an unresponsive member is hidden, and a lost member has been contacted again."""
 
-ROUGH = Faults(loss=0.2, duplication=0.1, latency_s=(0.0005, 0.3))
 ROOT = Path(__file__).parent.parent.parent
-
-
-def play(seed: int, size: int) -> Simulation:
-    """Run a cluster of `size` nodes through up to 36 s of random faults. The same arguments repeat the run."""
-    dice = random.Random(seed)
-    names = [f"node{number}" for number in range(size)]
-    cluster = Simulation(seed, names[:2], ROUGH)
-    content: dict[str, list[bytes]] = {name: [] for name in names}
-    for name in names:
-        cluster.start(name)
-    for _ in range(60):
-        cluster.run(dice.uniform(0, 0.6))
-        disturb(cluster, dice, content)
-    for name in names:
-        if name not in cluster.running() and dice.random() < 0.7:
-            cluster.start(name, content[name])
-    return cluster
-
-
-def disturb(cluster: Simulation, dice: random.Random, content: dict[str, list[bytes]]) -> None:
-    name = dice.choice(sorted(content))
-    chance = dice.random()
-    if name not in cluster.running():
-        if chance > 0.5:
-            cluster.start(name, content[name] if dice.random() < 0.6 else ())
-    elif chance < 0.5:
-        cluster.add(name, b"key%d" % dice.randrange(20))
-    elif chance < 0.8:
-        cluster.remove(name, b"key%d" % dice.randrange(20))
-    elif chance < 0.9:
-        content[name] = [key for _, key in cluster.replica(name).set.elements(name)]
-        if dice.random() < 0.3:
-            cluster.leave(name)
-        else:
-            cluster.crash(name, lose_epoch=dice.random() < 0.3)
-    elif chance < 0.95:
-        cluster.partition(dice.sample(sorted(content), len(content) // 2))
-    else:
-        cluster.partition()
 
 
 def settle(cluster: Simulation) -> list[str]:
@@ -79,7 +39,7 @@ def test_after_any_faults_a_healed_cluster_agrees(seed: int) -> None:
 
 
 def test_a_seed_gives_one_history_whatever_the_hash_seed() -> None:
-    code = "from tests.simulation.test_cluster import play; print(play(5, 6).trace)"
+    code = "from tests.simulation.disturbances import play; print(play(5, 6).trace)"
     traces = set()
     for hash_seed in ("0", "1"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
@@ -89,16 +49,6 @@ def test_a_seed_gives_one_history_whatever_the_hash_seed() -> None:
         traces.add(run.stdout)
     assert len(traces) == 1
     assert play(5, 6).trace + "\n" in traces
-
-
-def cluster_of(*names: str, seed: int = 1) -> Simulation:
-    """Return a converged cluster on a perfect network."""
-    cluster = Simulation(seed, names[:1])
-    for name in names:
-        cluster.start(name)
-    cluster.run(5.0)
-    assert not cluster.differences()
-    return cluster
 
 
 def holders(cluster: Simulation, at: str, key: bytes) -> list[str]:

@@ -10,7 +10,7 @@ import pytest
 from gossip import Failed, Joined, Left, Member, Missed, Recovered, Suspected, Updated
 from gossip.protocol.replica import Replica
 from gossip.simulation import Simulation
-from tests.simulation.test_cluster import ROUGH, cluster_of, disturb
+from tests.simulation.disturbances import ROUGH, cluster_of, disturb
 
 
 class Consumer:

@@ -6,10 +6,9 @@ import pytest
 
 from mirror.core.errors import SourceError
 from mirror.pull.tag_resolution import RENEWAL_S
-from tests.simulation import test_tags
-from tests.simulation.test_tags import ARCHITECTURES, PUBLISHED, SKEW_S, World, restart_in_an_outage
+from tests.simulation.tag_world import APP, ARCHITECTURES, PUBLISHED, SKEW_S, World, restart_in_an_outage
 
-no_pauses, released = test_tags.no_pauses, test_tags.released
+pytestmark = pytest.mark.usefixtures("_no_pauses")
 
 
 @pytest.fixture
@@ -68,4 +67,4 @@ async def test_a_bad_build_that_only_a_lost_node_saw_does_not_return_with_that_n
         keeper.remove(good)
         await world.settle()
     await restart_in_an_outage(world, keeper, canary)
-    assert canary.agent.tags.known(test_tags.APP, PUBLISHED, canary.now()).last == good
+    assert canary.agent.tags.known(APP, PUBLISHED, canary.now()).last == good

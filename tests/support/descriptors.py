@@ -1,7 +1,9 @@
-"""Finds file descriptors that a test leaves open."""
+"""Finds file descriptors that a test leaves open, and limits how many it can open."""
 
 import os
-from contextlib import suppress
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 
@@ -15,3 +17,13 @@ def open_descriptors():
         with suppress(OSError):
             found.add((entry.name, os.fstat(int(entry.name)).st_ino))
     return found
+
+
+@contextmanager
+def limited_to(descriptors: int) -> Iterator[None]:
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)

@@ -13,7 +13,7 @@ from mirror.p2p.cluster.tag_notes import TagNotes
 from mirror.p2p.cluster.tags import ClusterTags
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.notes import Arrival
-from tests.simulation.test_tags import Member
+from tests.support.shared_index import Member
 
 NOW = 1_800_000_000
 APP, V1 = Repository("registry.test", "app"), Tag("v1")

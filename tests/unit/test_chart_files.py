@@ -5,42 +5,23 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import fields
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import jsonschema
 import pytest
 import yaml
 
 from mirror.config.settings.settings import Settings
+from tests.k8s.chart_values import DEFAULTS, leaves, merged
 from tests.k8s.render_manifests import MANIFESTS, VALUES, platforms
-from tests.k8s.tools import CHART, ROOT, default_values
+from tests.k8s.tools import CHART, ROOT
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 PLATFORMS: Final = ROOT / "docs" / "guides" / "platforms.md"
 VALUES_FILES: Final = sorted((ROOT / "k8s" / "values").glob("*.yaml"))
-DEFAULTS: Final[dict[str, Any]] = yaml.safe_load(default_values())
 SCHEMA: Final = json.loads((CHART / "values.schema.json").read_text())
-
-
-WHOLE: Final = {"affinity", "labels", "nodeSelector", "resources", "seLinuxOptions"}
-"""Mappings that count as a single value."""
-
-
-def merged(values: dict[str, Any], more: dict[str, Any]) -> dict[str, Any]:
-    """Merge `more` into `values` recursively, as helm does."""
-    both = {name: merged(value, more.get(name, {})) for name, value in values.items() if isinstance(value, dict)}
-    return values | more | both
-
-
-def leaves(values: dict[str, Any], prefix: str = "") -> set[str]:
-    """Return the dotted names of all values. A list or an empty mapping counts as one value."""
-    found: set[str] = set()
-    for name, value in values.items():
-        nested = isinstance(value, dict) and value and name not in WHOLE
-        found |= leaves(value, f"{prefix}{name}.") if nested else {prefix + name}
-    return found
 
 
 @pytest.mark.slow

@@ -17,13 +17,13 @@ import pytest
 from mirror.admin.coverage.alerting import REASONS
 from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
 from mirror.config.settings.settings import Settings
+from tests.k8s.chart_values import DEFAULTS, leaves
 from tests.manual_pages import values as values_page
 from tests.manual_pages.commands import PAGE as COMMANDS_PAGE
 from tests.manual_pages.commands import commands, table
 from tests.manual_pages.metrics import exported
 from tests.manual_pages.paths import DOCS, ROOT
 from tests.manual_pages.paths import PAGES as ALL_PAGES
-from tests.unit.test_chart_files import DEFAULTS, leaves
 
 PAGES = [page for page in ALL_PAGES if page.name != "CHANGELOG.md"]  # it also names what no longer exists
 SETTINGS = {setting.name: setting.default for setting in fields(Settings)}

@@ -33,7 +33,7 @@ from tests.lab.hosted_registry import LOGIN
 from tests.lab.pods import create_container, pod, publish_pause
 from tests.lab.registry import Login
 from tests.support.workload_lists import write_list
-from tests.unit.p2p.discovery.test_bootstrap import Api
+from tests.unit.p2p.discovery.lease_api import Api
 from tests.waiting import until
 
 SCENES = ("members", "builds", "copies", "outage", "restart", "chores")

@@ -11,7 +11,7 @@ from mirror.core.oci import Kind, parse_image_name
 from mirror.stores import retries
 from mirror.stores.containerd import content, damaged_pins
 from mirror.stores.spare_copies import Need
-from tests.integration.containerd.test_pinned_copies import node_with_copies, store_of
+from tests.integration.containerd.spare_copies import node_with_copies, store_of
 from tests.lab import PullError
 from tests.waiting import until
 

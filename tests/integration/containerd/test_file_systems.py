@@ -16,10 +16,10 @@ from mirror.push.files import Files
 from mirror.push.upload import Upload
 from mirror.stores.oci_layout import OciLayout
 from mirror.stores.spare_copies import Need
-from tests.integration.containerd.test_pinned_copies import node_with_copies, pins_of, whole
+from tests.integration.containerd.spare_copies import node_with_copies, pins_of, whole
 from tests.lab.disk import fill_disk, mount_disk
 from tests.lab.process import run
-from tests.unit.stores.test_oci_layout import asked, blobs_on_disk, keep
+from tests.unit.stores.layout_objects import asked, blobs_on_disk, keep
 from tests.waiting import HANG_S, until
 
 MIB = 2**20

@@ -1,74 +1,20 @@
 """The store keeps spare copies on a real containerd, whose disk is small."""
 
-import asyncio
 import time
-from contextlib import asynccontextmanager
 
 import pytest
 
-from mirror.core.disk import Disk, DiskGuard, NoSpaceError, Share
+from mirror.core.disk import Disk, NoSpaceError
 from mirror.core.oci import Digest
-from mirror.stores.containerd import ContainerdSettings, ContainerdStore
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.pin_lease import LEASE
 from mirror.stores.spare_copies import Need
 from tests.integration.agents import COMMAND
-from tests.integration.containerd.pinning import leased
-from tests.lab.disk import fill_disk, mount_disk, used_percent
+from tests.integration.containerd.spare_copies import PERCENT, SIZES, node_with_copies, pins_of, whole
+from tests.lab.disk import fill_disk, used_percent
 from tests.waiting import until
 
-PERCENT = 1_000_000
-SIZES = {"ext4": (107 * PERCENT, 4 * PERCENT), "xfs": (320_000_000, 10_000_000), "btrfs": (500_000_000, 20_000_000)}
-"""The size of a disk, and 4 % of what its file system offers."""
 DAY_S = 24 * 3600
-
-
-@asynccontextmanager
-async def store_of(node, *, keeps_copies=True):
-    """Run a store that pins no layers, under a kubelet that evicts pods at 90 %."""
-    settings = ContainerdSettings(node.socket, keeps_copies=keeps_copies)
-    store, started = ContainerdStore(settings, DiskGuard(Share(12), kubelet=True)), asyncio.Event()
-
-    async def follow():
-        async for _ in store.watch():
-            started.set()
-
-    async with asyncio.TaskGroup() as tasks:
-        following = tasks.create_task(follow())
-        await started.wait()
-        await store.pins.pin(())
-        yield store
-        following.cancel()
-
-
-@asynccontextmanager
-async def pins_of(node, **options):
-    async with store_of(node, **options) as store:
-        yield store.pins
-
-
-async def node_with_copies(lab, *needs, file_system="ext4"):
-    """Return a node, and an image of 4 % of its disk for each need. A cleaner has removed the images."""
-    registry, [node] = await lab.add_registry(), await lab.add_nodes(1)
-    await node.containerd.stop()
-    disk_bytes, layer_bytes = SIZES[file_system]
-    await mount_disk(node.root, disk_bytes, file_system)
-    await node.start()
-    images = [await registry.publish(f"lib/app:{number}", [layer_bytes]) for number in range(len(needs))]
-    async with pins_of(node, keeps_copies=False) as pins:
-        for image in images:
-            await node.pull(image.name)
-        assert await leased(node) is None
-        pins.keep_copies({image.root.digest: need for image, need in zip(images, needs, strict=True)})  # a reload
-        await pins.pin(())
-    for image in images:
-        await node.remove(image.name)
-    await node.collect_garbage()
-    return node, images
-
-
-def whole(node, images):
-    return [image.objects() <= node.content() for image in images]
 
 
 @pytest.mark.parametrize("file_system", ["ext4", "xfs"])

@@ -12,8 +12,9 @@ import trustme
 from tests.benchmark.dead_ends import NEXT_TO_NOTHING, SLOW, limit, pull
 from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, ROUTER_PORT, Agent, all_met, all_see
 from tests.lab import Lab, Node
+from tests.lab.firewall import drop
 from tests.lab.process import run
-from tests.unit.p2p.peers.test_tls import write
+from tests.support.certificates import write
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
@@ -43,10 +44,6 @@ async def problems(node: Node, *checks: str) -> list[dict[str, Any]]:
     shell = f"{' '.join(COMMAND)} doctor --json; true"
     findings = json.loads(await node.run("sh", "-c", shell, environment={"PYTHONPATH": str(ROOT)}))
     return [each for each in findings if each["check"] in checks and each["level"] != "ok"]
-
-
-async def drop(node: Node, *packets: str) -> None:
-    await node.run("iptables", "-A", "INPUT", "-i", "eth0", "-p", "tcp", *packets, "-j", "DROP")
 
 
 async def test_the_doctors_probes_cause_no_findings_on_another_healthy_node(nodes: list[Node]) -> None:

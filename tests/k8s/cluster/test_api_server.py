@@ -17,9 +17,10 @@ from mirror.p2p.discovery.bootstrap import Bootstrap
 from mirror.p2p.discovery.election import LEASE_DURATION_S, RENEW_S
 from mirror.p2p.discovery.kubernetes import ApiError, KubernetesApi
 from mirror.p2p.discovery.lease import LeaseObject
+from tests.k8s.chart_objects import EVERYTHING, umbrella
 from tests.k8s.cluster.build import kubernetes_version, operators_kinds
+from tests.k8s.cluster.releases import install
 from tests.k8s.render_manifests import MANIFESTS
-from tests.k8s.test_chart import EVERYTHING, umbrella
 from tests.k8s.tools import CHART, ROOT, helm, render
 from tests.lab.requirements import require_module
 from tests.waiting import until
@@ -42,13 +43,6 @@ CALL_S_MAX: Final = 2
 MERGE: Final = "application/merge-patch+json"
 
 pytestmark = pytest.mark.timeout(3600)  # the first test builds Kubernetes
-
-
-async def install(plane: ControlPlane, *arguments: str | Path, major: int | None = None) -> None:
-    """Install or upgrade the chart, without waiting for pods. `major` is helm's version."""
-    release = ("upgrade", "--install", "--reset-values", "skvaller", CHART)
-    where = ("--namespace=skvaller", "--create-namespace", f"--kubeconfig={plane.kubeconfig}")
-    await asyncio.to_thread(helm, *release, *where, *arguments, major=major)
 
 
 async def rights(plane: ControlPlane, account: str) -> set[str]:

@@ -2,36 +2,40 @@
 
 import asyncio
 import json
-import os
 import re
 import shutil
-import time
-from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 
-from mirror.version import installed_version
-from tests.k8s.cluster.build import kubernetes
-from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TAINT, TUTORIAL, code_block
+from tests.k8s.chart_objects import yaml
+from tests.k8s.cluster.cloud import (
+    IMPATIENT,
+    PROVIDER,
+    boot_cloud_node,
+    create,
+    create_cronjob,
+    create_pull_secret,
+    follow_tutorial,
+    label_late,
+    replace_worker,
+    sleeping_pod,
+    slowly,
+    until_copied,
+    until_running,
+)
+from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TAINT, TUTORIAL
 from tests.k8s.cluster.control_plane import API_PORT
-from tests.k8s.cluster.nodes import SLEEP, ZONE, publish_runnable
-from tests.k8s.test_chart import yaml
-from tests.k8s.tools import CHART, ROOT, helm_program
+from tests.k8s.cluster.nodes import publish_runnable
+from tests.k8s.tools import CHART
 from tests.lab import Login
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.images import HERE
 from tests.lab.lab import FIRST_PORT
-from tests.lab.process import CommandError, run
+from tests.lab.process import CommandError
 from tests.waiting import until
 
-IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
-LASTING = {"skvaller": "lasting"}
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
-LOGIN = "Give the agents a login"
-PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
-COPIES_S_MAX = 480
-"""Less than the ten minutes after which a failed copy is retried."""
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
@@ -139,29 +143,6 @@ async def test_old_and_new_agents_meet_while_api_server_is_turned_on_and_off(sta
         await cluster.rolled_out()
 
 
-async def follow_tutorial(cluster, company, directory, **more_values):
-    """Fill in the tutorial's values, run its commands, and return what the check prints."""
-    values = yaml.safe_load(code_block(TUTORIAL, "Install", 0)) | more_values
-    del values["image"]  # the packaged chart names its own
-    values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
-    (directory / "values.yaml").write_text(yaml.safe_dump(values))
-    await unpack_released_chart(f"{cluster.registry.name}/skvaller", directory / "k8s")
-    (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 0).replace("registry.corp", company.name))
-    steps = {"Create the namespace": 0, LOGIN: 1, "Install": 1}
-    assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
-    *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
-    return check
-
-
-async def unpack_released_chart(image, directory):
-    """Package the chart as a release does, and put it where the tutorial expects the clone's."""
-    version, path = installed_version(), f"{helm_program().parent}:{os.environ['PATH']}"
-    await run(ROOT / "k8s" / "package-chart", version, image, directory, environment={"PATH": path})
-    await run("tar", "-xf", directory / f"skvaller-{version}.tgz", "-C", directory)
-    (directory / "skvaller").rename(directory / "chart")
-    shutil.copy(ROOT / "k8s" / "namespace.yaml", directory)
-
-
 async def create_company_workloads(lab, plane, company, shop, report, directory):
     """Create a Deployment and a CronJob with a pull secret, and leftovers whose images no pod will pull."""
     await create_pull_secret(plane, company)
@@ -187,106 +168,3 @@ async def create_company_workloads(lab, plane, company, shop, report, directory)
     await until(slowly(has_finished), START_S_MAX)
     [repository] = lab.directory.glob("registry-*/storage/docker/registry/v2/repositories/team/migrate")
     shutil.rmtree(repository)
-
-
-async def create_pull_secret(plane, company):
-    login = (f"--docker-username={company.login.username}", f"--docker-password={company.login.password}")
-    await plane.kubectl("create", "secret", "docker-registry", "company", f"--docker-server={company.name}", *login)
-
-
-async def label_late(cluster, node):
-    """Give a node its zone only once its agent runs, and wait until the first node's agent knows that zone."""
-
-    async def are_running():
-        agents = await cluster.agents()
-        return all(agents.get(each.name, {}).get("status", {}).get("phase") == "Running" for each in cluster.nodes)
-
-    async def is_known():
-        with suppress(CommandError):  # the agent may not listen yet
-            return f"zone-{node.name}" in await cluster.command(cluster.nodes[0], "members")
-
-    await until(slowly(are_running), START_S_MAX)
-    await cluster.plane.kubectl("label", "node", node.name, f"{ZONE}=zone-{node.name}")
-    await until(slowly(is_known), START_S_MAX)
-
-
-async def replace_worker(cluster, provider, proxy, *images, taint=""):
-    """Let the worker die, and wait until a new one runs these images. It has no network before `proxy` runs."""
-    dead = cluster.nodes.pop()
-    await dead.power_off()
-    fresh = await boot_cloud_node(cluster, provider, "workers")
-    await fresh.join(kubernetes() / "kubelet", cluster.plane.address, taint)
-    cluster.nodes.append(fresh)
-    await label_late(cluster, fresh)
-    await until_running(cluster.plane, fresh, proxy)
-    await fresh.start_network()
-    await until_running(cluster.plane, fresh, *images)
-    await cluster.plane.kubectl("delete", "node", dead.name)
-    return fresh
-
-
-async def boot_cloud_node(cluster, provider, group):
-    """A machine of a node group. It discards layers, has no zone yet, and its kubelet will use the provider."""
-    node = await cluster.boot_node(discards_layers=True, has_pod_network=True)
-    node.labels = {"eks.amazonaws.com/nodegroup": group} | (LASTING if group.startswith("system") else {})
-    await node.inside("mount", "--mkdir", "--bind", provider.path.parent, PROVIDERS)
-    node.kubelet_flags += [
-        f"--image-credential-provider-bin-dir={PROVIDERS}",
-        f"--image-credential-provider-config={PROVIDERS}/config.json",
-    ]
-    return node
-
-
-async def create(plane, kind, name, image, toleration, nodes=None, **spec):
-    """Create a DaemonSet or a Deployment. `nodes` is its node selector."""
-    pod = sleeping_pod(image, toleration) | {"nodeSelector": nodes}
-    template = {"metadata": {"labels": {"app": name}}, "spec": pod}
-    spec |= {"selector": {"matchLabels": {"app": name}}, "template": template}
-    await plane.create({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
-
-
-async def create_cronjob(plane, name, image):
-    """Create a CronJob that is due in about twelve hours."""
-    template = {"spec": sleeping_pod(image, IMPATIENT) | {"restartPolicy": "Never"}}
-    schedule = f"0 {(time.localtime().tm_hour + 12) % 24} * * *"
-    spec = {"schedule": schedule, "jobTemplate": {"spec": {"template": template}}}
-    await plane.create({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": name}, "spec": spec})
-
-
-def sleeping_pod(image, toleration, seconds="infinity"):
-    containers = [{"name": "main", "image": image.name, "command": [str(SLEEP), seconds]}]
-    pod = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "tolerations": [toleration]}
-    if "/team/" in image.name:
-        pod["imagePullSecrets"] = [{"name": "company"}]
-    return pod | {"containers": containers}
-
-
-async def until_running(plane, node, *images):
-    """Wait until containers on a node run these images, with the digests that the registry has for them."""
-
-    async def are_running():
-        pods = (await plane.get("pods", namespace="default"))["items"]
-        here = [pod["status"] for pod in pods if pod["spec"].get("nodeName") == node.name]
-        running = {each["imageID"] for pod in here for each in pod.get("containerStatuses", ()) if each["ready"]}
-        return running >= {each.pinned for each in images}
-
-    try:
-        await until(slowly(are_running), START_S_MAX)
-    except TimeoutError:
-        pytest.fail(await plane.kubectl("get", "events", "--all-namespaces", "--field-selector=type=Warning"))
-
-
-async def until_copied(node, *images):
-    """Wait until a node holds all objects of these images."""
-    objects = set().union(*(each.objects() for each in images))
-    await until(slowly(lambda: asyncio.to_thread(lambda: objects <= node.node.content())), COPIES_S_MAX)
-
-
-def slowly(condition):
-    """Add a pause to each poll of a condition that takes minutes, which leaves the CPU to the cluster."""
-
-    async def poll():
-        await asyncio.sleep(2)
-        return await condition()
-
-    return poll

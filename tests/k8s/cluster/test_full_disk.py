@@ -8,11 +8,11 @@ import time
 import pytest
 
 from tests.integration.containerd.pinning import leased
+from tests.k8s.chart_objects import yaml
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import DISK_BYTES, publish_runnable
 from tests.k8s.image import build_image, export_image
-from tests.k8s.test_chart import yaml
 from tests.k8s.tools import CHART
 from tests.lab.disk import fill_disk, used_percent
 from tests.lab.process import CommandError

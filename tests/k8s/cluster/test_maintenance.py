@@ -10,9 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX
-from tests.k8s.cluster.nodes import ZONE, publish_runnable
-from tests.k8s.cluster.test_autoscaling import (
+from tests.k8s.cluster.cloud import (
     COPIES_S_MAX,
     IMPATIENT,
     LASTING,
@@ -26,6 +24,8 @@ from tests.k8s.cluster.test_autoscaling import (
     until_copied,
     until_running,
 )
+from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX
+from tests.k8s.cluster.nodes import ZONE, publish_runnable
 from tests.lab import Login
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.lab import FIRST_PORT

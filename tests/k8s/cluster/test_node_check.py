@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from tests.integration.diagnose.test_reach import drop
 from tests.k8s.cluster.cluster import START_S_MAX
+from tests.lab.firewall import drop
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image

@@ -7,7 +7,7 @@ import pytest
 
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TAINT
 from tests.k8s.cluster.nodes import publish_runnable
-from tests.k8s.cluster.test_startup_taint import containers, is_tainted, until_logged, until_untainted
+from tests.k8s.cluster.startup import containers, is_tainted, until_logged, until_untainted
 from tests.k8s.image import build_image, export_image
 from tests.k8s.tools import CHART
 from tests.lab.process import run

@@ -4,6 +4,7 @@ import pytest
 
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TAINT
 from tests.k8s.cluster.nodes import publish_runnable
+from tests.k8s.cluster.startup import containers, is_tainted, until_logged, until_untainted
 from tests.k8s.tools import CHART
 from tests.waiting import until
 
@@ -60,31 +61,3 @@ async def test_a_node_whose_agent_crashes_takes_pods_but_asks_no_registry_for_a_
 
     await until(fails_at_the_agent, START_S_MAX)
     assert not vendor.exchanges
-
-
-async def containers(cluster, node):
-    """The statuses of the containers in a node's agent pod, by their names."""
-    pod = (await cluster.agents()).get(node.name, {"status": {}})
-    return {each["name"]: each for each in pod["status"].get("containerStatuses", ())}
-
-
-async def is_tainted(cluster, node):
-    return any(each["key"] == TAINT for each in (await cluster.plane.get("node", node.name))["spec"].get("taints", ()))
-
-
-async def until_untainted(cluster, node):
-    async def is_untainted():
-        return not await is_tainted(cluster, node)
-
-    await until(is_untainted, START_S_MAX)
-
-
-async def until_logged(cluster, node, container, text, times=1):
-    async def is_logged():
-        if "containerID" not in (await containers(cluster, node)).get(container, {}):
-            return False
-        pod = (await cluster.agents())[node.name]["metadata"]["name"]
-        log = await cluster.plane.kubectl("--namespace=skvaller", "logs", pod, f"-c={container}")
-        return log.count(text) >= times
-
-    await until(is_logged, START_S_MAX)

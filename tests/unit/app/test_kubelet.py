@@ -19,8 +19,8 @@ from mirror.commands.doctor import finding_lines
 from mirror.config.settings.settings import Settings
 from mirror.core.disk import Disk, Share
 from mirror.p2p.discovery.kubernetes import KubernetesApi
-from tests.unit.admin.doctor.test_doctor import WELL
-from tests.unit.core.test_disk_levels import DISK, GB, PAGE, configuration
+from tests.unit.admin.doctor.healthy_node import WELL
+from tests.unit.core.kubelet_disks import DISK, GB, PAGE, configuration
 from tests.unit.push.agents import agents
 from tests.waiting import until
 

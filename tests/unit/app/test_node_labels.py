@@ -12,7 +12,7 @@ from mirror.app.node_labels import create_node_labels
 from mirror.p2p.discovery.kubernetes import ApiError
 from mirror.p2p.discovery.node_labels import ZONE_LABEL
 from mirror.prefetch.node_selection import lasting_members
-from tests.unit.admin.doctor.test_doctor import WELL
+from tests.unit.admin.doctor.healthy_node import WELL
 from tests.unit.push.agents import agents
 from tests.waiting import until
 

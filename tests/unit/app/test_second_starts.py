@@ -18,8 +18,8 @@ from mirror.prefetch.configured import follow_configuration
 from mirror.prefetch.jobs import JobQueue
 from mirror.prefetch.login_files import LoginFiles
 from mirror.upstream.endpoints import Registries
-from tests.simulation.test_tags import Member
 from tests.support.restarts import PlantedError
+from tests.support.shared_index import Member
 from tests.support.simulated_time import run
 
 

@@ -30,7 +30,7 @@ from mirror.p2p.transfers.spool import Spool
 from mirror.pull.policy import Policy
 from mirror.stores.oci_layout import OciLayout
 from tests.support.serving import serving
-from tests.unit.admin.api.test_views import DIGEST, hold, run
+from tests.unit.admin.api.views import DIGEST, hold, run
 
 
 class FailingSource:

@@ -2,30 +2,18 @@
 
 import re
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mirror.core.disk import Disk, DiskGuard, Share, Space
+from mirror.core.disk import DiskGuard, Share
 from mirror.core.disk_levels import JOB_SPOOL_FREE_SHARE, PREFETCH_PERCENT_MAX, DiskLevels, staged_percent_max
 from mirror.core.kubelet_thresholds import KubeletThresholds
 from mirror.core.options import read_free_min
+from tests.unit.core.kubelet_disks import DISK, GB, PAGE, ROOT, configuration
 
-ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "concepts" / "disk-space.md"
 LEVELS_PAGE = ROOT / "docs" / "reference" / "disk-levels.md"
-GB = 10**9
-DISK = Disk(1, Space(100 * GB, 1000), Space(50 * GB, 1000))
-
-
-def configuration(hard="10%", soft=None, image_gc=85):
-    return {
-        "imageGCHighThresholdPercent": image_gc,
-        "evictionHard": {"memory.available": "50%", "nodefs.available": hard},
-        "evictionSoft": soft and {"nodefs.available": soft},
-    }
 
 
 def levels_under(kubelet, free_min="auto", image_gc=85):

@@ -72,3 +72,7 @@ class SharedNode:
 
     def gauges(self) -> Gauges:
         return Gauges(len(self._others()), 0, 0, 0, 0, 0, self.owners_behind, 0.0)
+
+
+def member(name, **attributes):
+    return Member(name, (1, 1), "127.0.0.1", 1, 2, attributes=attributes or {PLATFORM: "linux/amd64"})

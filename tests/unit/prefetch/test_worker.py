@@ -16,7 +16,7 @@ from mirror.prefetch import worker as worker_module
 from mirror.prefetch.arrivals import Arrived
 from mirror.prefetch.jobs import JobRequest, Source, State
 from mirror.prefetch.pullers import PullFailedError
-from tests.unit.prefetch.test_pods import answer
+from tests.unit.prefetch.runtime_requests import answer
 from tests.unit.prefetch.worker_scene import DIGEST, IMAGE, PINNED, Scene
 from tests.waiting import until
 

@@ -14,7 +14,7 @@ from mirror.prefetch.jobs import CopyLogins, JobRequest, Source, State
 from mirror.prefetch.own_client import Manifest
 from mirror.prefetch.pullers import PullFailedError, obstacle_of
 from mirror.stores.spare_copies import Need
-from tests.unit.prefetch.test_own_client import MANIFEST
+from tests.unit.prefetch.small_image import MANIFEST
 from tests.unit.prefetch.worker_scene import PINNED, Images, Scene
 from tests.waiting import until
 

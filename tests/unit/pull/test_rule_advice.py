@@ -12,7 +12,7 @@ from mirror.core.oci import Digest
 from mirror.pull.policy import Deleted, Policy
 from mirror.pull.policy_overview import effective_rules, table_in
 from mirror.pull.tag_resolution import judge_deletion
-from tests.unit.admin.doctor.test_doctor import WELL
+from tests.unit.admin.doctor.healthy_node import WELL
 
 KEEP = {"refused": "keep"}
 

@@ -8,8 +8,8 @@ import os
 import random
 import time
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass, field, replace
+from contextlib import aclosing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -29,11 +29,10 @@ from mirror.p2p.transfers.spool import Spool
 from mirror.p2p.transfers.transfer import HELD_BACK_BYTES
 from mirror.pull import sources as pull_module
 from mirror.pull.complete_images import AllOrNothing
-from mirror.pull.sources import Pull
-from mirror.stores import ContentAdded, Store
+from mirror.stores import ContentAdded
 from mirror.stores.oci_layout import OciLayout
 from tests.support.fakes import FakeRegistry, FakeStore
-from tests.support.herds import Listed, lone_herd
+from tests.unit.pull.pulling_node import Node, node_with, source
 from tests.waiting import HANG_S, until
 
 REPOSITORY = Repository("registry.test", "lib/app")
@@ -42,71 +41,6 @@ DIGEST = Digest.of(DATA)
 LARGE = random.Random(8).randbytes(10_000_000)
 """Too large to be verified before its first byte is sent."""
 BLOB = Request(REPOSITORY, Kind.BLOB, DIGEST)
-
-
-HOLDER = Holder(Target("peer", "1.1"), "http://127.0.0.1:1", "")
-
-
-def source(origin: str, objects: dict[Digest, bytes] | None = None, **how) -> FakeRegistry:
-    return FakeRegistry(origin=origin, objects=objects or {}, first_byte_s=0.0, chunk_bytes=10**6, **how)
-
-
-class Holding(Listed):
-    """An index of the peers' objects, including those of failing peers."""
-
-    def __init__(self, peers: FakeRegistry) -> None:
-        super().__init__()
-        self._peers = peers
-
-    def holders(self, digest: Digest) -> list[Holder]:
-        return [HOLDER] if digest in self._peers.objects or self._peers.failure else []
-
-
-@dataclass
-class Node:
-    store: Store
-    peers: FakeRegistry
-    upstream: FakeRegistry
-    quarantine: Quarantine
-    transfers: Transfers
-    says: set[str] = field(default_factory=set)
-    """The origins that relays report for an object."""
-    asked: list[tuple[str, Digest, set[str]]] = field(default_factory=list)
-
-    async def relayed(self, registry: str, digest: Digest, relays: set[str]) -> tuple[set[str], bool]:
-        self.asked.append((registry, digest, relays))
-        opened = len(self.peers.asked), len(self.upstream.asked)
-        await asyncio.sleep(0.05)
-        assert opened == (len(self.peers.asked), len(self.upstream.asked)), "it is opened afterwards"
-        return self.says, True
-
-    @property
-    def pull(self) -> Pull:
-        return self._pull(verify_all=False)
-
-    @property
-    def verifying_pull(self) -> Pull:
-        return self._pull(verify_all=True)
-
-    def _pull(self, *, verify_all: bool, holds: bool = True) -> Pull:
-        return Pull(
-            self.store,
-            self.peers,
-            self.upstream,
-            lone_herd(self.peers, self.upstream, Holding(self.peers)),
-            transfers=self.transfers,
-            quarantine=self.quarantine,
-            relayed=self.relayed,
-            verify_all=verify_all,
-            holds=lambda _: holds,
-        )
-
-
-@asynccontextmanager
-async def node_with(store: Store, directory: Path) -> AsyncGenerator[Node]:
-    quarantine = Quarantine(time.monotonic, lambda: store.answering_since, Metrics().quarantine())
-    async with Transfers(Spool(directory, 10**9), store, quarantine.blame) as transfers:
-        yield Node(store, source("peer"), source("upstream"), quarantine, transfers)
 
 
 @pytest.fixture

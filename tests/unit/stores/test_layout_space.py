@@ -7,7 +7,7 @@ import pytest
 from mirror.core.disk import DiskGuard
 from mirror.core.oci import Digest
 from mirror.stores.oci_layout import OciLayout
-from tests.unit.stores.test_oci_layout import asked, blobs_on_disk, keep
+from tests.unit.stores.layout_objects import asked, blobs_on_disk, keep
 
 
 @pytest.fixture

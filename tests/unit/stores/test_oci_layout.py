@@ -26,15 +26,14 @@ from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, oci_
 from mirror.stores.layout_files import LayoutError
 from mirror.stores.oci_layout import AWAITED_TAGS_MAX, INGESTS_MAX, TAG_REFRESH_S, OciLayout
 from tests.support.cancelling import cancel_in_thread
+from tests.unit.stores.layout_objects import REPOSITORY, asked, blobs_on_disk, keep
 from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
 
-    from mirror.core.oci import Reference
     from mirror.stores import StoreEvent
 
-REPOSITORY = Repository.parse("registry.example:5000", "team/app")
 TIMEOUT_S = 10.0
 MEBIBYTE = 1024 * 1024
 
@@ -44,16 +43,8 @@ def manifest(text: str = "") -> bytes:
     return json.dumps({"mediaType": OCI_MANIFEST, "config": {}, "layers": [], "annotations": {"is": text}}).encode()
 
 
-def asked(reference: Reference, kind: Kind = Kind.BLOB, part: ByteRange | None = None) -> Request:
-    return Request(REPOSITORY, kind, reference, range=part)
-
-
 def path_of(root: Path, digest: Digest) -> Path:
     return root / "blobs" / digest.algorithm / digest.hex
-
-
-def blobs_on_disk(root: Path) -> set[Digest]:
-    return {Digest.parse(f"{path.parent.name}:{path.name}") for path in root.glob("blobs/*/*")}
 
 
 def tags_on_disk(root: Path) -> dict[str, str]:
@@ -63,16 +54,6 @@ def tags_on_disk(root: Path) -> dict[str, str]:
 
 def unfinished(root: Path) -> list[Path]:
     return list((root / ".skvaller-unfinished").iterdir())
-
-
-async def keep(store: OciLayout, data: bytes, digest: Digest | None = None) -> bool:
-    """Write an object to the store in two chunks. Returns whether it was kept."""
-    ingest = await store.ingest(asked(digest or Digest.of(data)), len(data))
-    assert ingest is not None
-    if not await ingest.write([data[:3], data[3:]]):
-        await ingest.abort()
-        return False
-    return await ingest.commit()
 
 
 async def read(store: OciLayout, request: Request) -> bytes:

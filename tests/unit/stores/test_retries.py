@@ -12,8 +12,8 @@ from mirror.stores import oci_layout, retries
 from mirror.stores.containerd import damaged_pins
 from mirror.stores.containerd.content import ContentDirectory
 from mirror.stores.containerd.pin_order import Pin
-from tests.unit.stores.test_containerd_pins import add
-from tests.unit.stores.test_oci_layout import asked, blobs_on_disk, keep
+from tests.unit.stores.fake_leases import add
+from tests.unit.stores.layout_objects import asked, blobs_on_disk, keep
 from tests.waiting import until
 
 

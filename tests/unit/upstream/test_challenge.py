@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import base64
-
 import orjson
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from mirror.upstream.challenge import Challenge, expires_at, is_basic, read_token
+from tests.unit.upstream.tokens import jwt
 
 
 def find(value: str) -> Challenge | None:
@@ -75,10 +74,6 @@ def test_a_password_is_distinguished_from_a_token() -> None:
     assert is_basic("basic eDp5")
     assert not is_basic("Bearer x")
     assert not is_basic(None)
-
-
-def jwt(claims: object) -> str:
-    return "Bearer a." + base64.urlsafe_b64encode(orjson.dumps(claims)).rstrip(b"=").decode() + ".c"
 
 
 def test_the_expiry_of_a_jwt_is_read() -> None:

@@ -9,7 +9,7 @@ from mirror.core.oci import Tag
 from mirror.core.registry_state import State
 from mirror.upstream.error_responses import OutageError
 from tests.support.serving import answering, scripted
-from tests.unit.upstream.test_source import DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
+from tests.unit.upstream.scripted_registry import DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
 
 
 @pytest.mark.parametrize(

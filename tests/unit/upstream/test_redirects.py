@@ -3,7 +3,7 @@
 import pytest
 
 from mirror.upstream.client import REDIRECTS_MAX
-from tests.unit.upstream.test_client import OK, client_of, contexts, get, keeping
+from tests.unit.upstream.socket_servers import OK, client_of, contexts, get, keeping
 
 TOKEN, PASSWORD = [("Authorization", "Bearer right")], [("Authorization", "Basic bmFtZTp3b3Jk")]
 CHALLENGE = b'HTTP/1.1 401 No\r\nWWW-Authenticate: Bearer realm="https://auth.test"\r\nContent-Length: 2\r\n\r\nno'

@@ -14,16 +14,14 @@ from mirror.core.content import verification
 from mirror.core.content.listings import ListingRequest
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import CorruptError, NotFoundError, RefusedError, UnavailableError
-from mirror.core.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Repository, Tag
+from mirror.core.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Tag
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
 from tests.support.serving import Heard, Script, answering, scripted
+from tests.unit.upstream.scripted_layer import LAYER, REGISTRY, REPOSITORY, behind, blob, by_method, giving, read
 from tests.waiting import HANG_S
 
-REGISTRY = "registry.test"
-REPOSITORY = Repository(REGISTRY, "team/app")
 MANIFEST = json.dumps({"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": {}, "layers": []}).encode()
-LAYER = bytes(range(256)) * 1000
 LARGE = bytes(range(256)) * 36_000
 TYPE = f"Content-Type: {OCI_MANIFEST}"
 HTML = b"<html>Please log in</html>"
@@ -33,22 +31,6 @@ def by_tag(**fields: object) -> Request:
     return Request(REPOSITORY, Kind.MANIFEST, Tag("v1"), **fields)  # type: ignore[arg-type]
 
 
-def blob(data: bytes, **fields: object) -> Request:
-    return Request(REPOSITORY, Kind.BLOB, Digest.of(data), **fields)  # type: ignore[arg-type]
-
-
-def by_method(head: Script, get: Script) -> Script:
-    async def script(heard: Heard, writer: asyncio.StreamWriter) -> None:
-        await (head if heard.method == "HEAD" else get)(heard, writer)
-
-    return script
-
-
-def giving(data: bytes, *headers: str) -> Script:
-    headers = (f"Content-Length: {len(data)}", *headers)
-    return by_method(answering("200 OK", headers), answering("200 OK", headers, data))
-
-
 PAGE = giving(HTML, "Content-Type: text/html")
 
 
@@ -56,11 +38,6 @@ def at(*urls: str) -> Upstream:
     """The registry at the last of these URLs, behind caches at the others; all may be redirected to."""
     others = {f"other{place}.test": (Endpoint(url),) for place, url in enumerate(urls)}
     return Upstream(Registries({REGISTRY: tuple(Endpoint(url) for url in urls), **others}))
-
-
-async def read(upstream: Upstream, request: Request) -> bytes:
-    content = await upstream.open(request)
-    return await read_all(content.body, 100_000_000)
 
 
 # Manifests
@@ -261,14 +238,6 @@ def wanting(login: str, script: Script) -> Script:
         await (script if is_let_in else answering("401 No", challenge))(heard, writer)
 
     return guarded
-
-
-def behind(cache: str, registry: str, *, is_protected: bool = False) -> Upstream:
-    """The registry, and before it a cache that containerd's own files name."""
-    registries = Registries({})
-    taken = ExistingHosts((Endpoint(cache, lets_log_in=True),), Endpoint(registry))
-    registries.replace({}, {REGISTRY: taken}, lambda _: is_protected)
-    return Upstream(registries)
 
 
 @pytest.mark.parametrize("login", ["Bearer of-the-cache", "Basic eDp5"])

@@ -20,7 +20,7 @@ from mirror.upstream import late_caches
 from mirror.upstream.endpoints import Registries
 from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
-from tests.unit.upstream.test_registry_answers import LAYER, REGISTRY, behind, blob, giving, read
+from tests.unit.upstream.scripted_layer import LAYER, REGISTRY, behind, blob, giving, read
 
 PORT = 29990
 AGENT = f'{{location = "127.0.0.1:{PORT}/{REGISTRY}"}}'

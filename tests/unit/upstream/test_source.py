@@ -28,26 +28,10 @@ from mirror.upstream.error_responses import REDIRECTED_HEADER, REFUSAL_BYTES_MAX
 from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
 from tests.support.ports import free_port
 from tests.support.serving import HOST, Heard, Script, answering, scripted
+from tests.unit.upstream.scripted_registry import BLOB, DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
 from tests.waiting import HANG_S
 
-REGISTRY = "registry.test"
-REPOSITORY = Repository(REGISTRY, "lib/app")
-BLOB = b"0123456789" * 10
-DIGEST = Digest.of(BLOB)
 MANIFEST = b'{"config": {}, "layers": []}'
-TYPE = "Content-Type: application/vnd.oci.image.manifest.v1+json"
-NAMED = f"Docker-Content-Digest: {DIGEST}"
-
-
-def wanted(reference: Digest | Tag = DIGEST, **fields: object) -> Request:
-    kind = Kind.MANIFEST if isinstance(reference, Tag) else Kind.BLOB
-    return Request(REPOSITORY, fields.pop("kind", kind), reference, **fields)  # type: ignore[arg-type]
-
-
-@asynccontextmanager
-async def upstream_at(url: str, ca_file: Path | None = None) -> AsyncGenerator[Upstream]:
-    async with Upstream(Registries({REGISTRY: (Endpoint(url, ca_files=(ca_file,) if ca_file else ()),)})) as upstream:
-        yield upstream
 
 
 async def test_the_clients_authorization_is_forwarded_and_no_other_credentials_are() -> None:

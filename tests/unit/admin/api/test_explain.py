@@ -4,117 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import json
-import random
 import re
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 
 import aiohttp
 import pytest
 
 from mirror.admin.api import explain as explain_module
-from mirror.admin.api.explain import Explainer, Explanation, Part
+from mirror.admin.api.explain import Explanation, Part
 from mirror.admin.api.routes import PREFIX, answer_explain, create_local_api
 from mirror.cli import main
 from mirror.commands.explain import explanation_lines
-from mirror.core.content.source import Content, MemoryBody, Request
-from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
-from mirror.core.observability.journal import Journal
+from mirror.core.content.source import Content, Request
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.observability.metrics import Metrics
-from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, Kind, Repository, Tag
+from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.peers.headers import Load
-from mirror.p2p.peers.ranking import PeerRanking
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.support.serving import answering, scripted, serving
+from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, FakeSource, World
 
 REPOSITORY = Repository("registry.test", "lib/app")
-CONFIG, LAYER = Digest.of(b"config"), Digest.of(b"layer")
-MANIFEST = json.dumps(
-    {
-        "mediaType": OCI_MANIFEST,
-        "config": {"digest": str(CONFIG), "size": 6, "mediaType": "c/c"},
-        "layers": [{"digest": str(LAYER), "size": 5, "mediaType": "l/l"}],
-    }
-).encode()
-ROOT = Digest.of(MANIFEST)
-
-
-@dataclass
-class FakeSource:
-    """A source with some objects and tags, which can be made to fail."""
-
-    objects: dict[Digest, bytes] = field(default_factory=dict)
-    tags: dict[str, Digest] = field(default_factory=dict)
-    failure: SourceError | None = None
-    opened: list[Digest] = field(default_factory=list)
-
-    async def resolve(self, request: Request) -> Descriptor:
-        if self.failure:
-            raise self.failure
-        if isinstance(request.reference, Tag):
-            if request.reference.name not in self.tags:
-                raise NotFoundError("no such tag")
-            return Descriptor("m/t", self.tags[request.reference.name], 1)
-        return Descriptor("m/t", request.digest, len(self._data(request.digest)))
-
-    async def open(self, request: Request) -> Content:
-        if self.failure:
-            raise self.failure
-        data = self._data(request.digest)
-        self.opened.append(request.digest)
-        return Content(Descriptor("m/t", request.digest, len(data)), range(len(data)), MemoryBody(data), "scene")
-
-    def _data(self, digest: Digest) -> bytes:
-        if digest not in self.objects:
-            raise NotFoundError("not here")
-        return self.objects[digest]
-
-
-@dataclass
-class Index:
-    holding: dict[Digest, list[Holder]] = field(default_factory=dict)
-    known: dict[str, Digest] = field(default_factory=dict)
-
-    def holders(self, digest: Digest) -> list[Holder]:
-        return self.holding.get(digest, [])
-
-    def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
-        return self.known.get(tag.name)
-
-
-class Clock:
-    now = 100.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
-class World:
-    """An explainer whose sources and index start empty. Tests fill them."""
-
-    def __init__(self) -> None:
-        self.store, self.in_flight, self.peers, self.upstream = FakeSource(), FakeSource(), FakeSource(), FakeSource()
-        self.index, self.trusted = Index(), Index()
-        self.ranking = PeerRanking("here", random.Random(1), Clock())
-        self.journal = Journal()
-        self.policy = Policy()
-        self.explainer = Explainer(
-            self.store,
-            self.in_flight,
-            self.peers,
-            self.upstream,
-            self.index,
-            self.trusted,
-            self.ranking,
-            self.journal,
-            lambda: self.policy,
-        )
-
-    def hold(self, digest: Digest, *holders: Holder) -> None:
-        self.index.holding[digest] = self.trusted.holding[digest] = list(holders)
 
 
 def holder(name: str, zone: str = "here", *, suspect: bool = False) -> Holder:

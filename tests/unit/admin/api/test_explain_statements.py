@@ -14,7 +14,7 @@ from mirror.p2p.cluster.tag_precedence import Origin
 from mirror.pull.policy import Authorize, Deleted, Policy, RegistryPolicy, Tags
 from mirror.upstream.error_responses import OutageError
 from tests.support.pull_history import REPOSITORY, History
-from tests.unit.admin.api.test_explain import CONFIG, LAYER, MANIFEST, ROOT, World
+from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, World
 
 
 async def explain(history, failure, *, shows=True, gone=False, recalled=False, **rules):

@@ -19,27 +19,23 @@ from mirror.admin.api import events as events_module
 from mirror.admin.api.events import EventStream
 from mirror.admin.api.routes import PREFIX, create_local_api
 from mirror.admin.api.views import Views
-from mirror.cli import main
 from mirror.commands.status import status_lines
 from mirror.config.settings.settings import load
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.content.trace import StepKind
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
-from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Repository, Tag
+from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.p2p.cluster.index import Cluster
-from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
+from mirror.p2p.cluster.keys import content_key, group_of
 from mirror.p2p.transfers.single_flight import Transfers
 from mirror.p2p.transfers.spool import Spool
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.support.ports import free_port
 from tests.support.serving import HOST, serving
+from tests.unit.admin.api.views import DATA, DIGEST, NGINX, hold, run
 from tests.waiting import HANG_S
-
-DATA = b"x" * 3000
-DIGEST = Digest.of(DATA)
-NGINX = "docker.io/library/nginx"
 
 
 class PeerSource:
@@ -89,23 +85,6 @@ async def shown(tmp_path: Path) -> AsyncGenerator[RunningApi]:
     async with serving(app) as url:
         agent.url = url
         yield agent
-
-
-def hold(node: Node, tag: str, data: bytes = DATA, repository: str = NGINX) -> None:
-    """Advertise that the node has an object under this tag."""
-    digest = Digest.of(data)
-    node.add(content_key(digest))
-    group = tag_group(Repository.parse(*repository.split("/", 1)), Tag.parse(tag))
-    node.add(TagKey(TagFact.STORED, int(time.time()), digest, group).key)
-
-
-async def run(*arguments: str, capsys: pytest.CaptureFixture[str]) -> tuple[int, str, str]:
-    """Run a command; its exit code and what it printed."""
-    with pytest.raises(SystemExit) as exit_:
-        await asyncio.to_thread(main, arguments)
-    printed = capsys.readouterr()
-    assert isinstance(exit_.value.code, int)
-    return exit_.value.code, printed.out, printed.err
 
 
 async def test_the_status_counts_bytes_by_source(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from mirror.admin.api.logins import answer_logins
 from mirror.admin.doctor import Level, diagnose
 from mirror.config.settings.settings import Settings
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
-from tests.unit.admin.doctor.test_doctor import WELL
+from tests.unit.admin.doctor.healthy_node import WELL
 
 
 async def test_open_and_protected_hosts_and_a_useless_file_each_get_a_finding(tmp_path):

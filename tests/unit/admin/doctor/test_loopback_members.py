@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from mirror.admin.doctor.cluster_checks import check_members
-from tests.unit.admin.doctor.test_doctor import WELL, agent
+from tests.unit.admin.doctor.healthy_node import WELL, agent
 
 
 @pytest.mark.parametrize(

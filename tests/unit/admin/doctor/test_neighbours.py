@@ -14,8 +14,8 @@ from mirror.admin.doctor.gather import DoctorPaths, gather
 from mirror.config.runtimes.containerd import ConfigureOptions, cleanup, configure
 from tests.lab.process import run
 from tests.support.serving import answering, scripted
-from tests.unit.admin.doctor.test_doctor import WELL, agent
-from tests.unit.config.runtimes.test_containerd import put
+from tests.unit.admin.doctor.healthy_node import WELL, agent
+from tests.unit.config.runtimes.file_trees import put
 
 SPEGELS = "[host.'http://10.0.0.7:30021']\ncapabilities = ['pull', 'resolve']"
 OWN = '[host."https://cache.example"]\n'

@@ -10,7 +10,7 @@ import pytest
 from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.own_problems import OwnProblems, find
 from mirror.upstream.bypasses import Cause
-from tests.unit.admin.doctor.test_doctor import agent
+from tests.unit.admin.doctor.healthy_node import agent
 
 ALONE = "10.0.0.2:29993 does not answer"
 

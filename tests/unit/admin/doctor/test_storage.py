@@ -11,7 +11,7 @@ from mirror.admin.api.disks import answer_disks
 from mirror.admin.doctor import Level, diagnose
 from mirror.config.settings.settings import Settings
 from mirror.core.disk import Disk, DiskGuard, Space
-from tests.unit.admin.doctor.test_doctor import WELL, agent
+from tests.unit.admin.doctor.healthy_node import WELL, agent
 
 IMAGE = {"name": "skvaller.internal/app:v1", "holders": ["a"], "copies_wanted": 3, "declined": {}}
 

@@ -11,7 +11,7 @@ from mirror.core.content.source import read_all
 from mirror.core.errors import UnavailableError
 from mirror.p2p.peers.client import PeerClient, PeerResponse
 from tests.support.serving import HOST
-from tests.unit.upstream.test_client import contexts, listening, on_both_loops
+from tests.unit.upstream.socket_servers import contexts, listening, on_both_loops
 
 BODY = bytes(range(256)) * 1000
 HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(BODY)

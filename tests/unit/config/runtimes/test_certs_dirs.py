@@ -12,7 +12,7 @@ from mirror.config.runtimes.atomic_files import Action
 from mirror.config.runtimes.certs_dirs import in_force, split
 from mirror.config.runtimes.combined_dir import combined_path
 from mirror.config.runtimes.containerd import ConfigureOptions, cleanup, configure
-from tests.unit.config.runtimes.test_containerd import MIRROR, put, tree
+from tests.unit.config.runtimes.file_trees import MIRROR, put, tree
 
 PRIVATE = 'server = "http://private.example:5000"\n[host."http://private.example:5000"]\n'
 

@@ -10,7 +10,7 @@ import pytest
 from mirror.config.runtimes.atomic_files import Action
 from mirror.config.runtimes.containerd_config import load
 from mirror.config.runtimes.containerd_drop_in import NAME, disable, enable
-from tests.unit.config.runtimes.test_containerd import put, tree
+from tests.unit.config.runtimes.file_trees import put, tree
 
 VERSION = (2, 1)
 

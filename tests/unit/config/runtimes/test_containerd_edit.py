@@ -9,7 +9,7 @@ import pytest
 from mirror.config.runtimes.atomic_files import Action
 from mirror.config.runtimes.containerd_config import OLDER, effective, load, whole_plugin
 from mirror.config.runtimes.containerd_drop_in import NAME, disable, enable, written_files
-from tests.unit.config.runtimes.test_containerd import put, tree
+from tests.unit.config.runtimes.file_trees import put, tree
 
 VERSION = (1, 7, 24)
 CERTS = Path("/etc/containerd/certs.d")

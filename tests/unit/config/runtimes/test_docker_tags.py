@@ -12,8 +12,8 @@ from mirror.config.runtimes.docker_engine import Docker
 from mirror.config.runtimes.docker_tags import may_have_newer_image
 from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import OCI_INDEX, Descriptor, Digest
+from tests.unit.pull.moving_tag import NEW, OLD, REPOSITORY
 from tests.unit.pull.outages.world import LEFT, World, play
-from tests.unit.pull.test_tag_resolution import NEW, OLD, REPOSITORY
 
 OLDER = Digest.of(b"older")
 

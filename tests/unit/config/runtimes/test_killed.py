@@ -13,7 +13,7 @@ import pytest
 from mirror.config.runtimes import containerd, podman
 from mirror.config.runtimes.containerd import ConfigureOptions
 from mirror.config.runtimes.podman import RegistriesConf
-from tests.unit.config.runtimes.test_containerd import put, tree
+from tests.unit.config.runtimes.file_trees import put, tree
 
 STEPS = ("write", "fsync", "replace", "rename", "unlink", "rmdir", "mkdir")
 """The calls that change the disk. The process is killed right after the n-th of them."""

@@ -25,7 +25,7 @@ from mirror.config.runtimes.podman import (
     text_with_mirror,
 )
 from mirror.config.settings.registry_ports import RegistryPort
-from tests.unit.config.runtimes.test_containerd import put, tree
+from tests.unit.config.runtimes.file_trees import put, tree
 
 MIRROR = "http://127.0.0.1:29990"
 

@@ -14,7 +14,7 @@ from mirror.config.runtimes.containerd_drop_in import disable, enable
 from mirror.config.runtimes.podman import RegistriesConf
 from mirror.config.runtimes.podman import cleanup as clean_podman
 from mirror.config.runtimes.podman import configure as configure_podman
-from tests.unit.config.runtimes.test_containerd import put, tree
+from tests.unit.config.runtimes.file_trees import put, tree
 
 Work = Callable[[], list[Change]]
 

@@ -4,25 +4,14 @@ from __future__ import annotations
 
 import gc
 import os
-import resource
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
 from mirror.core.errors import UnavailableError
 from mirror.core.http_server.file_descriptors import ANSWER_DESCRIPTORS, RESERVED, Descriptors
-
-
-@contextmanager
-def limited_to(descriptors: int) -> Iterator[None]:
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, before[1]))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+from tests.support.descriptors import limited_to
 
 
 def used() -> int:

@@ -15,7 +15,7 @@ from mirror.p2p.cluster.keys import PROTECTION_GROUP, PUSH_GROUP, TagKey, UseFla
 from mirror.p2p.cluster.protection import LISTS_MAX, RULES_BYTES_MAX, Protection, find_rule
 from mirror.p2p.cluster.protection_exchange import ProtectionExchange
 from mirror.p2p.cluster.tags import VERIFIED_MAX
-from tests.unit.p2p.cluster.test_tags import FakeNode
+from tests.unit.p2p.cluster.fake_node import FakeNode
 
 CORP = Protection.of([("registry.corp", True)])
 

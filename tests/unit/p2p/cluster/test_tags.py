@@ -2,58 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Any
-
 import pytest
 
-from gossip import Member
-from gossip.state.or_set import Epoch
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster import tags as cluster_tags_module
-from mirror.p2p.cluster.keys import SwitchKey, TagFact, TagKey, TagStatus, fact_key, group_of, tag_group
+from mirror.p2p.cluster.keys import SwitchKey, TagFact, TagKey, TagStatus, fact_key, tag_group
 from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.p2p.cluster.tags import VERIFIED_S_MAX, ClusterTags, Verified
+from tests.unit.p2p.cluster.fake_node import NOW, FakeNode, cluster_tags
 
 REPOSITORY = Repository("registry.test:5000", "lib/app")
 TAG = Tag("v1")
 OLD, NEW = Digest.of(b"old"), Digest.of(b"new", "sha512")
-NOW = 1_000_000
-
-
-@dataclass
-class FakeNode:
-    """A fake gossip node that holds the keys of the whole cluster."""
-
-    keys: set[bytes] = field(default_factory=set)
-
-    @property
-    def group_changes(self) -> int:
-        return hash(frozenset(self.keys))
-
-    def add(self, key: bytes) -> None:
-        self.keys.add(key)
-
-    def remove(self, key: bytes) -> None:
-        self.keys.discard(key)
-
-    def holders(self, key: bytes, limit: int) -> list[Any]:
-        return [Member("other", Epoch(1, 1), "10.0.0.1", 1, 2, "", {})][:limit]
-
-    def keys_in_group(self, group: bytes) -> list[bytes]:
-        return sorted(key for key in self.keys if group_of(key) == group)
-
-    def groups(self) -> list[bytes]:
-        return list({group for key in self.keys if (group := group_of(key))})
 
 
 @pytest.fixture
 def node() -> FakeNode:
     return FakeNode()
-
-
-def cluster_tags(node: FakeNode) -> ClusterTags:
-    return ClusterTags(node)  # type: ignore[arg-type]
 
 
 def stored(digest: Digest, at: int) -> bytes:

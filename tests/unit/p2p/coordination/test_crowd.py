@@ -12,8 +12,8 @@ from mirror.p2p.coordination.messages import Follow, Lead
 from mirror.p2p.coordination.plan import TIMING, PeersAnswered, State, Tick, TimedOut
 from mirror.p2p.coordination.referrals import FAN_OUT, REMEMBERED_MAX, Referrals
 from mirror.p2p.peers.ranking import Search
-from tests.unit.p2p.coordination.test_leases import Desk
-from tests.unit.p2p.coordination.test_plan import BARREN, ESCAPE, NOTHING, TO_CLAIMING, Node, member
+from tests.unit.p2p.coordination.desk import Desk
+from tests.unit.p2p.coordination.planning_node import BARREN, ESCAPE, NOTHING, TO_CLAIMING, Node, member
 
 IN_PIECES = {"in_pieces": True}
 

@@ -15,8 +15,8 @@ from mirror.p2p.peers.connection import UnreachableError
 from mirror.p2p.peers.probes import Paths
 from tests.support.fakes import FakeCluster
 from tests.support.simulated_time import run
-from tests.unit.p2p.coordination.test_claims import CLAIM
-from tests.unit.p2p.coordination.test_tag_lookups import MEANT, V1, Registry, Zone
+from tests.unit.p2p.coordination.desk import CLAIM
+from tests.unit.p2p.coordination.resolving_zone import MEANT, V1, Registry, Zone
 
 NAMES = tuple(f"node{number}" for number in range(300))
 CONNECTION_S, QUESTION_S = 0.0025, 0.0005

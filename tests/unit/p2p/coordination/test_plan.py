@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-from dataclasses import dataclass, field
 
 import pytest
 
@@ -13,15 +12,11 @@ from mirror.core.errors import (
     FullError,
     LeftBehindError,
     NotFoundError,
-    NotYetError,
     OverQuotaError,
     RefusedError,
     UnavailableError,
     UnusableError,
 )
-from mirror.core.oci import Digest
-from mirror.p2p.cluster.members import Holder, Target
-from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination.messages import (
     Closed,
     End,
@@ -48,7 +43,6 @@ from mirror.p2p.coordination.plan import (
     Note,
     OpenRegistry,
     PeersAnswered,
-    Plan,
     ProbeRegistry,
     Progress,
     RateLimited,
@@ -58,21 +52,15 @@ from mirror.p2p.coordination.plan import (
     State,
     Tick,
     TimedOut,
-    View,
-    Wanted,
 )
 from mirror.p2p.peers.ranking import Search
+from tests.unit.p2p.coordination.planning_node import BARREN, ESCAPE, NOTHING, SMALL, TO_CLAIMING, Node, member
 
-SMALL = Small("application/json", b"{}")
-NOTHING = PeersAnswered(Search())
 OPENED = PeersAnswered(Search(), "a-ann")
 FULL = PeersAnswered(Search(), error=FullError(()))
-BARREN = PeersAnswered(Search(barren={"a-ann"}), error=NotYetError())
 CRASHED = PeersAnswered(Search(lost={"a-ann"}), error=UnavailableError("a-ann crashed"))
 MUCH = SWITCH_BYTES_MIN + 1
 
-ESCAPE = [Note(StepKind.ESCAPED, "upstream"), OpenRegistry()]
-TO_CLAIMING = [Tick(), NOTHING]
 TO_LEADING = [*TO_CLAIMING, Lead()]
 TO_FETCHING = [*TO_LEADING, RegistryAnswered()]
 TO_FOLLOWING = [*TO_CLAIMING, Follow("a-ann")]
@@ -81,52 +69,8 @@ TO_RENEWING = [*TO_CLAIMING, Lead(), 1.0, Tick()]
 TO_CONFIRMING = [*TO_LEADING_ZONE, OPENED]
 
 
-def member(name: str) -> Holder:
-    return Holder(Target(name, "1"), name, name[0])
-
-
 def release(end: End, scope: Scope = Scope.CLUSTER, **more) -> Release:
     return Release(scope, "blob", end, **more)
-
-
-@dataclass
-class Node:
-    """A plan on the node `a-me`, and what the node knows. `wanted` are the arguments of `Wanted`."""
-
-    zoned: bool = False
-    holders: list[str] = field(default_factory=list)
-    unreachable: set[str] = field(default_factory=set)
-    dead: set[str] = field(default_factory=set)
-    rate_limit_s: float = 0.0
-    have: int = 0
-    gets_pieces: bool = False
-    wanted: dict = field(default_factory=dict)
-    now: float = 0.0
-
-    def __post_init__(self) -> None:
-        others = [LiveMember("a-ann", "a"), *([LiveMember("b-bob", "b")] if self.zoned else [])]
-        roster = Roster(LiveMember("a-me", "a"), others)
-        view = View(
-            lambda: roster,
-            lambda: [member(name) for name in self.holders],
-            member,
-            lambda name: float(name in self.unreachable),
-            lambda name: name in self.dead,
-            lambda: self.rate_limit_s,
-            lambda: self.have,
-            lambda: self.gets_pieces,
-        )
-        self.plan = Plan(Wanted("blob", Digest.of(SMALL.data), **self.wanted), view, 0.0, random.Random(1))
-
-    def after(self, *steps) -> list:
-        """The actions for the last event. A number lets that many seconds pass."""
-        actions = []
-        for step in steps:
-            if isinstance(step, float):
-                self.now += step
-            else:
-                actions = self.plan.handle(step, self.now)
-        return actions
 
 
 ZONED = {"zoned": True}

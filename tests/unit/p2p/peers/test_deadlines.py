@@ -10,17 +10,7 @@ from mirror.p2p.peers.deadlines import Deadlines
 from mirror.p2p.peers.health import TIMING, Health
 from mirror.p2p.peers.probes import Paths
 from tests.support.simulated_time import run
-
-
-def starve(turn_s=0.3):
-    """Make each iteration of the simulated loop slow from now on, as on a twentieth of a core."""
-    loop = asyncio.get_running_loop()
-
-    def turn():
-        loop.jump(turn_s)
-        loop.call_soon(turn)
-
-    loop.call_soon(turn)
+from tests.unit.p2p.peers.starvation import starve
 
 
 async def expiry_s(deadlines, seconds):

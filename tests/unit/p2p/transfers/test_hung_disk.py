@@ -21,7 +21,7 @@ from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.spool import Spool
 from tests.support.fakes import BLOB, DATA, DIGEST, FakeRegistry
 from tests.support.simulated_time import SimulatedLoop, run
-from tests.unit.p2p.transfers.test_transfer import Place, place
+from tests.unit.p2p.transfers.place import Place, place
 from tests.waiting import HANG_S, until
 
 SIZED = replace(BLOB, size=len(DATA))

@@ -10,7 +10,7 @@ from mirror.core.content.source import FirstOf, read_chunks
 from mirror.core.oci import Digest
 from mirror.p2p.transfers.single_flight import InFlight
 from tests.support.fakes import BLOB, FakeConnection, FakeRegistry
-from tests.unit.p2p.transfers.test_transfer import place
+from tests.unit.p2p.transfers.place import place
 
 LAYER = random.Random(6).randbytes(1_000_000) * 100
 LAYERS = [BLOB.by_digest(Digest.of(b"%d" % number)) for number in range(3)]

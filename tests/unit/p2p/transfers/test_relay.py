@@ -12,7 +12,7 @@ from mirror.core.content.source import read_all, read_chunks
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.p2p.transfers import relay
 from tests.support.fakes import BLOB, CHUNK_BYTES, DATA, FakePeer
-from tests.unit.p2p.transfers.test_transfer import place
+from tests.unit.p2p.transfers.place import place
 
 
 @asynccontextmanager

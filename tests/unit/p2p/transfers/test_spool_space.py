@@ -15,7 +15,7 @@ from mirror.core.oci import Digest
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.spool import PUNCH_BYTES, WINDOW_BYTES_MIN, Spool
 from tests.support.fakes import BLOB, DATA, FakeRegistry
-from tests.unit.p2p.transfers.test_transfer import place
+from tests.unit.p2p.transfers.place import place
 
 GB = 10**9
 LAYER = random.Random(6).randbytes(1_000_000) * 100

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
 
 import aiohttp
 import pytest
@@ -17,9 +16,8 @@ from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.p2p.peers.headers import read_names
 from mirror.pull.oci_api import endpoints as registry_module
 from mirror.pull.oci_api.endpoints import create_registry
-from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
-from tests.support.serving import Scripted, answering, scripted, serving
+from tests.support.serving import answering, scripted, serving
+from tests.unit.pull.oci_api.mirror_client import mirror_of
 from tests.waiting import HANG_S
 
 DIGEST = Digest.of(b"x")
@@ -59,15 +57,6 @@ class Source:
         assert self.body is not None
         positions = None if self.size is None else range(self.size)
         return Content(Descriptor(OCTET_STREAM, request.digest, self.size), positions, self.body, "peer", self.holder)
-
-
-@asynccontextmanager
-async def mirror_of(server: Scripted) -> AsyncGenerator[aiohttp.ClientSession]:
-    """A client of a mirror of a registry."""
-    async with Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:
-        app = create_registry(upstream, Metrics().face("client"), lists=upstream)
-        async with serving(app) as base, aiohttp.ClientSession(base) as session:
-            yield session
 
 
 def url(base: str) -> str:

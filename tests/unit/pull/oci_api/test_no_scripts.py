@@ -6,7 +6,7 @@ import pytest
 
 from mirror.core.oci import Digest
 from tests.support.serving import answering, scripted
-from tests.unit.pull.oci_api.test_endpoints import mirror_of
+from tests.unit.pull.oci_api.mirror_client import mirror_of
 
 PAGE = b'{"mediaType": "text/html", "a": "<script>alert(1)</script>"}'
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from mirror.upstream.health import SHORT_WAIT_S, WAIT_S
-from tests.unit.pull.outages.test_detection import EXPIRED, UNKNOWN_CA
+from tests.unit.pull.moving_tag import NEW, OLD, V1
+from tests.unit.pull.outages.certificate_errors import EXPIRED, UNKNOWN_CA
 from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, World, play
-from tests.unit.pull.test_tag_resolution import NEW, OLD, V1
 
 CACHE = ("cache", "cached digest", "ping")
 NO_DNS = TimeoutError("the name servers do not answer")

@@ -1,0 +1,23 @@
+"""A client of the OCI API in front of a registry."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+import aiohttp
+
+from mirror.core.observability.metrics import Metrics
+from mirror.pull.oci_api.endpoints import create_registry
+from mirror.upstream.endpoints import Endpoint, Registries
+from mirror.upstream.source import Upstream
+from tests.support.serving import Scripted, serving
+
+
+@asynccontextmanager
+async def mirror_of(server: Scripted) -> AsyncGenerator[aiohttp.ClientSession]:
+    """A client of a mirror of a registry."""
+    async with Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:
+        app = create_registry(upstream, Metrics().face("client"), lists=upstream)
+        async with serving(app) as base, aiohttp.ClientSession(base) as session:
+            yield session
