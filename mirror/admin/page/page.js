@@ -119,7 +119,7 @@ function showTiles(status) {
   const gone = (status.members.suspect ?? 0) + (status.members.down ?? 0);
   const saved = (whose) => (whose ? sizeText(whose.saved_bytes) : "–");
   // The totals count a pull by its manifest. Its layers may still have bypassed the agent.
-  const manifests = (whose) => (whose ? `${numberText(whose.saved_pulls)} of ${countText(whose.pulls, "manifest")}` : "");
+  const manifests = (whose) => (whose ? `${numberText(whose.saved_pulls)} of ${countText(whose.pulls, "manifest")} from the cluster` : "");
   const { here, cluster, told, nodes } = state.savings ?? {};
   const tiles = [
     ["Nodes alive", numberText(status.members.alive ?? 0), gone ? `${numberText(gone)} suspect or down` : "all healthy"],

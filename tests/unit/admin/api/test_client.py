@@ -49,6 +49,8 @@ async def test_a_server_that_does_not_speak_http_is_reported_as_not_an_agent() -
     ("status", "body", "said"),
     [
         ("404 Not Found", b'{"error": "there is none"}', "there is none"),
+        ("404 Not Found", b'{"error": "there is copy-space, herd, by GET"}', "by GET. This is not the client port"),
+        ("404 Not Found", b'{"error": "there is herd, status, by GET"}', "by GET$"),
         ("404 Not Found", b"<html>", "answered 404"),
         ("500 Oops", b'{"error"', "answered 500"),
         ("200 OK", b"<html>", "not an agent"),
