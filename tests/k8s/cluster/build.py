@@ -61,11 +61,6 @@ def coredns() -> Path:
     return (installed("coredns") or cached("coredns", get)) / "coredns"
 
 
-def coredns_version() -> str:
-    """The version that CoreDNS reports, such as `1.15.0`. Raises `tests.lab.cache.FetchError`."""
-    return run(coredns(), "-version").split()[0].removeprefix("CoreDNS-")
-
-
 def operators_kinds() -> list[Path]:
     """The Prometheus operator's definitions of the kinds that the chart makes. Raises `tests.lab.cache.FetchError`."""
     module = f"github.com/prometheus-operator/prometheus-operator@v{OPERATOR_VERSION}"

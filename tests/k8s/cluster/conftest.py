@@ -1,4 +1,4 @@
-"""Fixtures for a control plane and its nodes on the lab's network, and the hook that writes the report."""
+"""Fixtures for a control plane and its nodes on the lab's network, and the hook that stores the tests' durations."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import pytest
 from tests.k8s.cluster.build import containerd, coredns, kubernetes
 from tests.k8s.cluster.cluster import AGENT, Cluster, Start
 from tests.k8s.cluster.control_plane import ControlPlane
+from tests.k8s.cluster.durations import write_durations
 from tests.k8s.cluster.nodes import Cgroups, publish_pause
-from tests.k8s.cluster.report import write_report
 from tests.k8s.image import build_image, export_image
 from tests.k8s.tools import require
 from tests.lab.cache import FetchError
@@ -120,7 +120,7 @@ async def dns(control_plane: ControlPlane) -> AsyncIterator[Process]:
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
-    """Write the report if all tests of this directory ran and passed."""
+    """Store the durations if all tests of this directory ran and passed."""
     if hasattr(session.config, "workerinput"):  # only xdist's main process sees all results
         return
     terminal = session.config.pluginmanager.get_plugin("terminalreporter")
@@ -131,4 +131,4 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     mine = [report for report in passed if report.fspath.startswith("tests/k8s/cluster/")]
     chosen = not {"deselected", "skipped"}.isdisjoint(terminal.stats) or not asked <= whole
     if exitstatus == pytest.ExitCode.OK and not chosen and len(passed) == session.testscollected:
-        write_report({report.location[2]: report.duration for report in sorted(mine, key=lambda each: each.location)})
+        write_durations({report.location[2]: report.duration for report in mine})
