@@ -1,12 +1,11 @@
-"""What the value `prefetch.workloads` adds to the chart, and the tutorial's values."""
+"""What the value `prefetch.workloads` adds to the chart."""
 
 import pytest
 
 from mirror.cli import make_parser
 from mirror.prefetch.cover.workload_images import RESOURCES
 from mirror.prefetch.cover.workload_list import FILE_NAME
-from tests.k8s.chart_objects import kubernetes_validate, rendered
-from tests.k8s.tools import KUBE_VERSION, ROOT
+from tests.k8s.chart_objects import rendered
 
 ON, NAME = "--set=prefetch.workloads=true", "skvaller-workloads"
 
@@ -38,13 +37,3 @@ def test_agents_read_the_file_that_the_job_writes_and_start_without_it():
     assert {"name": "SKVALLER_PREFETCH_WORKLOADS_FILE", "value": f"{mount['mountPath']}/{FILE_NAME}"} in container[
         "env"
     ]
-
-
-@pytest.mark.parametrize("end", ["# These values prepare", "# These two", "```"])
-def test_the_tutorials_values_work_without_their_later_parts(tmp_path, end):
-    text = (ROOT / "docs/getting-started/kubernetes.md").read_text().partition("```yaml")[2]
-    (tmp_path / "values.yaml").write_text(text[: text.index(end)])
-    parts = rendered(f"--values={tmp_path}/values.yaml", "--set=networkPolicy.enabled=true")
-    assert (("NetworkPolicy", NAME) in parts) == ("prepare" not in end)
-    for part in parts.values():
-        kubernetes_validate.validate(part, KUBE_VERSION.rpartition(".")[0], strict=True)

@@ -15,26 +15,29 @@ from tests.k8s.cluster.cluster import START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import SLEEP, ZONE
 from tests.k8s.tools import ROOT, helm_program
+from tests.k8s.tutorial import AUTOSCALER_VALUES, LOGIN, PROVIDER_VALUES, PULL_SECRET_VALUES, with_additions
 from tests.lab.process import CommandError, run
 from tests.waiting import until
 
 IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
 LASTING = {"skvaller": "lasting"}
-LOGIN = "Give the agents a login"
 PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
 COPIES_S_MAX = 480
 """Less than the ten minutes after which a failed copy is retried."""
 
 
 async def follow_tutorial(cluster, company, directory, **more_values):
-    """Fill in the tutorial's values, run its commands, and return what the check prints."""
-    values = yaml.safe_load(code_block(TUTORIAL, "Install", 0)) | more_values
+    """Fill in the tutorial's values with all additions, run its commands, and return what the check prints."""
+    url, additions = (
+        f"https://{cluster.plane.address}:{API_PORT}",
+        (PROVIDER_VALUES, PULL_SECRET_VALUES, AUTOSCALER_VALUES),
+    )
+    values = with_additions(code_block(TUTORIAL, "Install", 0), url, *additions) | more_values
     del values["image"]  # the packaged chart names its own
-    values["apiServer"] = f"https://{cluster.plane.address}:{API_PORT}"
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
     await unpack_released_chart(f"{cluster.registry.name}/skvaller", directory / "k8s")
-    (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 0).replace("registry.corp", company.name))
-    steps = {"Create the namespace": 0, LOGIN: 1, "Install": 1}
+    (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 1).replace("registry.corp", company.name))
+    steps = {"Create the namespace": 0, LOGIN: 2, "Install": 1}
     assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
     *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
     return check
