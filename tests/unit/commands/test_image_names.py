@@ -29,8 +29,9 @@ from mirror.p2p.transfers.single_flight import Transfers
 from mirror.p2p.transfers.spool import Spool
 from mirror.pull.policy import Policy
 from mirror.stores.oci_layout import OciLayout
+from tests.support.peer_object import DIGEST
 from tests.support.serving import serving
-from tests.unit.admin.api.views import DIGEST, hold, run
+from tests.unit.admin.api.views import hold, run
 
 
 class FailingSource:

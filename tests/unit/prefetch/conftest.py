@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-
-class Clock:
-    now = 100.0
-
-    def __call__(self):
-        return self.now
+from tests.support.manual_clock import Clock
 
 
 @pytest.fixture

@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from mirror.core.registry_state import State
 from mirror.upstream.health import IN_VAIN_S, LATELY_S, WAITED_S, RegistryHealth
-
-
-class Clock:
-    now = 1000.0
-
-    def __call__(self) -> float:
-        return self.now
+from tests.support.manual_clock import Clock
 
 
 def test_a_silent_registry_is_reported_until_it_answers_or_the_report_expires() -> None:
-    clock = Clock()
+    clock = Clock(1000.0)
     condition = RegistryHealth(clock)
     condition.silent("a", "no name server")
     condition.silent("b", "refused")
@@ -25,7 +19,7 @@ def test_a_silent_registry_is_reported_until_it_answers_or_the_report_expires() 
 
 
 def test_a_registrys_rate_covers_all_concurrent_downloads() -> None:
-    clock = Clock()
+    clock = Clock(1000.0)
     condition = RegistryHealth(clock)
     for name, size in (("slow", 300_000), ("fine", 900_000)):
         for _ in range(3):
@@ -41,14 +35,14 @@ def test_a_registrys_rate_covers_all_concurrent_downloads() -> None:
 
 
 def test_a_short_download_says_nothing_about_the_rate() -> None:
-    condition = RegistryHealth(Clock())
+    condition = RegistryHealth(Clock(1000.0))
     condition.begins("a")
     condition.ends("a", 10)
     assert condition.slow() == {}
 
 
 def test_the_backoff_grows_while_errors_last_and_a_success_resets_it() -> None:
-    clock = Clock()
+    clock = Clock(1000.0)
     condition = RegistryHealth(clock)
     assert [condition.refuses("a", 1.0) for _ in range(3)] == [1.0] * 3, "concurrent errors count as one"
     clock.now += WAITED_S / 2
@@ -62,7 +56,7 @@ def test_the_backoff_grows_while_errors_last_and_a_success_resets_it() -> None:
 
 
 def test_a_limit_on_downloads_outlasts_resolved_tags() -> None:
-    condition = RegistryHealth(Clock())
+    condition = RegistryHealth(Clock(1000.0))
     condition.download_limited("docker.io", "429")
     condition.resolved("docker.io")
     assert condition.status("docker.io").state is State.RATE_LIMITED
@@ -71,7 +65,7 @@ def test_a_limit_on_downloads_outlasts_resolved_tags() -> None:
 
 
 def test_a_failure_after_an_expired_one_is_a_new_outage() -> None:
-    clock = Clock()
+    clock = Clock(1000.0)
     condition = RegistryHealth(clock)
     for passed_s, lasted_s in ((0, 0), (10, 10), (LATELY_S + 1, 0)):
         clock.now += passed_s

@@ -14,6 +14,7 @@ from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, Repository, Tag
 from mirror.p2p.cluster.members import Holder
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.pull.policy import Policy
+from tests.support.manual_clock import Clock
 
 CONFIG, LAYER = Digest.of(b"config"), Digest.of(b"layer")
 MANIFEST = json.dumps(
@@ -67,13 +68,6 @@ class Index:
 
     def last_known(self, repository: Repository, tag: Tag) -> Digest | None:
         return self.known.get(tag.name)
-
-
-class Clock:
-    now = 100.0
-
-    def __call__(self) -> float:
-        return self.now
 
 
 class World:

@@ -21,33 +21,20 @@ from mirror.admin.api.routes import PREFIX, create_local_api
 from mirror.admin.api.views import Views
 from mirror.commands.status import status_lines
 from mirror.config.settings.settings import load
-from mirror.core.content.source import Content, MemoryBody, Request
-from mirror.core.content.trace import StepKind
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
-from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
+from mirror.core.oci import Digest
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import content_key, group_of
 from mirror.p2p.transfers.single_flight import Transfers
 from mirror.p2p.transfers.spool import Spool
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
+from tests.support.peer_object import DATA, DIGEST, PeerSource
 from tests.support.ports import free_port
 from tests.support.serving import HOST, serving
-from tests.unit.admin.api.views import DATA, DIGEST, NGINX, hold, run
+from tests.unit.admin.api.views import NGINX, hold, run
 from tests.waiting import HANG_S
-
-
-class PeerSource:
-    """A source whose object appears to come from a peer."""
-
-    async def resolve(self, request: Request) -> Descriptor:
-        return Descriptor(OCTET_STREAM, DIGEST, len(DATA))
-
-    async def open(self, request: Request) -> Content:
-        request.trace.note(StepKind.ABSENT, "store")
-        descriptor = Descriptor(OCTET_STREAM, DIGEST, len(DATA))
-        return Content(descriptor, range(len(DATA)), MemoryBody(DATA), "peer", "node-b")
 
 
 @dataclass

@@ -11,9 +11,8 @@ from gossip import Node
 from mirror.cli import main
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, tag_group
+from tests.support.peer_object import DATA
 
-DATA = b"x" * 3000
-DIGEST = Digest.of(DATA)
 NGINX = "docker.io/library/nginx"
 
 

@@ -15,20 +15,18 @@ import aiohttp
 import pytest
 
 from mirror.core.content.chunks import Chunk
-from mirror.core.content.source import Body, Content, MemoryBody, Request
+from mirror.core.content.source import Body
 from mirror.core.content.trace import Step, StepKind
 from mirror.core.observability import journal as journal_module
 from mirror.core.observability.journal import Entry, Journal
 from mirror.core.observability.logs import WARNINGS_MAX, WINDOW_S, JsonFormatter, RateLimit
 from mirror.core.observability.metrics import Metrics
-from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.p2p.peers.headers import ID_HEADER, READER_HEADER
 from mirror.pull.oci_api.endpoints import create_registry
+from tests.support.manual_clock import Clock
+from tests.support.peer_object import DATA, DIGEST, PeerSource
 from tests.support.serving import serving
 from tests.waiting import HANG_S
-
-DATA = b"x" * 3000
-DIGEST = Digest.of(DATA)
 
 
 class PausedBody:
@@ -46,26 +44,12 @@ class PausedBody:
         yield DATA[1000:]
 
 
-class PeerSource:
-    """A source whose object appears to come from one peer, after another one no longer had it."""
-
-    def __init__(self, body: Body | None = None) -> None:
-        self.body = body or MemoryBody(DATA)
-
-    async def resolve(self, request: Request) -> Descriptor:
-        return Descriptor(OCTET_STREAM, DIGEST, len(DATA))
-
-    async def open(self, request: Request) -> Content:
-        request.trace.note(StepKind.ABSENT, "store")
-        request.trace.note(StepKind.STALE, "peer", "node-b")
-        return Content(Descriptor(OCTET_STREAM, DIGEST, len(DATA)), range(len(DATA)), self.body, "peer", "node-c")
-
-
 @asynccontextmanager
 async def journalled(face: str, body: Body | None = None) -> AsyncGenerator[tuple[Journal, aiohttp.ClientSession]]:
     journal = Journal()
     observer = journal.face(face, Metrics().face(face))
-    async with serving(create_registry(PeerSource(body), observer)) as url, aiohttp.ClientSession(url) as session:
+    source = PeerSource(body, holder="node-c", stale="node-b")
+    async with serving(create_registry(source, observer)) as url, aiohttp.ClientSession(url) as session:
         yield journal, session
 
 
@@ -177,15 +161,8 @@ def test_a_log_line_says_how_much_went_from_where_to_where_and_how_fast(changes:
     assert str(replace(layer, **changes)) == f"r.test/app blob {str(DIGEST)[:19]}: {text} [7]"
 
 
-class Clock:
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
 def test_repeated_warnings_are_rate_limited_and_the_dropped_ones_counted() -> None:
-    clock = Clock()
+    clock = Clock(0.0)
     limit = RateLimit(clock)
 
     def written(text: str, level: int = logging.WARNING) -> str | None:

@@ -14,9 +14,10 @@ from gossip.state.or_set import Epoch
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
 from mirror.p2p.cluster.index import STEP_EVENTS, Cluster
-from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
+from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, tag_group
 from mirror.p2p.coordination.leases import GRACE_S, RENEW_S
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
+from tests.unit.p2p.cluster.fake_node import FakeNode
 
 REPOSITORY = Repository("registry.test:5000", "lib/app")
 TAG = Tag("v1")
@@ -24,10 +25,9 @@ OLD, NEW = Digest.of(b"old"), Digest.of(b"new", "sha512")
 
 
 @dataclass
-class FakeNode:
-    """A fake gossip node that holds the keys of the whole cluster."""
+class NodeWithMembers(FakeNode):
+    """Each of its other members holds every key."""
 
-    keys: set[bytes] = field(default_factory=set)
     others: list[Member] = field(default_factory=list)
     silent: set[str] = field(default_factory=set)
     me: Member = field(default_factory=lambda: member("me"))
@@ -36,14 +36,8 @@ class FakeNode:
     def members(self) -> list[Member]:
         return self.others
 
-    def add(self, key: bytes) -> None:
-        self.keys.add(key)
-
     def add_all(self, keys: Iterable[bytes]) -> None:
         self.keys.update(keys)
-
-    def remove(self, key: bytes) -> None:
-        self.keys.discard(key)
 
     def holders(self, key: bytes) -> list[Member]:
         return self.others if key in self.keys else []
@@ -51,24 +45,21 @@ class FakeNode:
     def ranked_last(self, name: str) -> bool:
         return name in self.silent
 
-    def keys_in_group(self, group: bytes) -> list[bytes]:
-        return sorted(key for key in self.keys if group_of(key) == group)
-
 
 def member(name: str, address: str = "10.0.0.1", **attributes: str) -> Member:
     return Member(name, Epoch(3, 14), address, 1, 2, "zone-a", attributes)
 
 
 @pytest.fixture
-def node() -> FakeNode:
-    return FakeNode()
+def node() -> NodeWithMembers:
+    return NodeWithMembers()
 
 
 def stored(digest: Digest, at: int) -> bytes:
     return TagKey(TagFact.STORED, at, digest, tag_group(REPOSITORY, TAG)).key
 
 
-def cluster(node: FakeNode) -> Cluster:
+def cluster(node: NodeWithMembers) -> Cluster:
     return Cluster(node)  # type: ignore[arg-type]
 
 
@@ -82,13 +73,13 @@ class OneListing:
         yield self._events
 
 
-async def test_the_advertised_keys_match_the_content_of_the_store(node: FakeNode) -> None:
+async def test_the_advertised_keys_match_the_content_of_the_store(node: NodeWithMembers) -> None:
     events = (ContentAdded(OLD), ContentAdded(NEW), ContentRemoved(OLD), TagSet(REPOSITORY, TAG, NEW, 5))
     await cluster(node).advertise(OneListing(*events))  # type: ignore[arg-type]
     assert node.keys == {content_key(NEW), stored(NEW, 5)}
 
 
-async def test_a_long_listing_does_not_block_the_event_loop(node: FakeNode) -> None:
+async def test_a_long_listing_does_not_block_the_event_loop(node: NodeWithMembers) -> None:
     digests = [Digest.of(b"%d" % number) for number in range(20 * STEP_EVENTS)]
     telling = asyncio.create_task(cluster(node).advertise(OneListing(*map(ContentAdded, digests))))  # type: ignore[arg-type]
     turns, most = 0, 0
@@ -102,7 +93,7 @@ async def test_a_long_listing_does_not_block_the_event_loop(node: FakeNode) -> N
 
 
 async def test_a_store_over_the_limit_advertises_its_tags_and_counts_the_omitted_keys(
-    node: FakeNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    node: NodeWithMembers, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mirror.p2p.cluster.index.AdvertisedKeys", lambda: AdvertisedKeys(4))
     digests = [Digest.of(b"%d" % number) for number in range(6)]
@@ -113,7 +104,7 @@ async def test_a_store_over_the_limit_advertises_its_tags_and_counts_the_omitted
     assert "exceeds the index limit by 3 objects" in caplog.text
 
 
-async def test_a_moved_tag_has_only_one_key(node: FakeNode) -> None:
+async def test_a_moved_tag_has_only_one_key(node: NodeWithMembers) -> None:
     both = cluster(node)
     await both.advertise(OneListing(TagSet(REPOSITORY, TAG, OLD, 5), TagSet(REPOSITORY, TAG, NEW, 6)))  # type: ignore[arg-type]
     assert node.keys == {stored(NEW, 6)}
@@ -121,7 +112,7 @@ async def test_a_moved_tag_has_only_one_key(node: FakeNode) -> None:
     assert node.keys == set()
 
 
-def test_the_newest_key_of_a_tag_determines_its_last_known_digest(node: FakeNode) -> None:
+def test_the_newest_key_of_a_tag_determines_its_last_known_digest(node: NodeWithMembers) -> None:
     for digest, at in ((OLD, 2), (NEW, 10), (OLD, 9)):
         node.keys.add(stored(digest, at))
     node.keys.add(TagKey(TagFact.STORED, 99, OLD, tag_group(REPOSITORY, Tag("v2"))).key)
@@ -129,7 +120,7 @@ def test_the_newest_key_of_a_tag_determines_its_last_known_digest(node: FakeNode
     assert cluster(node).last_known(REPOSITORY, Tag("v3")) is None
 
 
-def test_a_holder_is_reached_at_the_address_and_port_of_its_record(node: FakeNode) -> None:
+def test_a_holder_is_reached_at_the_address_and_port_of_its_record(node: NodeWithMembers) -> None:
     node.keys.add(content_key(OLD))
     node.others = [
         member("a", peer_port="29991"),
@@ -148,7 +139,7 @@ def test_a_holder_is_reached_at_the_address_and_port_of_its_record(node: FakeNod
     assert holders[0].zone == "zone-a"
 
 
-def test_a_new_coordinator_enters_the_roster_in_time_to_learn_of_all_leaders(node: FakeNode) -> None:
+def test_a_new_coordinator_enters_the_roster_in_time_to_learn_of_all_leaders(node: NodeWithMembers) -> None:
     now = 0.0
     here = Cluster(node, lambda: now)  # type: ignore[arg-type]
     node.others = [member(f"node{number}") for number in range(900)]

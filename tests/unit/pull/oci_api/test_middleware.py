@@ -12,15 +12,11 @@ from mirror.p2p.cluster.members import Target
 from mirror.p2p.peers.headers import MAC_HEADER
 from mirror.p2p.peers.mac import PeerMac
 from mirror.pull.oci_api.middleware import LoopbackMiddleware, PeerMacMiddleware
+from tests.support.refusals import Refusals
 
 KEY = b"k" * 32
 ME = Target("node-a", "3.14")
 MAC = PeerMac(KEY)
-
-
-class Refusals(list[str]):
-    def refused(self, reason: str) -> None:
-        self.append(reason)
 
 
 async def inside(scope: Scope, receive: Receive, send: Send) -> None:
@@ -66,7 +62,7 @@ async def test_every_address_that_the_client_port_can_listen_on_is_a_valid_host(
 async def test_a_client_on_another_machine_is_rejected(client: tuple[str, int] | None) -> None:
     refusals = Refusals()
     assert await knock(LoopbackMiddleware(inside, refusals), headers=[(b"host", b"127.0.0.1")], client=client) == 403
-    assert refusals == ["address"]
+    assert refusals == {"address": 1}
 
 
 @pytest.mark.parametrize(
@@ -84,7 +80,7 @@ async def test_a_client_on_another_machine_is_rejected(client: tuple[str, int] |
 async def test_a_foreign_host_header_is_rejected(headers: list[tuple[bytes, bytes]]) -> None:
     refusals = Refusals()
     assert await knock(LoopbackMiddleware(inside, refusals), headers=headers) == 403
-    assert refusals == ["host"]
+    assert refusals == {"host": 1}
 
 
 def signed(
@@ -137,13 +133,13 @@ def test_macs_beyond_the_number_of_secrets_are_ignored() -> None:
 async def test_a_mac_for_another_request_is_rejected(headers: object) -> None:
     refusals = Refusals()
     assert await knock(peer_middleware(refusals), headers=headers) == 403
-    assert refusals == ["mac"]
+    assert refusals == {"mac": 1}
 
 
 async def test_a_request_without_the_secret_is_rejected() -> None:
     refusals = Refusals()
     assert await knock(peer_middleware(refusals)) == 403
-    assert refusals == ["no_mac"]
+    assert refusals == {"no_mac": 1}
 
 
 @given(st.lists(st.text(max_size=8), min_size=5, max_size=5), st.lists(st.text(max_size=8), min_size=5, max_size=5))
