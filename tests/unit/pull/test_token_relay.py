@@ -8,7 +8,7 @@ import pytest
 from mirror.core.errors import UnavailableError
 from mirror.pull import next_secret, token_relay
 from mirror.upstream.challenge import Challenge, basic_header
-from mirror.upstream.source import Upstream
+from mirror.upstream.source import Prober, Tokens
 from tests.support.accounts import accounts
 from tests.unit.push.agents import agents, manifest
 
@@ -58,7 +58,7 @@ async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agen
         return (statuses.pop(), {}) if statuses else await asyncio.Event().wait()
 
     monkeypatch.setattr(token_relay, "REDIRECT_AFTER_S", 0.01)
-    monkeypatch.setattr(Upstream, "relay_token", relay_token)
+    monkeypatch.setattr(Tokens, "relay", relay_token)
     async with relaying(tmp_path) as (agent, _, challenge):
         assert [(await ask(agent, challenge, "POST", "right"))[0] for _ in range(3)] == [200] * 3
 
@@ -103,7 +103,7 @@ async def test_with_keep_an_expired_secret_fails_unless_its_retry_shows_that_the
 
 @pytest.mark.slow
 async def test_with_keep_a_refused_password_fails_no_pull_while_the_registry_fails_too(tmp_path, monkeypatch):
-    monkeypatch.setattr(Upstream, "probe", lambda *_: asyncio.sleep(0, UnavailableError("500")))
+    monkeypatch.setattr(Prober, "probe", lambda *_: asyncio.sleep(0, UnavailableError("500")))
     async with relaying(tmp_path, "Bearer", 'refused = "keep"') as (agent, registry, challenge):
         registry.issue = lambda password, _scope: 401 if password else 200
         assert (await ask(agent, challenge, "POST", "right"))[0] == 200

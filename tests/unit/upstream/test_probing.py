@@ -27,7 +27,7 @@ async def test_an_agent_that_is_cut_off_sends_only_probes_until_one_is_answered(
         upstream.condition.report(REGISTRY, State.CUT_OFF, "the connection was refused")
         with pytest.raises(OutageError, match="the connection was refused"):
             await upstream.resolve(wanted(Tag("v1")))
-        assert (await upstream.probe(REPOSITORY, Tag("none")) is None) is is_answer
+        assert (await upstream.prober.probe(REPOSITORY, Tag("none")) is None) is is_answer
         assert (REGISTRY not in upstream.condition.cut_off) is is_answer
     assert [heard.path for heard in server.heard] == ["/v2/lib/app/manifests/none"]
 
@@ -73,4 +73,4 @@ async def test_a_registry_is_gone_only_if_no_answer_looks_like_a_registrys(path,
     async with scripted(script) as server, upstream_at(server.url) as upstream:
         with pytest.raises(RefusedError) as refusal:
             await upstream.resolve(wanted(Tag("v1")))
-        assert await upstream.is_gone(wanted(DIGEST), refusal.value) is is_gone
+        assert await upstream.prober.is_gone(wanted(DIGEST), refusal.value) is is_gone

@@ -37,7 +37,9 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, *
         knowledge=SimpleNamespace(known=lambda *_: known),
         is_recalled=lambda _: recalled,
         copies=lambda _: 1,
-        registries=SimpleNamespace(condition=history.health, shows_repository=shows_repository, is_gone=is_gone),
+        registries=SimpleNamespace(
+            condition=history.health, shows_repository=shows_repository, prober=SimpleNamespace(is_gone=is_gone)
+        ),
     )
     return "\n".join(explanation_lines(asdict(await explainer.explain(REPOSITORY, Tag("v1")))))
 
