@@ -12,7 +12,7 @@ import pytest
 
 from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
-from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards, pin_lease, pins
+from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards, pin_lease, pin_space
 from mirror.stores.containerd.connection import connect
 from mirror.stores.containerd.pin_lease import LEASE
 from tests.integration.containerd.pinning import add_discarding_node, leased, start_as_after_a_pull
@@ -121,7 +121,7 @@ async def test_the_oldest_are_released_and_deleted_before_the_disk_is_full(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mirror.core.disk_levels.PINS_FREE_SHARE", 0.2)
-    monkeypatch.setattr(pins, "SPACE_INTERVAL_S", 0.2)
+    monkeypatch.setattr(pin_space, "SPACE_INTERVAL_S", 0.2)
     registry = await lab.add_registry()
     old = await registry.publish("lib/old:v1", layer_bytes=[6_000_000])
     new = await registry.publish("lib/new:v1", layer_bytes=[6_000_000])
@@ -186,7 +186,7 @@ async def test_the_lease_of_an_earlier_release_is_renewed_while_an_agent_runs_an
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pin_lease, "RENEWAL_INTERVAL_S", 0.5)
-    monkeypatch.setattr(pins, "SPACE_INTERVAL_S", 0.1)
+    monkeypatch.setattr(pin_space, "SPACE_INTERVAL_S", 0.1)
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1")
     node = await add_discarding_node(lab)

@@ -100,7 +100,7 @@ async def test_a_copy_on_xfs_needs_space_for_what_its_largest_layer_may_allocate
     fill_disk(node.root, 80)
     percent = Disk.of(node.root).total.bytes // 100
     async with pins_of(node) as pins:
-        assert not pins.copy_refusal({Digest.of(bytes(number)): percent for number in range(5)}, Need.LISTED)
+        assert not pins.space.copy_refusal({Digest.of(bytes(number)): percent for number in range(5)}, Need.LISTED)
         with pytest.raises(NoSpaceError, match="nearly full"):
             await pins.pin_copy(BLOB, {BLOB: 5 * percent}, Need.LISTED, 5 * percent)
 

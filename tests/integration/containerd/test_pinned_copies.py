@@ -25,7 +25,7 @@ async def test_needed_copies_outlast_garbage_and_yield_to_pods_in_their_order_ri
         async with pins_of(node) as pins:
             assert whole(node, images) == expected
             assert used_percent(node.root) < 88
-            assert "nearly full" in pins.copy_refusal({Digest.of(b"again"): SIZES[file_system][1]}, Need.EARLIER)
+            assert "nearly full" in pins.space.copy_refusal({Digest.of(b"again"): SIZES[file_system][1]}, Need.EARLIER)
 
     async with connect(node.socket) as containerd:
         assert 7 * DAY_S < (await containerd.lease_expiries("k8s.io"))[LEASE] - time.time() < 8 * DAY_S
@@ -40,7 +40,7 @@ async def test_copies_make_way_by_their_last_use_but_not_for_an_equal_or_for_an_
     async with pins_of(node) as pins:
         with pytest.raises(NoSpaceError, match="containerd_pin_bytes_max would have to be at least 29 MB"):
             await pins.pin_copy(new, {new: 12 * PERCENT}, Need.LISTED, 12 * PERCENT)
-        assert not pins.copy_refusal({new: 12 * PERCENT}, Need.RUNNING)
+        assert not pins.space.copy_refusal({new: 12 * PERCENT}, Need.RUNNING)
         for count in (3, 2, 1):
             pins.keep_copies(dict.fromkeys(roots[:count], Need.LISTED))
             await pins.pin(())
