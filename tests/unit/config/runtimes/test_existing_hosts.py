@@ -86,6 +86,30 @@ CASES = {
         f'[host."http://127.0.0.1:{PORT}"]\n[host."http://localhost:{PORT}"]',
         ExistingHosts(),
     ),
+    "capabilities and a path without a server": ('capabilities = ["push"]\noverride_path = true', ExistingHosts()),
+    "keys in capitals": (
+        f'Server = "{CACHE}"\nSkip_Verify = true',
+        ExistingHosts((), Endpoint(CACHE, skip_verify=True)),
+    ),
+    "names that begin like a scheme": ('server = "httpd.corp"\n[host."httpcache.corp"]', ExistingHosts()),
+    "a path that needs cleaning": (f'[host."{CACHE}//a/../hub//v2/"]', ExistingHosts((Endpoint(f"{CACHE}/hub/v2"),))),
+    "a Host header": (f'[host."{CACHE}".header]\nHost = "other.corp"', ExistingHosts((Endpoint(CACHE),))),
+    "dial_timeout": (
+        f'[host."{CACHE}"]\ndial_timeout = "1m.5s250ms"',
+        ExistingHosts((Endpoint(CACHE, dial_timeout_s=60.75),)),
+    ),
+    "projects of the server": (
+        f'server = "{CACHE}"\n[host."{CACHE}/approved"]\n[host."{CACHE}/proxy"]',
+        ExistingHosts((Endpoint(f"{CACHE}/approved"),), Endpoint(f"{CACHE}/proxy"), fallback=Endpoint(CACHE)),
+    ),
+    "a project before the server's own": (
+        f'server = "{CACHE}/v2/proxy"\noverride_path = true\n[host."{CACHE}/approved"]',
+        ExistingHosts((Endpoint(f"{CACHE}/approved"),), Endpoint(f"{CACHE}/v2/proxy", override_path=True)),
+    ),
+    "the registry before another server": (
+        f'server = "{CACHE}"\n[host."registry.corp"]',
+        ExistingHosts((), Endpoint("https://registry.corp"), fallback=Endpoint(CACHE)),
+    ),
     "another mirror on this machine": (
         '[host."http://127.0.0.1:30020"]',
         ExistingHosts((Endpoint("http://127.0.0.1:30020"),)),
@@ -167,7 +191,7 @@ def test_a_server_for_pushes_alone_is_not_asked(directory: Path) -> None:
     ("text", "reference", "asked"),
     [
         ('server = "URL"\ncapabilities = ["push"]', "sha256:" + "0" * 64, False),
-        ('capabilities = ["push"]', "sha256:" + "0" * 64, False),
+        ('server = "URL"\n[host."URL"]\ncapabilities = ["pull"]', "v1", True),
         ('server = "URL"\ncapabilities = ["pull"]', "sha256:" + "0" * 64, True),
         ('server = "URL"\ncapabilities = ["pull"]', "v1", False),
         ('server = "URL"\ncapabilities = ["push"]\n[host."URL"]\ncapabilities = ["pull", "resolve"]', "v1", True),
@@ -279,6 +303,13 @@ def test_after_configure_the_agent_asks_the_hosts_that_were_there_before(tmp_pat
         'server = "https://x"\ncapabilities = true',
         f'[host."{CACHE}"]\ncapabilities = "pull"',
         f'[host."{CACHE}"]\ncapabilities = [1]',
+        f'[host."{CACHE}"]\ncapabilities = ["pull", "fetch"]',
+        f'[host."{CACHE}"]\nskip_verify = "true"',
+        f'[host."{CACHE}"]\ndial_timeout = 5',
+        f'[host."{CACHE}"]\ndial_timeout = "5"',
+        f'[host."{CACHE}"]\nclient = [["only.pem"]]',
+        f'[host."{CACHE}".header]\nX-Number = 1',
+        f'[host]\n"{CACHE}" = {{skip_verify = true}}',
     ],
 )
 def test_unreadable_files_are_logged_and_left_to_a_runtime_that_may_read_them(
@@ -292,7 +323,9 @@ def test_unreadable_files_are_logged_and_left_to_a_runtime_that_may_read_them(
     assert str(file) in caplog.text
 
 
-@pytest.mark.parametrize("key", ["capabilities", "ca", "client", "header", "override_path", "skip_verify", "server"])
+@pytest.mark.parametrize(
+    "key", ["capabilities", "ca", "client", "header", "override_path", "skip_verify", "server", "dial_timeout"]
+)
 @pytest.mark.parametrize("value", ["true", "1", "2.5", '"x"', "[]", "[1, [true, {}]]", "{a = [{}]}", "1979-05-27"])
 def test_an_invalid_value_in_one_file_does_not_affect_the_others(key: str, value: str, tmp_path: Path) -> None:
     for name, text in {
