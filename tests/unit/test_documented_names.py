@@ -33,6 +33,7 @@ EXAMPLES = {"29996", "29997"}
 LABEL = "skvaller cluster secret"
 """What keys are derived with, and no command."""
 OTHERS = {
+    "dial_timeout",
     "concurrent_layer_fetch_buffer",
     "config_path",
     "discard_unpacked_layers",
