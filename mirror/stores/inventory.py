@@ -41,12 +41,15 @@ class Inventory(NamedTuple):
       list, or cannot be read.
     - `complete` says whether the store has the image's config and every layer without external `urls`. It is false if
       the manifest cannot be read.
-    - `parts` are the objects that the image refers to. If one is added or removed, the inventory is out of date.
+    - `parts` are the objects that the image refers to.
+    - `decisive` are the parts of which one must be added or removed before the inventory can change. Of the layers of
+      an incomplete image, that is only the largest missing one.
     """
 
     platforms: tuple[str, ...]
     complete: bool
     parts: frozenset[Digest]
+    decisive: frozenset[Digest] = frozenset()
 
 
 def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory:
@@ -79,8 +82,15 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
                 raise
             return b""
 
+    decisive: set[Digest] = set()
+
     def has_all(objects: list[Described]) -> bool:
-        return all(each.descriptor.get("urls") or os.access(file_of(each.digest), os.F_OK) for each in objects)
+        for each in sorted(objects, key=lambda each: each.size or 0, reverse=True):
+            if not (each.descriptor.get("urls") or os.access(file_of(each.digest), os.F_OK)):
+                decisive.add(each.digest)
+                return False
+        decisive.update(each.digest for each in objects)
+        return True
 
     entries = [entry for entry, _ in islice(walk_all_images(step, root), ENTRIES_MAX)]
     if root not in steps:
@@ -91,7 +101,11 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         with suppress(ValueError):
             if objects and objects[0].role == "config":
                 platform = platform_of(orjson.loads(check_json_size(read(objects[0].digest))))
-        return Inventory(_names([platform]), has_all(objects), frozenset(each.digest for each in objects))
+        is_complete = has_all(objects)
+        decisive.update(each.digest for each in objects[:1])  # the config names the platform
+        return Inventory(
+            _names([platform]), is_complete, frozenset(each.digest for each in objects), frozenset(decisive)
+        )
 
     entries = [each for each in entries if _platform(each) != "unknown/unknown"] or entries  # without attestations
     # `images` has the config and layers of each entry whose manifest is in the store.
@@ -103,6 +117,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         # This machine's platform decides, or any platform if the store has no manifest for it.
         any(has_all(images[each.digest]) for each in best_first(present)[:1] or present),
         frozenset(each.digest for some in (entries, *images.values()) for each in some),
+        frozenset(decisive.union(each.digest for each in entries)),
     )
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from functools import cache
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -86,3 +88,22 @@ def test_an_image_whose_manifest_cannot_be_read_is_incomplete(blobs: Blobs) -> N
     image = blobs.image(OWN)
     (blobs.directory / Digest.parse(image["digest"]).hex).write_bytes(b"")
     assert blobs.inventory(image) == ((), False)
+
+
+@pytest.mark.parametrize("is_index", [False, True])
+def test_only_a_decisive_part_changes_an_inventory(blobs: Blobs, *, is_index: bool) -> None:
+    layers = [blobs.add(size) | {"size": size} for size in (2, 3, 1)]
+    image = blobs.add({"config": blobs.add(OWN), "layers": layers}) | {"platform": OWN}
+    root = Digest.parse((blobs.add({"manifests": [image, blobs.image(FOREIGN)]}) if is_index else image)["digest"])
+
+    @cache
+    def without(missing: frozenset[Digest]):
+        return take_inventory(root, lambda digest: blobs.directory / ("none" if digest in missing else digest.hex))
+
+    parts = without(frozenset()).parts
+    for missing in (frozenset(some) for count in range(4) for some in combinations(parts, count)):
+        for part in parts - without(missing).decisive:
+            before, after = without(missing), without(missing ^ {part})
+            assert (after.platforms, after.complete) == (before.platforms, before.complete)
+    digests = frozenset(Digest.parse(each["digest"]) for each in layers)
+    assert without(digests).decisive & digests == {Digest.parse(layers[1]["digest"])}
