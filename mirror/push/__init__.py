@@ -12,7 +12,7 @@ An agent accepts pushes only with `push = true`. Read `service.py` first.
     replica       builds and runs this node's part in replication, with the durations in `timing`:
       commits       confirms pushes and removals
       replicator    decides which copies to make or drop; `copier` makes them, and `fetcher` downloads their objects
-      lasting       copies all images to this node if an autoscaler leaves it alone
+      lasting       keeps extra copies as a cache, if an autoscaler leaves this node alone
       balancer      moves images to emptier nodes
       handover      passes all copies to other nodes, in a drain or at shutdown
       collector     removes images; `expiry` tracks which are in use, and when enough nodes have voted
@@ -35,6 +35,7 @@ An agent accepts pushes only with `push = true`. Read `service.py` first.
 
 - A *name* is a repository with a tag or a digest. A *record* maps a name to an image's digest, and has a version. A
   record without a digest is a *tombstone*: it says that the name was removed or has expired.
+- A name's *winner* is its newest record. A *mark* is a further fact about an image that every node remembers.
 - An *offer* is a record without a version. It announces a push or a removal that is not committed yet.
 - A *report* is a gossiped statement, such as "this node holds this record". The *catalog* is all members' reports.
 - A *copy* is a record together with all its objects, on one node's disk. A node *keeps copies* if it is willing to

@@ -1,8 +1,5 @@
 """Copies the pushed images that this node should hold, and gossips the reason if it cannot.
 
-A *record* maps a name to an image, and has a version. A record without a digest is a *tombstone*, which marks a removed
-name. An *offer* is a record whose version is 0: it announces a push or a removal that is not committed yet.
-
 To copy a record, this node downloads its objects and saves the record. For an offer, it only downloads the objects, and
 then reports that it is *ready*. If it cannot make a copy, it *declines*, so that another node takes over. A *repair* is
 a copy that is not part of a running push, for example one that replaces a lost copy.
@@ -19,6 +16,7 @@ from mirror.core.errors import SourceError
 from mirror.push.catalog import Name, Record, Report, State
 from mirror.push.expiry import clock_problem
 from mirror.push.files import NoSpaceError
+from mirror.push.lasting import CLAIM, REPAIR
 from mirror.push.manifests import InvalidManifestError
 
 if TYPE_CHECKING:
@@ -124,6 +122,8 @@ class Copier:
             self._decline(record, copy, problem)
             await asyncio.Event().wait()  # until cancelled: `copy_only` would drop the report of a finished task
         failures = 0
+        if not is_awaited:
+            CLAIM.set(REPAIR)
         while True:
             try:
                 # Only repairs wait for their turn. Tombstones and awaited copies get a new semaphore, which never

@@ -1,8 +1,7 @@
 """The pushed images that this node holds on disk.
 
-A *record* maps a name to an image's digest. A record without a digest is a *tombstone*, which says that the name was
-removed. A *copy* is a record with all its objects. Each record in `records` *pins* the blobs of its image, so that they
-are not deleted. A *spare* blob has no pin, and stays for a limited time unless the node needs its space.
+Each record in `records` *pins* the blobs of its image, so that they are not deleted. A *spare* blob has no pin, and
+stays for a limited time unless the node needs its space.
 
 An image that loses its tag is not deleted at once. It stays in `replaced` for `REPLACED_S`, or until the node needs the
 space. `mirror.push.collector` may end that period early or give the image a new record. The period is not measured with
@@ -59,6 +58,10 @@ class Directory:
         """The images in `replaced` whose tag was removed rather than moved. They stay only until the collector reviews
         them.
         """
+        self.extra: dict[Name, Stored] = {}
+        """The extra copies of a lasting node (`mirror.push.lasting`). They pin their blobs too."""
+        self.needed_percent = 0
+        """How full a lasting node is with its own copies and all needed images."""
         self.is_draining = False
         """Whether the node is being drained, and so hands its copies over to other nodes."""
         self._clock = clock
@@ -67,7 +70,7 @@ class Directory:
         self._locks: WeakValueDictionary[Name | None, asyncio.Lock] = WeakValueDictionary()
 
     def watch(self, watcher: Callable[[Name], None]) -> None:
-        """Register a function that is called with each name that changes in `records` or `replaced`."""
+        """Register a function that is called with each name that changes in `records`, `replaced` or `extra`."""
         self._watchers.append(watcher)
 
     async def load(self) -> Contents:
@@ -99,6 +102,12 @@ class Directory:
                 self._notify(stored.record.name)
             else:
                 await self.files.delete(self.files.replaced(stored.record))
+        for stored in found.extra:
+            if self._is_complete(stored):
+                self._hold_extra(stored)
+                found.known.append(stored.record)
+            else:
+                await self.files.delete(self.files.record(stored.record.name, "extra"))
         await self.blobs.measure()
         return found
 
@@ -181,6 +190,28 @@ class Directory:
                 self._notify(record.name)
         self._sweep_blobs()
 
+    def has_extra(self, record: Record) -> bool:
+        """Whether this node has an extra copy of an image."""
+        return record.name in self.extra and self.extra[record.name].record == record
+
+    async def save_extra(self, record: Record, objects: Collection[Digest]) -> None:
+        """Like `save`, but for an extra copy. The name must have none."""
+        await self.blobs.settled()  # an earlier file may still be about to be deleted
+        stored = Stored(record, self._sizes_of(objects), sorted(self.blobs.manifests.intersection(objects)))
+        await self.files.change(self.files.write_record, stored, self.files.record(record.name, "extra"))
+        self._sizes_of(objects)
+        self._hold_extra(stored)
+
+    def drop_extra(self, record: Record, *, at_once: bool = False) -> None:
+        """Delete an extra copy, if there is one. Its blobs stay as spare ones for `REPLACED_S`, unless `at_once`."""
+        if self.has_extra(record):
+            objects = self.extra.pop(record.name).objects
+            self.blobs.in_background(self.files.delete(self.files.record(record.name, "extra")))
+            self.blobs.unpin(objects)
+            self.blobs.keep_spare(objects, 0 if at_once else REPLACED_S)
+            self._notify(record.name)
+            self._sweep_blobs()
+
     def discard(self, record: Record) -> None:
         """Delete a replaced image before its period is over."""
         if self.replaced.pop(record, None) is not None:
@@ -250,6 +281,13 @@ class Directory:
         self.blobs.release(stored.objects)
         self.blobs.approve(stored.manifests)
 
+    def _hold_extra(self, stored: Stored) -> None:
+        self.extra[stored.record.name] = stored
+        self.blobs.pin(stored.objects)
+        self.blobs.release(stored.objects)
+        self.blobs.approve(stored.manifests)
+        self._notify(stored.record.name)
+
     def _retain(self, stored: Stored) -> None:
         """Enter an image in `replaced`. Its blobs are spare, so the node can delete them if it needs the space."""
         self.replaced[stored.record], self._stored[stored.record] = self._clock() + REPLACED_S, stored
@@ -268,6 +306,8 @@ class Directory:
             self._forget(record.name)
             self.broken[record.name] = record
             self._notify(record.name)
+        for record in [each.record for each in self.extra.values() if digest in each.objects]:
+            self.drop_extra(record)
 
     def _sweep_blobs(self) -> None:
         """Delete unused blobs.

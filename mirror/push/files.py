@@ -3,13 +3,11 @@
     blobs/<algorithm>/<hex>            verified content, as in an OCI image layout
     records/<name's hash>              a record, the digests of its objects and a checksum, as JSON
     replaced/<name's hash>-<version>   the record file of an image whose tag has moved
+    extra/<name's hash>                the record file of a lasting node's extra copy
     names                              the newest record of every name in the cluster, the marks, and a checksum
     uploads/                           files that are being written; emptied at the start
     lock-<inode>                       locked by the agent that uses the directory
     draining                           exists after `skvaller drain`
-
-A *name* is a repository with a tag or a digest, and a *record* maps a name to a pushed image. A *mark* is a further
-fact about an image that every node remembers, for example that it is pinned (`mirror.push.catalog`).
 
 A blob is synced before it is moved into `blobs/`, and a record is written after its blobs. So once a node has written a
 record, its copy of the image survives a power cut.
@@ -73,7 +71,7 @@ class Contents:
     """What an agent finds in the directory at its start.
 
     - `sizes` has the size of each blob.
-    - `held` and `replaced` are the files in `records/` and `replaced/`.
+    - `held`, `replaced` and `extra` are the files in `records/`, `replaced/` and `extra/`.
     - `known` lists all records that the node remembers, including those of which it has no copy.
     - `marks` lists the marks that it remembers (`mirror.push.catalog`).
     """
@@ -81,6 +79,7 @@ class Contents:
     sizes: dict[Digest, int] = field(default_factory=dict)
     held: list[Stored] = field(default_factory=list)
     replaced: list[Stored] = field(default_factory=list)
+    extra: list[Stored] = field(default_factory=list)
     known: list[Record] = field(default_factory=list)
     marks: list[tuple[State, Record]] = field(default_factory=list)
     is_draining: bool = False
@@ -152,9 +151,9 @@ class Files:
         """The file of a blob."""
         return self.path / "blobs" / digest.algorithm / digest.hex
 
-    def record(self, name: Name) -> Path:
+    def record(self, name: Name, folder: str = "records") -> Path:
         """The file of a name's record."""
-        return self.path / "records" / Digest.of(str(name).encode()).hex
+        return self.path / folder / Digest.of(str(name).encode()).hex
 
     def replaced(self, record: Record) -> Path:
         """The file of a replaced record."""
@@ -207,7 +206,7 @@ class Files:
         except OSError as error:
             if error.errno not in {errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP}:  # a file system without locks
                 raise
-        for name in ("uploads", "records", "replaced", "blobs", *(f"blobs/{algorithm}" for algorithm in _ALGORITHMS)):
+        for name in ("uploads", "records", "replaced", "extra", "blobs", *(f"blobs/{each}" for each in _ALGORITHMS)):
             (self.path / name).mkdir(mode=0o700, exist_ok=True)
         for leftover in (self.path / "uploads").iterdir():
             leftover.unlink()
@@ -222,12 +221,14 @@ class Files:
             found.known = [Record.from_json(each) for each in document["records"]]
             listed = document.get("marks", ())
             found.marks = [(marks[mark], Record.from_json(record)) for mark, record in listed if mark in marks]
-        for file in sorted([*self.path.glob("records/*"), *self.path.glob("replaced/*")]):
+        for file in sorted([*self.path.glob("records/*"), *self.path.glob("replaced/*"), *self.path.glob("extra/*")]):
             with _ignored_if_damaged(file):
                 document, has_checksum = _unsealed(file, _unverifiable)
                 stored = _read_record(document)
                 if file == self.replaced(stored.record):
                     found.replaced.append(stored)
+                elif file == self.record(stored.record.name, "extra"):
+                    found.extra.append(stored)
                 elif file == self.record(stored.record.name):
                     found.held.append(stored)
                     found.known.append(stored.record)

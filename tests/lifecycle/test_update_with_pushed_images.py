@@ -18,6 +18,10 @@ LAYERS = [12_000_000]
 LOGIN = ("me", "secret")
 
 
+def names_in(push_dir):
+    return {file.name for folder in ("records", "extra") for file in (push_dir / folder).iterdir()}
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("release", [LAST_RELEASE], ids=lambda commit: commit[:7])
 async def test_no_pull_fails_and_each_pushed_image_outlasts_the_workers(release, lab):
@@ -63,8 +67,8 @@ async def test_no_pull_fails_and_each_pushed_image_outlasts_the_workers(release,
         )
         await all_joined(agents)
 
-    for node in nodes[:LASTING]:
-        await until(lambda node=node: len(list((node.directory / "pushed" / "records").iterdir())) == len(pushed))
+    for copies in (node.directory / "pushed" for node in nodes[:LASTING]):
+        await until(lambda copies=copies: len(names_in(copies)) == len(pushed))
     await asyncio.gather(*(agent.process.kill() for agent in agents[LASTING:]))
     for node in nodes[:LASTING]:
         for name, digest in pushed.items():

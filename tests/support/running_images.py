@@ -14,6 +14,7 @@ from gossip.state.or_set import Epoch, Snapshot
 from mirror.admin.coverage.assessment import Assessor
 from mirror.admin.coverage.pushed_copies import PushedCopies
 from mirror.admin.coverage.report import CoverageReport
+from mirror.admin.coverage.space import Allowance
 from mirror.config.settings.settings import Settings
 from mirror.core.content.source import Content, part_in_memory
 from mirror.core.errors import NotFoundError
@@ -118,8 +119,8 @@ class Scene:
             login_files=self.login_files,
             is_allowed=lambda _: True,
             is_alone=lambda: self.is_alone,
-            pushed=lambda: PushedCopies({}, lambda _name: None),
-            ask_space=lambda name: asyncio.sleep(0, self.space.get(name)),
+            pushed=lambda: PushedCopies(None, lambda _name: None),
+            ask_space=lambda name: asyncio.sleep(0, Allowance(self.space.get(name))),
             ask_registries=lambda names: self.registries.check(names),  # noqa: PLW0108 (a test sets it later)
         )
 

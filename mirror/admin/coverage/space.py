@@ -1,6 +1,6 @@
 """Compares the space that the spare copies need with what the lasting nodes allow and hold.
 
-    GET /-/copy-space   on the peer port: the bytes that this node's pins may take
+    GET /-/copy-space   on the peer port: the bytes that this node's pins may take, and whether it is short on XFS
 
 That figure changes with every write to the disk, so it is requested and not gossiped.
 """
@@ -8,11 +8,11 @@ That figure changes with every write to the disk, so it is requested and not gos
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mirror.admin.coverage.assessment import SIZE_BYTES_MAX
 from mirror.admin.coverage.risks import Risk
-from mirror.admin.coverage.totals import SENTENCE_NAMES_MAX, name_list
+from mirror.admin.coverage.totals import SENTENCE_NAMES_MAX, name_list, some_names
 from mirror.core.observability.text import size_text
 from mirror.prefetch.cover.extra_copies import LASTING_NODES_MAX
 
@@ -21,8 +21,15 @@ if TYPE_CHECKING:
 
     from mirror.admin.coverage.assessment import Assessment
 
-    AskSpace = Callable[[str], Awaitable[int | None]]
-    """Returns the bytes that the node with this name allows, or None if it does not say."""
+    AskSpace = Callable[[str], Awaitable["Allowance"]]
+    """Returns what the node with this name allows."""
+
+
+class Allowance(NamedTuple):
+    """`bytes` is None if the node does not say. `is_short_on_xfs` means that its disk has XFS and refuses a copy."""
+
+    bytes: int | None
+    is_short_on_xfs: bool = False
 
 
 def needed_space(
@@ -32,10 +39,14 @@ def needed_space(
 
     `missing_copies` has the number of images that each lasting node lacks. An image that no node can serve is left out,
     because waiting for it would save nothing. In a large pool, no node is meant to hold all. The `pushed` images
-    count whether or not a workload needs them, because they cannot be downloaded again.
+    count even if no workload needs them, because they cannot be downloaded again. But a node does not lack such an
+    image once it has declined it. `pushed_left_out` counts those.
     """
     held = [each.holders for each in images if each.covered or each.risk is Risk.UNCHECKED]
-    held += [each["holders"] for each in pushed]
+    left_out: list[set[str]] = [
+        set() if each["needed"] else each["declined"].keys() - each["holders"] for each in pushed
+    ]
+    held += [frozenset(each["holders"] | declining) for each, declining in zip(pushed, left_out, strict=True)]
     nodes = sorted(lasting) if held and len(lasting) <= LASTING_NODES_MAX else []
     blobs, unsized = dict[bytes, int](), 0
     for image in images:
@@ -46,6 +57,7 @@ def needed_space(
         "needed_bytes": min(sum(blobs.values()), SIZE_BYTES_MAX),
         "unsized_images": unsized,
         "pushed_bytes": min(sum({each["digest"]: each["size"] for each in pushed}.values()), SIZE_BYTES_MAX),
+        "pushed_left_out": sum(not each.isdisjoint(lasting) for each in left_out),
         "lasting_nodes": name_list(lasting, SENTENCE_NAMES_MAX),
         "missing_copies": {name: sum(name not in each for each in held) for name in nodes},
     }
@@ -54,7 +66,8 @@ def needed_space(
 async def with_allowed_space(needed: Mapping[str, Any], ask: AskSpace) -> dict[str, Any]:
     """Add what the lasting nodes allow to a result of `needed_space`, and a `summary` of both."""
     names = needed["lasting_nodes"]["names"]
-    allowed = dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))
+    answers = dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))
+    allowed = {name: each.bytes for name, each in answers.items()}
     amount = "at least " * bool(needed["unsized_images"]) + size_text(needed["needed_bytes"])
     summary = f"One copy of all images for {needed['platform']} needs {amount}."
     if not needed["needed_bytes"]:
@@ -63,7 +76,18 @@ async def with_allowed_space(needed: Mapping[str, Any], ask: AskSpace) -> dict[s
         others = needed["lasting_nodes"]["count"] - len(known)
         known += [f"an unknown amount on {others:,} more"] * bool(others)
         summary += f" The lasting nodes allow {', '.join(known)}."
+    # These nodes allow enough for the finished copies, so only the margin explains why one does not fit.
+    if short := [name for name, (size, on_xfs) in answers.items() if on_xfs and (size or 0) >= needed["needed_bytes"]]:
+        summary += (
+            f" That is too little on {some_names(short)}, because on XFS a layer can take three times its size while "
+            "it is written."
+        )
     if needed["pushed_bytes"]:
         pushed = f"Pushed images need up to {size_text(needed['pushed_bytes'])} in push_dir."
         summary = f"{summary} {pushed}" if needed["needed_bytes"] or needed["unsized_images"] else pushed
+    if count := needed["pushed_left_out"]:
+        summary += (
+            f" Pushed images that no workload needs and that do not fit on every lasting node: {count:,}. To keep "
+            "them, run `skvaller drain` on each node before you delete it."
+        )
     return {**needed, "allowed_bytes": allowed, "summary": summary}

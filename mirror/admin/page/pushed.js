@@ -20,7 +20,7 @@ export function showPushed(place, view) {
     image.digest.slice(0, 19),
     sizeText(image.size),
     `${image.holders.length} of ${image.copies_wanted}${image.lost ? ", lost" : missing(image) > 0 ? ", too few" : ""}`,
-    image.holders.join(", "),
+    [...image.holders, ...(image.extra_copies ?? []).map((name) => `${name} (extra)`)].join(", "),
     durationText(Math.max(0, view.now - image.pushed_at)),
     expiryText(image, view.now),
   ]);
