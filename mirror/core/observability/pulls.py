@@ -4,8 +4,8 @@ A runtime tells a mirror neither which pull a request belongs to, nor whether th
 pull begins with the request for an image's name. A later request belongs to the latest pull whose manifests list the
 object, or else to the latest pull of the repository. A pull is *open* until it has been quiet for `QUIET_S`.
 
-From 2.1 on, containerd has one queue for the downloads of all images. So an incomplete pull is not quiet while the
-runtime downloads anything, for up to `QUEUED_S_MAX`.
+From 2.1 on, containerd has one queue for the downloads of all images. So an incomplete pull is quiet only
+while the runtime downloads nothing at all, or after `QUEUED_S_MAX`.
 
 A *miss* is a request that the agent answered with an error, and has not served since. The runtime then asks the
 registry itself, which is usually harmless. The pull counts as failed only in these cases:
@@ -20,6 +20,7 @@ The results are only reported. They never decide how a request is answered.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, field, replace
@@ -85,7 +86,6 @@ class Pull:
     - `running` is the number of responses in progress, and `received` has the objects that were sent in full.
     - `manifests` has the image manifests that were sent, and `manifests_saved` counts those from the cluster.
     - `misses` has the misses by tag or digest. `bypassed` is one for a manifest that the runtime then got itself.
-    - `idle_s` is what `PullTracker._idle_s` was at `ended_at`.
     - `counted` is what the pull has added to the counters of `PullTracker`.
     """
 
@@ -101,7 +101,6 @@ class Pull:
     is_last_known: bool = False
     is_prefetch: bool = False
     running: int = 0
-    idle_s: float = 0.0
     received: set[str] = field(default_factory=set)
     manifests: set[str] = field(default_factory=set)
     manifests_saved: int = 0
@@ -144,8 +143,8 @@ class PullTracker:
         self.on_failure: Callable[[Entry], None] = lambda _: None
         self.outage_pulls = self.failed_pulls = self.unsaved_pulls = self.unsaved_bytes = 0
         self._clock = clock
-        self._reviewed_at = self._timed_at = clock()
-        self._idle_s = 0.0  # the total time up to `_timed_at` in which the runtime was not downloading
+        self._reviewed_at = clock()
+        self._downloaded_at = -math.inf  # when the runtime's last download ended
         self._last_id = 0
         self._open: dict[int, Pull] = {}
         self._by_repository: dict[str, list[Pull]] = {}
@@ -168,7 +167,6 @@ class PullTracker:
 
     def begin(self, answer: ResponseRecord) -> None:
         """Record that a response with content has started."""
-        self._add_idle_time()
         if pull := self._assign(answer):
             pull.running += 1
             self._running[answer] = pull
@@ -176,13 +174,14 @@ class PullTracker:
 
     def end(self, answer: ResponseRecord, entry: Entry) -> None:
         """Record the end of any response, and write the ID of its pull into `entry`."""
-        self._add_idle_time()
         pull = self._assign(answer) if answer.content is None else self._running.pop(answer, None)
         if pull is None:
             return
-        entry.pull, pull.ended_at, pull.idle_s = pull.id, self._clock(), self._idle_s
+        entry.pull, pull.ended_at = pull.id, self._clock()
         if (content := answer.content) is not None:
             pull.running -= 1
+            if not pull.is_prefetch:
+                self._downloaded_at = pull.ended_at
             pull.bytes[entry.source] += entry.bytes
             if entry.complete and not content.partial and len(pull.received) < IMAGE_OBJECTS_MAX:
                 pull.received.add(entry.digest)
@@ -196,21 +195,16 @@ class PullTracker:
     def review(self) -> None:
         """Judge the open pulls again, because an outage is often detected after a miss. Close the quiet ones."""
         now = self._reviewed_at = self._clock()
-        self._add_idle_time()
         for pull in list(self._open.values()):
             if not pull.running and now - pull.ended_at > QUIET_S and not self._may_be_queued(pull, now):
                 self._close(pull)
             else:
                 self._judge(pull)
 
-    def _add_idle_time(self) -> None:
-        timed_at, self._timed_at = self._timed_at, self._clock()
-        if all(pull.is_prefetch for pull in self._running.values()):
-            self._idle_s += self._timed_at - timed_at
-
     def _may_be_queued(self, pull: Pull, now: float) -> bool:
-        is_recent = self._idle_s - pull.idle_s <= QUIET_S and now - pull.ended_at <= QUEUED_S_MAX
-        return is_recent and not (pull.is_prefetch or pull.failure or self._is_over(pull))
+        if pull.is_prefetch or pull.failure or now - pull.ended_at > QUEUED_S_MAX or self._is_over(pull):
+            return False
+        return now - self._downloaded_at <= QUIET_S or not all(each.is_prefetch for each in self._running.values())
 
     def _assign(self, answer: ResponseRecord) -> Pull | None:
         """Return the pull of a response that starts now, or None if it is not part of a pull."""

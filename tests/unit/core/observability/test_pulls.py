@@ -137,6 +137,21 @@ def test_a_pull_that_waits_behind_another_download_has_not_failed(queue_s, outco
     assert node.outcomes()[:2] == [("ahead", "served"), ("v1", outcome)]
 
 
+def test_a_pull_also_waits_behind_downloads_that_spend_their_time_before_the_first_byte():
+    node = History(State.RATE_LIMITED)
+    layers = [f"layer{number}" for number in range(12)]
+    node.start("ahead", *layers)
+    node.tag("v1", 503)
+    for layer in layers:
+        node.now += 10
+        node.report(State.RATE_LIMITED)
+        node.blob(layer)
+    assert "failed_pulls" not in node.counts()
+    node.now += QUIET_S + 1
+    node.report(State.RATE_LIMITED)
+    assert node.counts()["failed_pulls"] == 1
+
+
 def test_lookups_at_a_working_registry_are_not_listed_and_the_list_is_bounded():
     node = History(State.UP)
     node.tag("v1")
