@@ -64,6 +64,7 @@ def rewrite(layout, change):
     return entry["digest"]
 
 
+@pytest.mark.both_containerds
 async def test_a_staged_image_stays_while_it_is_needed_and_leaves_nothing_behind(lab: Lab, monkeypatch) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)
@@ -195,6 +196,7 @@ async def test_an_image_is_unpacked_for_the_snapshotter_that_the_containers_of_i
     assert [len(await snapshots(node, each)) for each in ("overlayfs", "native")] == [2, 3]
 
 
+@pytest.mark.both_containerds
 async def test_ctr_finds_an_image_prefetched_into_its_namespace_and_its_containers_are_reported(lab: Lab) -> None:
     registry = await lab.add_registry()
     (node,) = await lab.add_nodes(1)

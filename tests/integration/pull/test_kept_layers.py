@@ -12,7 +12,7 @@ from tests.waiting import until
 WAIT_S = 30
 
 
-@pytest.mark.parametrize("file_system", [pytest.param("ext4", marks=pytest.mark.both_containerds), "xfs"])
+@pytest.mark.parametrize("file_system", ["ext4", "xfs"])
 async def test_pinned_layers_give_way_to_pods_and_not_to_unused_images(lab, file_system):
     disk = {"disk_bytes": 10 * 2**30, "file_system": file_system}
     async with ordinary_cluster(lab, nodes=1, values="eks.yaml", disk_percent=85, **disk) as cluster:

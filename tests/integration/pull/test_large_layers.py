@@ -39,7 +39,6 @@ async def start_late_followers(cluster, tag, followers):
     return image, leading, following
 
 
-@pytest.mark.both_containerds
 async def test_the_registry_sends_a_large_layer_once_to_late_nodes_and_when_the_leaders_runtime_stops(lab):
     async with ordinary_cluster(lab, nodes=0) as cluster:
         first, second = await cluster.add_nodes(2, extra=ONE_CONNECTION)

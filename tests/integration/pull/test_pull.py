@@ -91,6 +91,7 @@ async def test_one_node_pulls_from_upstream_and_the_others_from_it_also_when_ups
     assert await cluster.agents[2].metric("skvaller_content_bytes_total", face="client", source="peer") > sum(sizes)
 
 
+@pytest.mark.both_containerds
 async def test_a_pull_by_digest_needs_no_registry_once_one_node_has_the_image(cluster: Cluster) -> None:
     image = await cluster.registry.publish("lib/app:v1", [MEGABYTE, 9 * MEGABYTE])
     one, two, three = cluster.nodes

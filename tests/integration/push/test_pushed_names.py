@@ -41,6 +41,7 @@ def token_requests(monkeypatch):
     return seen
 
 
+@pytest.mark.both_containerds
 async def test_containerd_pushes_twice_and_gets_the_second_build_and_private_images(lab: Lab, token_requests):
     registry = await lab.add_registry(login=Login("me", "secret"))
     (node,) = await lab.add_nodes(1)
@@ -65,6 +66,7 @@ async def test_containerd_pushes_twice_and_gets_the_second_build_and_private_ima
     assert not [each for each in token_requests if "skvaller-push" in each]
 
 
+@pytest.mark.both_containerds
 async def test_with_the_files_of_gke_and_openshift_a_pushed_name_never_reaches_the_real_registry(lab: Lab):
     real = await lab.add_registry(f"{lab.gateway}")
     (node,) = await lab.add_nodes(1)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import tomllib
 from typing import TYPE_CHECKING
 
-import pytest
-
 from tests.integration.diagnose.doctor import doctor
 from tests.integration.security.protected import start
 from tests.lab import Login
@@ -16,8 +14,6 @@ if TYPE_CHECKING:
     from tests.lab import Lab
 
 ALICE = ("alice", "correct horse")
-
-pytestmark = pytest.mark.both_containerds
 
 
 async def test_only_registries_with_private_images_and_no_rule_are_reported(lab: Lab) -> None:
