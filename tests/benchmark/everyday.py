@@ -129,7 +129,7 @@ if __name__ == "__main__":
     )
     parser.add_argument("--images", type=int, default=30, help="how many small images are pulled at once [%(default)s]")
     parser.add_argument("--against", metavar="COMMIT", help="also pull the ordinary images with this commit's agents")
-    parser.add_argument("--containerd", help="trixie, forky or newest [the lab's default]")
+    parser.add_argument("--containerd", help="bookworm, trixie, forky or newest [the lab's default]")
     arguments = parser.parse_args()
     if not set(arguments.scenes.split(",")) <= set(KINDS):
         parser.error(f"--scenes takes some of {','.join(KINDS)}")

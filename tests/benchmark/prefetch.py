@@ -3,7 +3,7 @@
     python -m tests.benchmark.prefetch [--nodes N] [--old N] [--megabytes N] [--containerd NAME]
 
 The containerds and agents are real: `--nodes` nodes have the containerd called NAME (`tests.lab.fetch_containerd`), and
-`--old` nodes the one on PATH. `skvaller prefetch` makes them fetch a public image, and then a private one with
+`--old` nodes containerd 1.6. `skvaller prefetch` makes them fetch a public image, and then a private one with
 credentials from a file. Afterwards every node creates a container from each image, with the registries stopped.
 
 The nodes also prefetch a large layer while a pod on the same node pulls a small image. They do so one after another,
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from tests.benchmark.figures import figure
 from tests.integration.agents import COMMAND, ROOT, Agent, start_agents
 from tests.lab import Lab, Login
-from tests.lab.fetch_containerd import find, version
+from tests.lab.fetch_containerd import fetch, find, version
 from tests.lab.pods import PAUSE, create_container, pod, publish_pause
 from tests.lab.process import run
 
@@ -46,10 +46,9 @@ async def main(nodes: int, old: int, megabytes: int, containerd: str) -> None:
     async with Lab.open() as lab:
         public = await lab.add_registry()
         private = await lab.add_registry("private.test", LOGIN)
-        others = await lab.add_nodes(old)
-        newer = await add_newer(lab, nodes, find(containerd))
-        every = [*newer, *others]
-        print(f"{nodes} nodes with containerd {version(find(containerd))}, {old} with {version()}; {megabytes} MB")
+        newer, older = find(containerd), fetch("bookworm")
+        every = [*await add_nodes(lab, nodes, newer), *await add_nodes(lab, old, older)]
+        print(f"{nodes} nodes with containerd {version(newer)}, {old} with {version(older)}; {megabytes} MB")
         await publish_pause(public, lab.directory / "pause")
         layers = [megabytes * MEGABYTE // LAYERS + number for number in range(LAYERS)]
         images = [await each.publish("lib/large:v1", layers) for each in (public, private)]
@@ -74,7 +73,7 @@ async def main(nodes: int, old: int, megabytes: int, containerd: str) -> None:
         figure("nodes with a container of both, the registries stopped", len(every), "")
 
 
-async def add_newer(lab: Lab, count: int, programs: Path) -> list[Node]:
+async def add_nodes(lab: Lab, count: int, programs: Path) -> list[Node]:
     """Add nodes that run the containerd in the directory `programs`."""
     nodes = await lab.add_machines(count)
     path = {"PATH": f"{programs}:{os.environ['PATH']}"}

@@ -223,7 +223,7 @@ if __name__ == "__main__":
     parser.add_argument("--registry-mbit", type=int, default=0, help="the registry's bandwidth [no limit]")
     parser.add_argument("--pause", type=float, default=0.0, help="seconds between a pod's start and the next pull")
     parser.add_argument("--packages", nargs="+", default=PACKAGES, help="from PyPI; the first two are imported")
-    parser.add_argument("--containerd", help="trixie, forky or newest [the one on PATH]")
+    parser.add_argument("--containerd", help="bookworm, trixie, forky or newest [the lab's default]")
     arguments = parser.parse_args()
     if arguments.nodes < 2:
         parser.error("a rolling update takes at least 2 nodes")
