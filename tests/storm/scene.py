@@ -104,6 +104,7 @@ def _agent(node: Node, nodes: Sequence[Node], registry: Registry, code: Path, fl
     small = node.directory / "small"
     small.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK}", "tmpfs", small], check=True)
+    node.content_dir.mkdir(exist_ok=True)  # containerd 2.1 creates it at its first pull
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={RUNTIME_DISK}", "tmpfs", node.content_dir], check=True)
     (node.content_dir / "ingest").mkdir()
     seeds = ",".join(f"{each.address}:{ROUTER_PORT}" for each in nodes)

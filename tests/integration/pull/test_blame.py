@@ -32,6 +32,7 @@ async def test_after_a_full_disk_the_only_holder_serves_the_layer_again(lab: Lab
     await registry.stop()
     # containerd renames from `ingest` to `blobs`, so the disk has to hold both. It runs full near the layer's end.
     disk = agent.node.content_dir
+    disk.mkdir(exist_ok=True)  # containerd 2.1 creates it at its first pull
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={LAYER_BYTES - 200_000}", "tmpfs", disk], check=True)
     (disk / "ingest").mkdir()
     with pytest.raises(PullError, match="no space left"):
