@@ -37,7 +37,7 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
     (tmp_path / "values.yaml").write_text(pasted := pasted_values("eks", f"{cluster.registry.name}/{AGENT}"))
     await cluster.follow(TUTORIAL, "Create the namespace", tmp_path)
-    assert "1 of 1 running and listed images" in await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
+    assert "1 of 1 running images" in await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
     with cluster.registry.refusing(503, {}):
         await plane.kubectl("delete", "deployment", "web", "--wait=false")
         await create(plane, "Deployment", "moved", web, IMPATIENT, nodes={"kubernetes.io/hostname": second.name})
@@ -45,7 +45,7 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
 
     await create_pull_secret(plane, company)
     await create(plane, "Deployment", "report", report, IMPATIENT, replicas=0)
-    with pytest.raises(CommandError, match="registryPullSecret"):
+    with pytest.raises(CommandError, match="Could not restore 1 of 1 image"):
         await cluster.command(first, "prefetch", "--restore", report.name)
     (tmp_path / "config.json").write_text(code_block(TUTORIAL, LOGIN, 1).replace("registry.corp", company.name))
     await cluster.follow(TUTORIAL, LOGIN, tmp_path, block=2)
