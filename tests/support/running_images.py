@@ -101,9 +101,9 @@ class Scene:
         self.policy, self.bypassed, self.pushed, self.exported = Policy(), set(), {}, []
         self.build, self.add = self.manifests.build, partial(add_member, self.node)
         self.settings, self.gaps, self.is_alone = Settings(), {}, False
-        self.space, self.registries = {}, None
+        self.space, self.registries, self.obstacle = {}, None, ""
         self.uses.tell([])
-        assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get)
+        assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get, lambda _: self.obstacle)
         self.login_files = LoginFiles(lambda: self.settings, Registries({}))
         self.coverage = CoverageReport(
             self.node,

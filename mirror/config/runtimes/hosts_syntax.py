@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.runtimes.hosts_toml import HostsTextError
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+from mirror.core.plain_text import BYTE_ORDER_MARK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -48,7 +49,7 @@ def read_duration(text: str) -> float:
 
 def _hosts_with_header(text: str) -> set[str]:
     hosts: set[str] = set()
-    for line in _HEADER.findall(text):
+    for line in _HEADER.findall(text.removeprefix(BYTE_ORDER_MARK)):
         with suppress(*TOML_ERRORS, TypeError):  # a line of a list can start with a bracket too
             hosts.update(parse_toml(line).get("host", ()))
     return hosts
@@ -65,7 +66,7 @@ def _read_table(table: object) -> dict[str, Any]:
     folded = {key.lower(): value for key, value in table.items()}
     for key, (is_valid, expected) in _KEYS.items():
         if key in folded and not is_valid(folded[key]):
-            raise HostsTextError(f"containerd ignores the file, because `{key}` is not {expected}")
+            raise HostsTextError(f"`{key}` is not {expected}, so current containerd ignores the file")
     return folded
 
 

@@ -23,6 +23,8 @@ from tests.waiting import until
 AT_ONCE = 8
 ATTEMPTS = 4
 """In an outage, the agent lets the runtime fail up to twice, and may not have its verdict in time for the third."""
+BACKOFF_S = 3.0
+"""Shorter than the kubelet's, but too long for a pod's next pull secret."""
 
 
 class Site:
@@ -108,8 +110,10 @@ class Site:
         if expected := await self.move_tag(file):
             assert await self.pull(new.node, file) == expected, "some hosts are down"
             return True
-        for _ in range(1 if is_plain else ATTEMPTS):
-            if got := await self.pull(new.node, file):
+        # As a new pod's sandbox does since containerd 2.1, take a lease that never ends.
+        await new.node.ctr("leases", "create", "--id", f"sandbox-{file.number}", "--expires", "0")
+        for attempt in range(1 if is_plain else ATTEMPTS):
+            if got := await self.pull(new.node, file, after_s=BACKOFF_S * attempt):
                 break
         assert got == last, "all hosts are down"
         return True
@@ -176,6 +180,7 @@ async def test_a_cache_that_works_only_for_the_runtime_gives_no_older_image(lab,
             assert await site.pull(node, file, after_s=2) == old, "the unchanged image needs no download"
             if cache.kind == "pull secret":
                 assert not await site.pull(node, file, has_secret=False), "this failure says nothing about the next pod"
+                await asyncio.sleep(BACKOFF_S)
             else:
                 cache.delay_s = delay_s
             assert await site.roll_out(file, pods=4) not in {old, None}
@@ -183,6 +188,7 @@ async def test_a_cache_that_works_only_for_the_runtime_gives_no_older_image(lab,
                 cache.is_down, cache.delay_s = True, 0
                 assert not await site.pull(node, file)
                 cache.is_down = False
+                await asyncio.sleep(BACKOFF_S)
                 assert await site.roll_out(file, pods=1), "a short failure is no outage"
 
         await asyncio.gather(*map(play, files))

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from mirror.p2p.cluster.keys import TagStatus
-from mirror.pull.outages.second_attempts import BEGUN_S_MAX, KEEP_S, WAIT_S_MAX
+from mirror.pull.outages.second_attempts import KEEP_S, WAIT_S_MAX
 from mirror.pull.outages.verdict import Result
 from mirror.pull.policy import Refused
 from mirror.upstream.challenge import NO_LOGIN
@@ -34,6 +34,7 @@ def now() -> float:
 
 def behind(world: World, cache, registry=503, *kinds: str) -> None:
     world.heard.tags[V1.reference] = TagStatus(OLD, 1)
+    world.tags._clock = now
     world.trouble = lambda kind: cache if "cache" in kind else registry if kind in kinds or not kinds else None
 
 
@@ -92,7 +93,7 @@ def test_a_working_registry_behind_the_cache_is_not_used(refusal) -> None:
     play(scene, has_cache=True)
 
 
-@pytest.mark.parametrize("direct_s", [0.0, 3.0, 5 * WAIT_S_MAX, 3 * BEGUN_S_MAX])
+@pytest.mark.parametrize("direct_s", [0.0, 3.0, 5 * WAIT_S_MAX, 300.0])
 @pytest.mark.parametrize("apart_s", [0.0, 0.5, 2.0, 20.0])
 def test_a_cache_that_works_for_the_runtime_gives_no_pod_the_old_image(direct_s, apart_s) -> None:
     async def scene(world: World) -> None:
@@ -121,6 +122,38 @@ def test_the_next_pull_secret_is_tried_at_the_cache() -> None:
         replies = ["login"] * 2
         world.trouble = lambda kind: 503 if kind != "cache" else replies.pop() if replies else None
         assert await attempt(world, after_s=0.01, login="Basic cmlnaHQ6") == NEW
+
+    play(scene, has_cache=True)
+
+
+@pytest.mark.parametrize("direct_s", [0.0, 0.3, 30.0])
+@pytest.mark.parametrize("other_pod_s", [None, 0.1, 2.0, 29.0])
+def test_wrong_secrets_that_only_the_runtime_tries_give_no_old_image(direct_s, other_pod_s) -> None:
+    async def pod(world: World, after_s: float):
+        secrets = [(after_s, False), (0.02, False), (0.02, True)]
+        return [await attempt(world, after_s=pause_s, direct_s=direct_s, gets=gets) for pause_s, gets in secrets]
+
+    async def scene(world: World) -> None:
+        behind(world, UNKNOWN_CA)
+        pods = [pod(world, 10 + each) for each in {0, other_pod_s or 0}]
+        assert await asyncio.gather(*pods) == [[LEFT] * 3] * len(pods)
+
+    play(scene, has_cache=True)
+
+
+def test_a_registry_that_refuses_the_agents_own_token_is_not_down_even_with_the_rule() -> None:
+    async def scene(world: World) -> None:
+        behind(world, UNKNOWN_CA, 403, "tag")
+        assert [await attempt(world) for _ in range(3)] == [LEFT] * 3
+
+    play(scene, has_cache=True, refused=Refused.KEEP)
+
+
+@pytest.mark.parametrize(("ping", "expected"), [(403, NEW), ("login", LEFT)])
+def test_podman_skips_a_refusing_mirror_only_if_its_version_check_offers_no_login(ping, expected) -> None:
+    async def scene(world: World) -> None:
+        world.challenge, world.trouble = "", {"cache": 403, "ping": ping}.get
+        assert await attempt(world, request=replace(V1, all_or_nothing=True)) == expected
 
     play(scene, has_cache=True)
 
@@ -167,9 +200,9 @@ def test_a_client_whose_attempts_are_not_seen_is_always_left_alone(request_) -> 
     async def scene(world: World) -> None:
         behind(world, UNKNOWN_CA)
         assert [await attempt(world, request=request_) for _ in range(3)] == [LEFT] * 3
-        assert world.bypasses.refusing(REGISTRY, any_client=False) == "cache.test" * request_.all_or_nothing
+        assert world.bypasses.refusing(V1.repository, any_client=False) == "cache.test" * request_.all_or_nothing
         behind(world, None)
         assert await attempt(world, request=request_) == NEW
-        assert not world.bypasses.refusing(REGISTRY, any_client=True)
+        assert not world.bypasses.refusing(V1.repository, any_client=True)
 
     play(scene, has_cache=True)
