@@ -96,6 +96,15 @@ def test_a_manifest_that_waited_in_the_runtimes_queue_is_reported_with_its_looku
     run(story(Scene()))
 
 
+def test_a_lookups_login_that_was_refused_is_not_sent_again():
+    async def story(scene):
+        scene.agents[0].resolved(scene.manifests("Basic wrong")[0])
+        assert await scene.pull(nodes=1, count=1) == ["Basic wrong"]
+        assert await scene.pull(nodes=1, count=1) == [None, "token", ANONYMOUS]
+
+    run(story(Scene()))
+
+
 def test_a_refused_anonymous_report_is_not_repeated_and_does_not_stop_one_with_credentials():
     async def story(scene):
         scene.allowed = {ALICE}
