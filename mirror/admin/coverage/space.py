@@ -76,11 +76,11 @@ async def with_allowed_space(needed: Mapping[str, Any], ask: AskSpace) -> dict[s
         others = needed["lasting_nodes"]["count"] - len(known)
         known += [f"an unknown amount on {others:,} more"] * bool(others)
         summary += f" The lasting nodes allow {', '.join(known)}."
-    # These nodes allow enough for the finished copies, so only the margin explains why one does not fit.
+    # These nodes refuse a copy although they allow enough for the images whose size is known.
     if short := [name for name, (size, on_xfs) in answers.items() if on_xfs and (size or 0) >= needed["needed_bytes"]]:
         summary += (
-            f" That is too little on {some_names(short)}, because on XFS a layer can take three times its size while "
-            "it is written."
+            f" A copy on {some_names(short)} needs more than its size, because on XFS a layer can take three times as "
+            "much while it is written."
         )
     if needed["pushed_bytes"]:
         pushed = f"Pushed images need up to {size_text(needed['pushed_bytes'])} in push_dir."

@@ -32,7 +32,7 @@ DISK_BYTES = 100_000_000
 class Site:
     """One lasting node that discards layers, a public registry (`hub`) and a `private` one."""
 
-    async def open(self, lab, stack):
+    async def open(self, lab, stack, disk=(DISK_BYTES, "ext4")):
         self.lab, self.stack = lab, stack
         self.hub = await stack.enter_async_context(HostedRegistry.open(lab))
         self.private = await lab.add_registry("private.test", Login(*LOGIN))
@@ -48,7 +48,7 @@ class Site:
 
         self.hub.front.handle = handle
         [self.node] = await lab.add_machines(1)
-        await mount_disk(self.node.root, DISK_BYTES)
+        await mount_disk(self.node.root, *disk)
         await self.hub.connect(self.node)
         self.node.configure(discard_unpacked_layers=True)
         await self.node.start()
@@ -256,3 +256,15 @@ async def test_the_check_and_the_log_name_a_refused_login_and_a_corrected_one_is
     site.log_in()
     await site.report(lambda report: report["covered"] == 2 and not exit_code(report))
     await until(lambda: f"{configured.name} was prefetched" in site.agent.process.log(), 60)
+
+
+@pytest.mark.release
+async def test_the_check_says_that_the_margin_of_xfs_is_why_a_copy_does_not_fit(lab):
+    async with AsyncExitStack() as stack:
+        await (site := Site()).open(lab, stack, (2**29, "xfs"))
+        fill_disk(site.node.root, 78)
+        write_list(site.workloads, [(await site.hub.publish("team/medium:1", [28_000_000])).name])
+        report = await site.report(lambda report: any(row["cause"] == Cause.DISK_FULL for row in report["images"]))
+        [space] = report["space"]
+        assert space["allowed_bytes"][site.node.name] > 28_000_000
+        assert f"A copy on {site.node.name} needs more than its size, because on XFS" in space["summary"]
