@@ -107,7 +107,11 @@ async def test_a_refusal_is_logged_and_a_silent_webhook_only_delays_the_secret_t
     start_cluster, add_webhook
 ):
     cluster = await start_cluster(0, as_installed=False)
-    await cluster.add_nodes(2, TAINT)
+    nodes = [await cluster.boot_node() for _ in range(2)]
+    for node in nodes:
+        # This is a kubelet's default. The lab's kubelets write their Node every 4 s, so each slow write would conflict.
+        node.kubelet_settings = {"nodeStatusReportFrequency": "5m"}
+    await cluster.join(nodes, TAINT)
     writes, objects = ["CREATE", "UPDATE"], ["nodes", "secrets", "leases"]
     await add_webhook("Validating", "silent", writes, objects, matchConditions=BY_AGENTS, failurePolicy="Ignore")
     await add_webhook("Mutating", "refuse", writes, ["nodes"], matchConditions=BY_AGENTS)
