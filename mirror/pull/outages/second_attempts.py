@@ -11,7 +11,7 @@ secret. So the agent *watches* the pulls that began just before the attempt's re
 |---|---|
 | the agent has resolved the tag, or the runtime has requested an object of the repository | got the tag |
 | containerd has written the tag's image record | got the tag |
-| all watched pulls have ended, and no attempt has followed at once | has failed |
+| each watched pull has ended or is waiting for the agent, and no attempt has followed at once | has failed |
 | otherwise | is unknown, so the tag is left to the runtime again |
 
 The agent sees only the attempts of the containerd that is its store.
@@ -20,7 +20,8 @@ The agent sees only the attempts of the containerd that is its store.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from bisect import bisect
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -29,7 +30,7 @@ from mirror.core.errors import UnavailableError
 from mirror.core.expiring_cache import ExpiringCache
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
 
     from mirror.core.content.source import Request
     from mirror.core.oci import Reference, Repository
@@ -74,10 +75,23 @@ class SecondAttempts:
         self._clock = clock
         self._tags_of: ExpiringCache[ExpiringCache[_Tag]] = ExpiringCache(KEEP_S)
         self._tasks = BackgroundTasks()
+        self._waiting: list[float] = []  # when each pull arrived whose first request the agent has not answered yet
 
     async def aclose(self) -> None:
         """Stop watching."""
         await self._tasks.aclose()
+
+    @contextmanager
+    def resolving(self, request: Request) -> Iterator[float]:
+        """Enclose the handling of a request for a tag, and yield its `asked_at`."""
+        asked_at, is_first = self._clock(), request.authorization is None and _is_containerds(request)
+        if is_first:
+            self._waiting.append(asked_at)
+        try:
+            yield asked_at
+        finally:
+            if is_first:
+                self._waiting.remove(asked_at)
 
     async def left(self, request: Request, asked_at: float) -> None:
         """Watch the attempt of a request that is left to the runtime."""
@@ -145,15 +159,28 @@ class SecondAttempts:
             await asyncio.sleep(POLL_S)
 
     async def _update(self, request: Request, tag: _Tag) -> None:
-        watched = set(tag.watched)
+        watched, waiting = set(tag.watched), set(self._waiting)
         try:
             pulls = await self._read_pulls(_name(request))
         except UnavailableError:
             pulls = None
         if pulls is None or pulls.named_at >= tag.asked_at:
             self.got(request.repository, request.reference)
-        elif ended := (watched & tag.watched).difference(pulls.begun_at):
+            return
+        others = _without_waiting(pulls.begun_at, waiting.intersection(self._waiting))
+        # Pulls that began together can be mistaken for each other, so waiting ones count only if no other is left.
+        running = () if watched.isdisjoint(others) else pulls.begun_at
+        if ended := (watched & tag.watched).difference(running):
             tag.watched, tag.changed_at = tag.watched - ended, self._clock()
+
+
+def _without_waiting(begun_at: Iterable[float], asked_at: Iterable[float]) -> list[float]:
+    """Remove one pull for each waiting request: the last that began before it."""
+    others = sorted(begun_at)
+    for asked in sorted(asked_at):
+        if place := bisect(others, asked):
+            del others[place - 1]
+    return others
 
 
 def _name(request: Request) -> str:

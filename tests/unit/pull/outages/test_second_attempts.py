@@ -34,7 +34,6 @@ def now() -> float:
 
 def behind(world: World, cache, registry=503, *kinds: str) -> None:
     world.heard.tags[V1.reference] = TagStatus(OLD, 1)
-    world.tags._clock = now
     world.trouble = lambda kind: cache if "cache" in kind else registry if kind in kinds or not kinds else None
 
 
@@ -182,6 +181,25 @@ def test_pods_whose_slow_attempts_overlap_all_get_the_image(pods) -> None:
     async def scene(world: World) -> None:
         behind(world, UNKNOWN_CA, "dropped")
         assert await asyncio.gather(*(kubelet(world, pod) for pod in range(pods))) == [OLD] * pods
+
+    play(scene, has_cache=True)
+
+
+@pytest.mark.parametrize("gets", [False, True])
+def test_a_pull_that_waits_for_the_agent_is_not_taken_for_the_attempt(gets) -> None:
+    async def other_pull(world: World) -> None:
+        await asyncio.sleep(9.99)
+        world.leases.append(begun_at := now())
+        await asyncio.sleep(0.02)
+        with world.tags._attempts.resolving(CONTAINERD):
+            await asyncio.sleep(60)
+        world.leases.remove(begun_at)
+
+    async def scene(world: World) -> None:
+        behind(world, UNKNOWN_CA)
+        first = attempt(world, direct_s=100 * gets, gets=gets)
+        _, _, second = await asyncio.gather(other_pull(world), first, attempt(world, after_s=20, gets=gets))
+        assert second == (LEFT if gets else OLD)
 
     play(scene, has_cache=True)
 
