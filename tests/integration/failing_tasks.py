@@ -36,16 +36,34 @@ class _Fallible(Coroutine):
 
     def send(self, value):
         _is_essential.set(self.is_essential)
-        return self.inner.send(value)
+        return self._step(self.inner.send, value)
 
     def throw(self, *error):
-        if self.fails:
-            self.fails, error = False, (PlantedError(self.name),)
-            asyncio.current_task().uncancel()
-        return self.inner.throw(*error)
+        # No bug can raise inside a task group's own wait, and the group would then leave its tasks running.
+        if self.fails and not _waits_for_group(self.inner):
+            error = (self._failure(),)
+        return self._step(self.inner.throw, *error)
+
+    def _step(self, resume, *arguments):
+        try:
+            return resume(*arguments)
+        except asyncio.CancelledError:
+            if self.fails:
+                raise self._failure() from None
+            raise
+
+    def _failure(self):
+        self.fails = False
+        asyncio.current_task().uncancel()
+        return PlantedError(self.name)
 
     def __await__(self):
         return self.inner.__await__()
+
+
+def _waits_for_group(coroutine):
+    awaited = getattr(coroutine, "cr_await", None)
+    return getattr(coroutine, "__qualname__", "") == "TaskGroup.__aexit__" or (awaited and _waits_for_group(awaited))
 
 
 def _optional_tasks():
