@@ -5,8 +5,7 @@
 Each side has two nodes of the ordinary cluster, and the sides take turns. Every packet to the registry, its token
 server and its blob store is delayed. Before a pull, the registry closes all connections, as if the agent had been idle.
 
-`--against` adds the agents of another commit as a third side for the ordinary images. The CPU time is that of the agent
-on the node that pulls.
+`--against` adds the agents of another commit as a third side. The CPU time is that of the agent on the pulling node.
 """
 
 from __future__ import annotations
@@ -102,7 +101,7 @@ async def measure(round_trip_ms: float, options: argparse.Namespace) -> None:
         async with delayed(lab, round_trip_ms):
             for run in range(options.runs):
                 for kind in options.scenes.split(","):
-                    sides = [side for side in clusters if kind == "ordinary" or side != options.against]
+                    sides = list(clusters)
                     sides = sides[run % len(sides) :] + sides[: run % len(sides)]
                     scenes = await create_scenes(lab, registry, kind, f"lib/{kind}{run}", options.images)
                     for scene, (number, images) in scenes.items():
@@ -128,7 +127,7 @@ if __name__ == "__main__":
         "--scenes", default=",".join(KINDS), help="one image, many small or ordinary ones [%(default)s]"
     )
     parser.add_argument("--images", type=int, default=30, help="how many small images are pulled at once [%(default)s]")
-    parser.add_argument("--against", metavar="COMMIT", help="also pull the ordinary images with this commit's agents")
+    parser.add_argument("--against", metavar="COMMIT", help="also pull with this commit's agents")
     parser.add_argument("--containerd", help="bookworm, trixie, forky or newest [the lab's default]")
     arguments = parser.parse_args()
     if not set(arguments.scenes.split(",")) <= set(KINDS):
