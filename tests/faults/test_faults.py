@@ -84,7 +84,7 @@ MUTANTS = (
         "core/content/socket_to_file.py",
         "rest, position = (rest[size:], position + size)",
         "rest = rest[:0]",
-        "from the registry into the spool, 84",
+        "from the registry into the spool, 30",  # a streamed blob's reader may notice the short file, and resume
         "pwrite",
     ),
     Mutant(
