@@ -7,8 +7,8 @@ import gzip
 import json
 import logging
 import random
-from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
@@ -26,11 +26,15 @@ from mirror.p2p.peers.ranking import PeerRanking
 from mirror.p2p.peers.source import Peers
 from mirror.pull.complete_images import AllOrNothing
 from mirror.pull.oci_api.endpoints import create_registry
+from mirror.upstream import sender
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
 from tests.support.herds import Listed
 from tests.support.serving import Heard, scripted, serving
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 BLOB = b"0123456789" * 100
 MANIFEST = json.dumps({"mediaType": OCI_MANIFEST, "config": {"digest": str(Digest.of(BLOB))}, "layers": []}).encode()
@@ -184,6 +188,7 @@ def short_read_timeout() -> Iterator[None]:
     """Shorten the read timeout, because some of the responses stall."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(upstream_module, "READ_TIMEOUT_S", 0.2)
+        patch.setattr(sender, "READ_TIMEOUT_S", 0.2)
         yield
 
 

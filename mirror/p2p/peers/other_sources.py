@@ -36,7 +36,7 @@ class OtherSources:
     """The other holders and the registries.
 
     `pushed` has the registries that accept pushes, `is_down` says whether a registry has a known outage, and
-    `try_token` is `mirror.upstream.source.Tokens.try_token`.
+    `try_token` is `mirror.upstream.tokens.Tokens.try_token`.
     """
 
     peers: Peers

@@ -8,7 +8,8 @@ import pytest
 from mirror.core.errors import UnavailableError
 from mirror.pull import next_secret, token_relay
 from mirror.upstream.challenge import Challenge, basic_header
-from mirror.upstream.source import Prober, Tokens
+from mirror.upstream.prober import Prober
+from mirror.upstream.tokens import Tokens
 from tests.support.accounts import accounts
 from tests.unit.push.agents import agents, manifest
 

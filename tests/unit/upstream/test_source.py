@@ -8,9 +8,8 @@ import gzip
 import hashlib
 import ssl
 from base64 import b64encode
-from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
+from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 import pytest
@@ -21,6 +20,7 @@ from mirror.core.content.listings import ListingRequest
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import CorruptError, RefusedError, UnavailableError, UnusableError
 from mirror.core.oci import JSON_VALUES_MAX, MANIFEST_BYTES_MAX, ByteRange, Digest, Kind, Repository, Tag
+from mirror.upstream import sender
 from mirror.upstream import source as upstream_module
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
@@ -30,6 +30,10 @@ from tests.support.ports import free_port
 from tests.support.serving import HOST, Heard, Script, answering, scripted
 from tests.unit.upstream.scripted_registry import BLOB, DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
 from tests.waiting import HANG_S
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+    from pathlib import Path
 
 MANIFEST = b'{"config": {}, "layers": []}'
 
@@ -189,6 +193,7 @@ UNUSABLE: dict[str, Script] = {
 @pytest.mark.parametrize("script", UNUSABLE.values(), ids=UNUSABLE.keys())
 async def test_an_unusable_answer_is_unavailable(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upstream_module, "READ_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(sender, "READ_TIMEOUT_S", 0.5)
     async with scripted(script) as server, upstream_at(server.url) as upstream:
         with pytest.raises(UnavailableError):
             await upstream.open(wanted())
