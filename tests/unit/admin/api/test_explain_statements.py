@@ -11,8 +11,8 @@ from mirror.core.errors import RefusedError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
 from mirror.p2p.cluster.tag_precedence import Origin
-from mirror.pull.policy import Authorize, Deleted, Policy, RegistryPolicy, Tags
-from mirror.upstream.error_responses import OutageError
+from mirror.pull.policy import Authorize, Deleted, Policy, Refused, RegistryPolicy, Tags
+from mirror.upstream.error_responses import LoginMissingError, OutageError
 from tests.support.pull_history import REPOSITORY, History
 from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, World
 
@@ -61,6 +61,13 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, *
 )
 async def test_the_text_follows_the_rules_of_a_pull(state, failure, options, words):
     assert words in await explain(History(state), failure, **options)
+
+
+@pytest.mark.parametrize("refused", Refused)
+async def test_a_cache_that_wants_a_login_gets_no_advice_on_the_rule_refused(refused):
+    text = " ".join((await explain(History(State.UP), LoginMissingError(401), refused=refused)).split())
+    assert "cache_auth_file" in text
+    assert 'refused = "keep"' not in text
 
 
 async def test_the_latest_pull_includes_neither_an_earlier_attempt_nor_another_image_with_the_same_layer():
