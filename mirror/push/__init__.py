@@ -12,7 +12,7 @@ An agent accepts pushes only with `push = true`. Read `service.py` first.
     replica       builds and runs this node's part in replication, with the durations in `timing`:
       commits       confirms pushes and removals
       replicator    decides which copies to make or drop; `copier` makes them, and `fetcher` downloads their objects
-      lasting       keeps extra copies as a cache, if an autoscaler leaves this node alone
+      lasting       keeps extra copies as a cache, if an autoscaler leaves this node alone; `space_claims` ranks them
       balancer      moves images to emptier nodes
       handover      passes all copies to other nodes, in a drain or at shutdown
       collector     removes images; `expiry` tracks which are in use, and when enough nodes have voted

@@ -16,8 +16,8 @@ from mirror.core.errors import SourceError
 from mirror.push.catalog import Name, Record, Report, State
 from mirror.push.expiry import clock_problem
 from mirror.push.files import NoSpaceError
-from mirror.push.lasting import CLAIM, REPAIR
 from mirror.push.manifests import InvalidManifestError
+from mirror.push.space_claims import CLAIM, REPAIR
 
 if TYPE_CHECKING:
     from collections.abc import Callable
