@@ -22,7 +22,7 @@ from mirror.commands.demo.image_builder import build_image
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository, Tag
-from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, oci_layout
+from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, layout_watcher
 from mirror.stores.layout_files import LayoutError
 from mirror.stores.oci_layout import AWAITED_TAGS_MAX, INGESTS_MAX, TAG_REFRESH_S, OciLayout
 from tests.support.cancelling import cancel_in_thread
@@ -759,8 +759,8 @@ async def test_without_inotify_the_directory_is_listed_periodically(
     def refuse() -> None:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    monkeypatch.setattr(oci_layout, "Inotify", refuse)
-    monkeypatch.setattr(oci_layout, "RESCAN_INTERVAL_S", 0.05)
+    monkeypatch.setattr(layout_watcher, "Inotify", refuse)
+    monkeypatch.setattr(layout_watcher, "RESCAN_INTERVAL_S", 0.05)
     store = OciLayout(tmp_path, 1000)
     async with watching(store) as watcher:
         await watcher.sees(set())
