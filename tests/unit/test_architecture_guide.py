@@ -1,9 +1,13 @@
-"""The modules that the architecture guide names are there."""
+"""The modules, classes and functions that the architecture guide names are there."""
 
 from __future__ import annotations
 
 import re
+from functools import reduce
+from importlib import import_module
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDE = ROOT / "docs" / "internals" / "architecture.md"
@@ -39,3 +43,27 @@ def test_each_source_and_step_of_a_pull_names_one_file() -> None:
     rows = re.findall(r"^\| (?!source |step ).*", section, re.MULTILINE)
     assert len(rows) > 20
     assert [row for row in rows if not (ROOT / row.split("`")[-2]).is_file()] == []
+
+
+def undefined(step: str) -> list[str]:
+    """The names in backquotes that the step's one file does not define. An imported name does not count."""
+    [file] = re.findall(r"`(\S+)\.py`", step)
+    module = import_module(file.replace("/", "."))
+    names = re.findall(r"`([\w.]+)`", step)
+    assert names
+    found = {name: reduce(lambda owner, part: getattr(owner, part, None), name.split("."), module) for name in names}
+    return [name for name, value in found.items() if getattr(value, "__module__", None) != module.__name__]
+
+
+@pytest.mark.parametrize("heading", ["A tag", "A layer from a peer"])
+def test_each_step_of_a_way_names_code_that_its_file_defines(heading: str) -> None:
+    page = GUIDE.read_text()
+    start, *steps = re.split(r"\n\d+\. ", page.partition(f"\n### {heading}\n")[2].partition("\n#")[0])
+    assert len(steps) > 3
+    assert [name for step in steps for name in undefined(step)] == []
+    assert [name for name in re.findall(r"`(\w+)`", start) if f"| **`{name}`** |" not in page] == []
+
+
+def test_a_renamed_or_moved_name_is_found() -> None:
+    step = "`Upstream.open`, `Upstream.gone`, `Gone` and `Sender.send` in `mirror/upstream/source.py`"
+    assert undefined(step) == ["Upstream.gone", "Gone", "Sender.send"]
