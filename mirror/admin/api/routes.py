@@ -227,9 +227,14 @@ def answer_explain(explainer: Explainer, known: KnownObjects | None = None) -> A
 def read_object(query: Mapping[str, str]) -> tuple[str, Digest]:
     """Parse the registry (by default `docker.io`) and the digest from a query. Raises `ApiRequestError`."""
     try:
-        return parse_registry(query.get("registry", "docker.io")), Digest.parse(query.get("digest", ""))
+        digest = Digest.parse(query.get("digest", ""))
     except InvalidReferenceError as error:
-        raise ApiRequestError(400, f"digest and registry: {error}") from error
+        message = "expected a layer's digest (sha256:...); `skvaller explain IMAGE` lists the digests of an image"
+        raise ApiRequestError(400, message) from error
+    try:
+        return parse_registry(query.get("registry", "docker.io")), digest
+    except InvalidReferenceError as error:
+        raise ApiRequestError(400, str(error)) from error
 
 
 def answer_herd(watch: HerdWatch, known: KnownObjects | None = None) -> Answer:

@@ -1,21 +1,24 @@
-"""What a real agent reports of a prefetched image, and what it logs when it is stopped in the middle of a layer."""
+"""What a real agent reports of a prefetched image and of a wrong argument, and what it logs when it is stopped."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import sys
-from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
 
 from mirror.core.oci import OCI_MANIFEST, Digest
-from tests.lab.process import run
+from tests.lab.process import CommandError, run
 from tests.support.ports import free_port
 from tests.support.serving import HOST, Heard, answering, scripted
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+    from pathlib import Path
 
 COMMAND = (sys.executable, "-m", "mirror")
 CONFIG, LAYER = b'{"os": "linux"}', b"layer" * 1000
@@ -118,3 +121,14 @@ async def test_running_out_of_the_grace_period_logs_no_traceback(tmp_path: Path)
         response.close()
     assert "graceful shutdown exceeded" in log[0]
     assert "Traceback" not in log[0]
+
+
+@pytest.mark.slow
+async def test_herd_says_that_it_expects_a_digest_if_it_gets_an_images_name(tmp_path: Path) -> None:
+    async with running(tmp_path, f"http://{HOST}:{free_port()}", []) as url:
+        herd = (*COMMAND, "herd", "--agent", url)
+        with pytest.raises(CommandError, match=r"expected a layer's digest .* `skvaller explain IMAGE` lists"):
+            await run(*herd, "nginx:1.27")
+        with pytest.raises(CommandError, match="a registry is a host name"):
+            await run(*herd, str(Digest.of(LAYER)), "--registry=no host")
+        assert "no node is downloading it" in await run(*herd, str(Digest.of(LAYER)), "--registry=registry.test")
