@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.timeout(600)
 
-TUTORIAL, RECIPES = "getting-started/machines.md", "guides/docker.md"
+TUTORIAL = "getting-started/machines.md"
 SECOND_NETWORK = """set -e; ip link add nat up type veth peer name nat2; ip link set nat2 up
     ip address add 10.0.2.15/24 dev nat; ip route replace default via 10.0.2.2"""
 """As with Vagrant, the default route does not lead to the other machines."""
@@ -37,7 +37,7 @@ def block(page: str, containing: str) -> str:
 
 async def pull_at_boot(machine: Booted, image: str) -> None:
     """Start the runtime, the agent and a unit that pulls in one transaction, as systemd does at boot."""
-    unit = f"[Service]\nType=oneshot\nExecStart=docker pull {image}\n{block(RECIPES, '[Unit]')}\n"
+    unit = f"[Service]\nType=oneshot\nExecStart=docker pull {image}\n{block(TUTORIAL, '[Unit]')}\n"
     machine.path("/etc/systemd/system/app.service").write_text(unit)
     services = "app.service docker.service skvaller.service"
     machine.path("/etc/systemd/system/all.target").write_text(f"[Unit]\nRequires={services}\nAfter={services}\n")
@@ -51,7 +51,7 @@ async def test_a_private_image_costs_one_copy_and_a_unit_pulls_at_boot_during_an
     hub = await lab.add_registry("docker.io", Login("me", "secret", token_server=f"https://{lab.gateway}"))
     async with AsyncExitStack() as stack:
         certificate = await stack.enter_async_context(docker_hub(lab, hub))
-        nodes, template = await lab.add_machines(2), json.loads(block(RECIPES, "registry-mirrors"))
+        nodes, template = await lab.add_machines(2), json.loads(block(TUTORIAL, "registry-mirrors"))
         first = await stack.enter_async_context(docker_host(nodes[0], CONTAINERD_STORE, {}, certificate))
         second = await stack.enter_async_context(docker_host(nodes[1], CLASSIC, template, certificate))
         await first.run(SECOND_NETWORK)

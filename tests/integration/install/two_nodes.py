@@ -52,7 +52,6 @@ async def follow_pages(lab: Lab) -> Session:
         await first.run(f"{SKVALLER} install --restart-containerd --reload-docker")
         await join(second, first, "--restart-containerd --reload-docker")
         await follow("getting-started/two-nodes.md")
-        await follow("concepts/pull.md")
         await follow("troubleshooting.md")
 
         for machine in machines.values():

@@ -13,8 +13,6 @@ from mirror.core.kubelet_thresholds import KubeletThresholds
 from mirror.core.options import read_free_min
 from tests.unit.core.kubelet_disks import DISK, GB, PAGE, ROOT, configuration
 
-LEVELS_PAGE = ROOT / "docs" / "reference" / "disk-levels.md"
-
 
 def levels_under(kubelet, free_min="auto", image_gc=85):
     guard = DiskGuard(free_min, kubelet=True)
@@ -40,19 +38,12 @@ def column_of(levels):
     ("column", "platforms", "eviction"), [(0, "talos", "15%"), (1, "eks aks gke", "10%"), (2, "k3s rke2", "5%")]
 )
 def test_the_manual_has_the_levels_of_each_platform_and_of_its_kubelet(column, platforms, eviction):
-    table = [float(row[column]) for row in re.findall(r"\| ([\d.]+) % " * 3, LEVELS_PAGE.read_text())]
+    table = [float(row[column]) for row in re.findall(r"\| ([\d.]+) % " * 3, PAGE.read_text())]
     assert column_of(levels_under(configuration(eviction))) == table
-    table[7] = float(re.search(r"at ([\d.]+) % without \[the kubelet's answer", LEVELS_PAGE.read_text())[1])
+    table[7] = float(re.search(r"at ([\d.]+) % without \[the kubelet's answer", PAGE.read_text())[1])
     for platform in platforms.split():
         [value] = re.findall("(?m)^diskFreeMin: (.*)", (ROOT / "k8s" / "values" / f"{platform}.yaml").read_text())
         assert column_of(levels_under(None, read_free_min(value))) == table
-
-
-def test_the_short_table_of_levels_agrees_with_the_whole_one():
-    pages = (PAGE, LEVELS_PAGE)
-    short, whole = (set(re.findall(r"\| ([\d.]+) % " * 3, page.read_text())) for page in pages)
-    assert short
-    assert short <= whole
 
 
 def test_the_manual_advises_no_image_threshold_that_a_kubelet_refuses():
