@@ -207,3 +207,23 @@ def test_an_older_containerd_that_may_read_the_files_keeps_the_capability_out(tm
     program.write_text(f"#!/bin/sh\necho containerd github.com/containerd/containerd/v2 {version}\n")
     program.chmod(0o755)
     assert docker.knows_referrers("29.5.2", [str(program)]) is knows
+
+
+@pytest.mark.parametrize(
+    ("insecure", "server"),
+    [
+        (("registry-1.docker.io",), "http://registry-1.docker.io"),
+        (("docker.io", "registry-1.docker.io"), "http://registry-1.docker.io"),
+        (("docker.io",), "https://registry-1.docker.io"),
+    ],
+)
+def test_docker_hub_is_insecure_if_the_host_of_its_api_is(tmp_path: Path, insecure, server: str) -> None:
+    docker.configure(DockerConfig(insecure=insecure, mirrors=("https://cache.test",)), MIRROR, root=tmp_path)
+    document = hosts(tmp_path, "docker.io")
+    assert (document["server"], "skip_verify" in document) == (server, server.startswith("http:"))
+
+
+@pytest.mark.parametrize(("url", "tries_tls"), [("http://cache.test", False), ("https://cache.test", True)])
+def test_an_insecure_http_mirror_is_not_tried_at_port_443(tmp_path: Path, url: str, tries_tls: bool) -> None:
+    docker.configure(DockerConfig(insecure=("cache.test",), mirrors=(url,)), MIRROR, root=tmp_path)
+    assert ("skip_verify" in hosts(tmp_path, "docker.io")["host"][url]) == tries_tls
