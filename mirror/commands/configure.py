@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import shutil
-import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -256,6 +255,8 @@ def enable_containerd_mirror(
     )
     changes = _configure_containerd(options, registries or {}, Mode.PREPEND, will_restart=will_restart)
     settings = [each for each in changes if each.path.suffix == ".toml" and each.path.name != "hosts.toml"]
+    if any(each.failed for each in settings):  # containerd might not start again
+        return changes, False
     if is_rehearsed() and any(each.action is not Action.UNCHANGED for each in settings):
         return changes, True
     # containerd creates its socket when it starts, so it has not read a file that is newer than the socket.
@@ -280,14 +281,13 @@ def _configure_containerd(
     first case that applies decides what else happens:
 
     - The configuration cannot be read, or the CRI plugin is disabled: a warning is printed.
-    - Our drop-in file, which tells containerd where the hosts.toml files are, exists: it is updated or replaced.
-    - `--enable` is given, and containerd does not read that directory: `config_path` is set.
+    - `--enable` is given, or our drop-in, which tells containerd where the hosts.toml files are, exists: `_enable`.
     - containerd reads no hosts.toml files at all: instructions are printed.
     """
     from mirror.config.runtimes.containerd import ConfigureOptions, configure
     from mirror.config.runtimes.containerd_advice import advise
     from mirror.config.runtimes.containerd_config import ConfigFileError, effective, load
-    from mirror.config.runtimes.containerd_drop_in import enable, is_enabled
+    from mirror.config.runtimes.containerd_drop_in import is_enabled
 
     def write(certs_dir: Path, *, transfer_service: bool = True) -> list[Change]:
         where = (certs_dir, options.mirror, registries, mode, options.only_named, transfer_service)
@@ -298,7 +298,7 @@ def _configure_containerd(
         return write(options.certs_dir)
     version = _containerd_version(options.containerd_socket)
     try:
-        documents = load(file, version) if file.exists() else []
+        documents = load(file, version, skip_missing=True) if file.exists() else []
         in_effect = effective(documents, version)
     except (ConfigFileError, ValueError, TypeError, AttributeError) as error:
         print(f"containerd's configuration cannot be read: {error}. Using {CERTS_DIR}.", file=sys.stderr)
@@ -307,8 +307,8 @@ def _configure_containerd(
     changes = write(certs_dir, transfer_service=in_effect.transfer_service)
     if in_effect.disabled:
         print("containerd's CRI plugin is disabled: no kubelet pulls through this containerd.", file=sys.stderr)
-    elif is_enabled(file) or (options.enable and certs_dir != Path(":".join(map(str, in_effect.config_path)))):
-        enabled = enable(file, documents, version, certs_dir)
+    elif options.enable or is_enabled(file):
+        enabled = _enable(file, version, certs_dir, is_requested=options.enable)
         changes += enabled
         written = any(change.action is not Action.UNCHANGED and not change.failed for change in enabled)
         if written and not will_restart and not is_rehearsed():
@@ -321,21 +321,41 @@ def _configure_containerd(
     return changes
 
 
+def _enable(file: Path, version: Version, certs_dir: Path, *, is_requested: bool) -> list[Change]:
+    """Set `config_path` where that is needed, and let the node's own containerd check the result.
+
+    Without `is_requested`, this only updates our drop-in, and a fault in the operator's files is no failure.
+    """
+    from mirror.config.runtimes import containerd_dump
+    from mirror.config.runtimes.atomic_files import Change
+    from mirror.config.runtimes.containerd_config import ConfigFileError, effective, load
+    from mirror.config.runtimes.containerd_drop_in import enable, is_enabled
+    from mirror.stores.containerd.runtime import version_number
+
+    def objection() -> str:
+        # The program on PATH may not be the node's own, as on a k3s node that also has Docker.
+        is_own = file.exists() and version_number(containerd_dump.installed_version()) == version
+        return containerd_dump.objection(file, version, certs_dir) if is_own else ""
+
+    try:
+        documents = load(file, version) if file.exists() else []
+    except ConfigFileError as error:  # no edit is safe without all imports
+        return [Change(file, Action.FAILED, f"an import cannot be read: {error}")] if is_requested else []
+    changes = []
+    if is_enabled(file) or certs_dir != Path(":".join(map(str, effective(documents, version).config_path))):
+        changes = enable(file, documents, version, certs_dir, objection)
+    if is_requested and all(each.action is Action.UNCHANGED for each in changes) and (reason := objection()):
+        return [Change(file, Action.FAILED, reason)]
+    return changes
+
+
 def _containerd_version(socket: Path) -> Version:
     """Return the version of the running containerd. Falls back to the installed version, then to the newest known."""
     from mirror.config.runtimes.containerd_config import NEWEST
+    from mirror.config.runtimes.containerd_dump import installed_version
     from mirror.stores.containerd.runtime import ask_version, version_number
 
-    if found := asyncio.run(ask_version(socket)):
-        return found
-    try:
-        command = ["containerd", "--version"]
-        result = subprocess.run(command, capture_output=True, timeout=10, check=True)  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
-        return NEWEST
-    # The output is "containerd <module> <version> <revision>".
-    words = result.stdout.decode(errors="replace").split()
-    return version_number(words[2] if len(words) > 2 else "") or NEWEST
+    return asyncio.run(ask_version(socket)) or version_number(installed_version()) or NEWEST
 
 
 def _cleanup(options: argparse.Namespace) -> int:
@@ -358,7 +378,7 @@ def _undo(options: argparse.Namespace) -> list[Change]:
         changes = docker.cleanup()
         directories = [Path(DEFAULT_CONFIG_PATH)]
         with suppress(ConfigFileError, ValueError, TypeError, AttributeError):
-            found = effective(load(options.containerd_config, NEWEST), NEWEST).config_path
+            found = effective(load(options.containerd_config, NEWEST, skip_missing=True), NEWEST).config_path
             directories.insert(0, Path(":".join(map(str, found))))
     # The directories below may include Docker's. A dry run has not removed its files, so skip them by their paths.
     done = {change.path for change in changes}

@@ -9,6 +9,7 @@ the *file version*, which is the key `version` in a configuration file. These di
   overwriting the values in the newest table. It copies some settings only if the older table has `runtimes`.
 - `imports` are read after the file that names them. In containerd 1 an imported table replaces the plugin's whole
   table. containerd 2 merges the two tables.
+- Before containerd 2.3, all files have the file version of the last one that declares any.
 - Since containerd 2.1, images are pulled by the transfer service. If the configuration uses a setting that the transfer
   service does not support, the CRI plugin pulls instead.
 - `config_path` is a list of directories separated by colons, but the transfer service takes the list for one path.
@@ -92,8 +93,12 @@ class Effective:
     """Whether containerd downloads each layer in parallel ranges (`concurrent_layer_fetch_buffer`, since 2.1)."""
 
 
-def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
-    """The file and all that it imports, in the order in which containerd reads them. Raises `ConfigFileError`."""
+def load(file: Path, version: Version, *, skip_missing: bool = False) -> list[tuple[Path, Table]]:
+    """The file and all that it imports, in the order in which containerd reads them. Raises `ConfigFileError`.
+
+    containerd does not start if an import is missing. But a pod does not see the files outside its mounts, and
+    `skip_missing` leaves those out.
+    """
     documents: list[tuple[Path, Table]] = []
     pending = [file]
     seen = set()
@@ -110,7 +115,7 @@ def load(file: Path, version: Version) -> list[tuple[Path, Table]]:
         for pattern in document.get("imports") or ():
             import_path = str(_import_path(path, pattern, version))
             found = sorted(glob(import_path, include_hidden=True)) if "*" in pattern else [import_path]  # noqa: PTH207
-            pending += map(Path, found)
+            pending += (each for each in map(Path, found) if not skip_missing or each.exists())
     return documents
 
 
@@ -134,13 +139,14 @@ def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effe
     is_containerd_2 = version >= (2, 0)
     plugins: dict[str, Any] = {}
     disabled: list[str] = []
+    format_version = file_version(documents, version)
+    if version < (2, 3):
+        documents = [(path, {**document, "version": format_version}) for path, document in documents]
     for _, document in documents:
         disabled += document.get("disabled_plugins") or ()
         file_plugins = _migrated(document, version) if is_containerd_2 else dict(document.get("plugins") or {})
         plugins = _merged(plugins, file_plugins) if is_containerd_2 else plugins | file_plugins
-    # `table` is the name of the CRI plugin's table. containerd 1 chooses it by the file version of the main file.
-    file_version = int(documents[0][1].get("version") or 1) if documents else 1
-    table = IMAGES if is_containerd_2 else OLDER if file_version >= 2 else OLDEST
+    table = IMAGES if is_containerd_2 else registry_table(documents, version)
     cri = plugins.get(table) or {}
     # The settings for snapshots are in that table itself in containerd 2, and in its subtable `containerd` before.
     snapshot_settings = cri if is_containerd_2 else cri.get("containerd") or {}
@@ -167,13 +173,17 @@ def effective(documents: Sequence[tuple[Path, Table]], version: Version) -> Effe
 
 
 def file_version(documents: Sequence[tuple[Path, Table]], version: Version) -> int:
-    """Return the format `version` of the main file, or 0 if it declares none.
+    """Return the file version in which containerd reads the main file, or 0 if none applies.
 
     If the file does not exist, return the version that a new file should declare.
     """
     if not documents:
         return 3 if version >= (2, 0) else 2
-    return int(documents[0][1].get("version") or 0)
+    declared = [int(document.get("version") or 0) for _, document in documents]
+    if version >= (2, 3):
+        return declared[0]
+    lowest = 2 if version >= (2, 0) else 1  # containerd 2 converts a file of version 1 to the version of the others
+    return next((each for each in reversed(declared) if each >= lowest), 0)
 
 
 def registry_table(documents: Sequence[tuple[Path, Table]], version: Version) -> str:

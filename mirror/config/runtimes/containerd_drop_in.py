@@ -1,8 +1,8 @@
 """Makes containerd read hosts.toml files by setting `config_path`, and undoes that byte for byte.
 
 containerd 2 merges the tables of its files, so it gets a *drop-in*: a small file in `conf.d` beside the main file. The
-main file gets an `imports` line between two marker comments, unless it already imports the drop-in. containerd 2 reads
-all files as if they had the newest format `version` among them, so the drop-in declares that of the main file.
+main file gets an `imports` line between two marker comments, unless it already imports the drop-in. The drop-in
+declares no format `version`, because before containerd 2.3 that would change the meaning of all other files.
 
 containerd 1 takes a plugin's whole table from the last file that has it. A drop-in must then repeat the operator's
 settings, and hides later changes to them. So the setting goes into the operator's own file
@@ -54,7 +54,7 @@ from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.core.plain_text import BYTE_ORDER_MARK
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from mirror.config.runtimes.containerd_config import Table, Version
 
@@ -79,27 +79,32 @@ def lines_to_add(documents: Sequence[tuple[Path, Table]], version: Version, conf
     return f'[plugins.{key_text(table)}.registry]\n  config_path = "{config_path}"\n'
 
 
-def enable(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
+def enable(
+    file: Path,
+    documents: Sequence[tuple[Path, Table]],
+    version: Version,
+    config_path: Path,
+    objection: Callable[[], str] = str,
+) -> list[Change]:
     """Set `config_path` for the containerd whose main file is `file`, and return the changes.
 
-    After a drop-in is written, the files are read again to check its effect. It has none if a later import
-    overrides it, for example. The result is then a failure, and a drop-in that this call created is removed again.
+    The files are then read again, because a later import may override the setting, for example. If any has changed,
+    `objection` is called too, and returns what containerd itself finds wrong with them. After any failure, all files
+    are as they were before this call.
     """
     drop_in = file.parent / NAME
-    others = [(path, document) for path, document in documents if path != drop_in]
-    if version < (2, 0) and not conflict(others, version):
-        edited = guarded(file, partial(_edit, file, others, version, config_path))
-        if edited.action is not Action.SKIPPED:
-            return [edited] if edited.failed or not is_enabled(file) else [edited, *_retire(file, others, version)]
-    written = guarded(drop_in, partial(_write, drop_in, others, version, config_path))
-    if written.failed:
-        return [written]
-    imported = guarded(file, partial(_import, file, drop_in, others, version))
-    if imported.failed or is_rehearsed() or not (reason := _why_no_effect(file, version, config_path)):
-        return [written, imported]
-    if written.action is Action.CREATED:
-        disable(file)
-    return [Change(drop_in, Action.FAILED, reason)]
+    try:
+        before = {path: read(path) for path in (file, *dict(documents), drop_in)}
+    except (FileTextError, OSError) as error:
+        return [Change(file, Action.FAILED, str(error))]
+    changes = _set(file, documents, version, config_path)
+    failures = [each for each in changes if each.failed]
+    if is_rehearsed():
+        return failures or changes
+    changed = [each.path for each in changes if each.action not in {Action.UNCHANGED, Action.FAILED}]
+    if not failures and (reason := _why_no_effect(file, version, config_path) or (objection() if changed else "")):
+        failures = [Change(file, Action.FAILED, f"{reason}; containerd's files stay as they were")]
+    return failures + _roll_back(changed, before, drop_in) if failures else changes
 
 
 def is_enabled(file: Path) -> bool:
@@ -111,7 +116,7 @@ def written_files(file: Path) -> list[Path]:
     """The files in which `enable` has set `config_path`: the drop-in, and the operator's files with a marked edit."""
     found = [file.parent / NAME] if is_enabled(file) else []
     with suppress(ConfigFileError, OSError, ValueError, TypeError):
-        found += [path for path, _ in load(file, NEWEST) if BEGIN in (read(path) or "")]
+        found += [path for path, _ in load(file, NEWEST, skip_missing=True) if BEGIN in (read(path) or "")]
     return found
 
 
@@ -130,21 +135,59 @@ def disable(file: Path) -> list[Change]:
     return [change for change in changes if change.action is not Action.UNCHANGED]
 
 
-def _edit(file: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
-    """Set `config_path` in one of the operator's files. The result is `SKIPPED` if no edit fits."""
+def _set(file: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
+    """Set `config_path` with an edit or with the drop-in."""
+    drop_in = file.parent / NAME
+    others = [(path, document) for path, document in documents if path != drop_in]
+    if version < (2, 0) and not conflict(others, version) and (edited := _edit(file, others, version, config_path)):
+        is_final = any(each.failed for each in edited) or not is_enabled(file)
+        return edited if is_final else edited + _retire(file)
+    written = guarded(drop_in, partial(_write, drop_in, documents, version, config_path))
+    return [written] if written.failed else [written, guarded(file, partial(_import, file, drop_in, others, version))]
+
+
+def _roll_back(changed: Sequence[Path], before: Mapping[Path, str | None], drop_in: Path) -> list[Change]:
+    """Give the `changed` files their texts of `before`, where None is no file. Returns the first failure, if any."""
+
+    def put_back(path: Path) -> Change:
+        if (text := before[path]) is not None:
+            (replace if path.exists() else create)(path.resolve(), text)
+        elif path == drop_in:
+            _remove(path)
+        else:
+            remove(path, 0)
+        return Change(path, Action.RESTORED)
+
+    # In reverse order, the main file never imports a missing drop-in.
+    for path in reversed(changed):
+        if (change := guarded(path, partial(put_back, path))).failed:
+            return [change]
+    return []
+
+
+def _edit(file: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> list[Change]:
+    """Set `config_path` in one of the operator's files, and remove an earlier edit. Empty if no edit fits."""
     if ":".join(map(str, effective(others, version).config_path)) == str(config_path):
-        return Change(file, Action.UNCHANGED)
-    texts = {path: without_edit(read(path) or "") for path, _ in others}
+        return [Change(file, Action.UNCHANGED)]
+    try:
+        texts = {path: without_edit(read(path) or "") for path, _ in others}
+    except (FileTextError, OSError) as error:
+        return [Change(file, Action.FAILED, str(error))]
     edit = find_edit(texts or {file: f"{_BEGIN}version = {file_version((), version)}\n{_END}"}, version, config_path)
     if edit is None:
-        return Change(file, Action.SKIPPED)
-    if edit.marked() == (old := read(edit.file)):
-        return Change(edit.file, Action.UNCHANGED)
-    (create if old is None else replace)(edit.file.resolve(), edit.marked())
-    return Change(edit.file, Action.CREATED if old is None else Action.CHANGED)
+        return []
+
+    def write(path: Path, text: str) -> Change:
+        if text == (old := read(path)):
+            return Change(path, Action.UNCHANGED)
+        (create if old is None else replace)(path.resolve(), text)
+        return Change(path, Action.CREATED if old is None else Action.CHANGED)
+
+    changes = [guarded(path, partial(write, path, text)) for path, text in (texts | {edit.file: edit.marked()}).items()]
+    return [each for each in changes if each.path == edit.file or each.action is not Action.UNCHANGED]
 
 
-def _retire(file: Path, others: Sequence[tuple[Path, Table]], version: Version) -> list[Change]:
+def _retire(file: Path) -> list[Change]:
     """Remove a drop-in that an edit has replaced. If its import cannot be removed, only remove its settings."""
     drop_in = file.parent / NAME
 
@@ -156,8 +199,7 @@ def _retire(file: Path, others: Sequence[tuple[Path, Table]], version: Version) 
         text = read(drop_in) or ""
         if not text.startswith(_MADE):
             raise FileTextError("the file exists and Skvaller did not write it; move it away")
-        empty = f"{text.splitlines()[0]}\nversion = {file_version(others, version) or 1}\n"
-        return _rewrite(drop_in, text, empty, "it has no settings now")
+        return _rewrite(drop_in, text, f"{text.splitlines()[0]}\n", "it has no settings now")
 
     removed = guarded(file, remove_import)
     if removed.failed:
@@ -190,23 +232,28 @@ def _why_no_effect(file: Path, version: Version, config_path: Path) -> str:
     )
 
 
-def _write(drop_in: Path, others: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
+def _write(drop_in: Path, documents: Sequence[tuple[Path, Table]], version: Version, config_path: Path) -> Change:
     """Create or update the drop-in. Raises `FileTextError` if the file is not the agent's, or on a `conflict`."""
     old = read(drop_in)
     if old is not None and not old.startswith(_MADE):
         raise FileTextError("the file exists and Skvaller did not write it; move it away")
+    others = [(path, document) for path, document in documents if path != drop_in]
     if reason := conflict(others, version):
         raise FileTextError(reason)
-    table, plugin = registry_table(others, version), whole_plugin(others, version, config_path)
+    # An existing drop-in may repeat the main file's `version`. If containerd would ignore settings of the main file
+    # without that line, the line stays, because the node may depend on them by now.
+    in_force = file_version(documents, version)
+    keeps_version = in_force != file_version(others, version) and in_force == documents[0][1].get("version")
+    table = registry_table(documents if keeps_version else others, version)
+    plugin = whole_plugin(others, version, config_path)
     # The drop-in's first line records how many directories were created for it, so that `disable` can remove them. A
     # rewrite keeps that number.
     made_directories = old.removeprefix(_MADE).partition(".")[0] if old else len(missing_directories(drop_in))
-    format_version = file_version(others, version)
     new = "".join(
         [
             f"{_MADE}{made_directories}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
             "# containerd 1 forgets what other files say of this plugin, so that is repeated.\n" * (version < (2, 0)),
-            f"version = {format_version}\n" * bool(format_version),
+            f"version = {in_force}\n" * keeps_version,
             f"[plugins.{key_text(table)}]\n",
             *(f"  {key_text(key)} = {value_text(value)}\n" for key, value in plugin.items()),
         ]

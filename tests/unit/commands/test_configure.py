@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
+from mirror.cli import run
 from mirror.commands import configure
 from mirror.commands.configure import _containerd_version, enable_containerd_mirror
-from mirror.config.runtimes.containerd_config import NEWEST
+from mirror.config.runtimes.atomic_files import Action
+from mirror.config.runtimes.containerd_config import IMAGES, NEWEST
+from tests.support.ports import free_port
+from tests.support.serving import HOST
+
+MIRROR = "http://127.0.0.1:29990"
 
 
 @pytest.mark.parametrize(
@@ -32,6 +40,64 @@ def test_the_user_is_told_to_restart_containerd_unless_the_caller_does_it(tmp_pa
     monkeypatch.setattr(configure, "CERTS_DIR", tmp_path / "certs.d")
     monkeypatch.setattr(configure, "_containerd_version", lambda _: (1, 7, 24))
     (tmp_path / "config.toml").write_text("version = 2\n")
-    enable_containerd_mirror("http://127.0.0.1:29990", tmp_path / "no.sock", will_restart=will_restart)
+    enable_containerd_mirror(MIRROR, tmp_path / "no.sock", will_restart=will_restart)
     assert (tmp_path / "certs.d" / "_default" / "hosts.toml").exists()
     assert ("Restart containerd" in capsys.readouterr().err) is not will_restart
+
+
+def install_containerd(directory, monkeypatch, dump: str, version: str = "2.1.4") -> None:
+    """Put a containerd on PATH that runs the shell command `dump` for `config dump`. The running one is 2.1.4."""
+    program = directory / "containerd"
+    program.write_text(f'#!/bin/sh\n[ "$1" = --version ] && echo containerd module v{version} && exit\n{dump}\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(directory))
+    monkeypatch.setattr(configure, "CONFIG", directory / "config.toml")
+    monkeypatch.setattr(configure, "CERTS_DIR", directory / "certs.d")
+    monkeypatch.setattr(configure, "_containerd_version", lambda _: (2, 1, 4))
+
+
+REJECTS = "echo a warning >&2; echo invalid plugin >&2; exit 1"
+
+
+@pytest.mark.parametrize("is_set", [False, True])
+@pytest.mark.parametrize(
+    ("dump", "reason"),
+    [(REJECTS, "rejects its configuration: invalid plugin"), ("echo version = 3", 'shows config_path = ""')],
+)
+def test_enabling_fails_if_the_nodes_containerd_disagrees(tmp_path, monkeypatch, dump, reason, is_set):
+    install_containerd(tmp_path, monkeypatch, dump)
+    text = "version = 3\n" + f'[plugins."{IMAGES}".registry]\nconfig_path = "{tmp_path}/certs.d"\n' * is_set
+    configure.CONFIG.write_text(text)
+    changes, _ = enable_containerd_mirror(MIRROR, tmp_path / "no.sock")
+    assert [reason in change.detail for change in changes if change.failed] == [True]
+    assert (configure.CONFIG.read_text(), (tmp_path / "conf.d").exists()) == (text, False)
+
+
+@pytest.mark.parametrize(("dump", "version"), [(REJECTS, "1.7.24"), ("kill -9 $$", "2.1.4")])
+def test_another_containerd_or_one_that_cannot_run_is_no_judge(tmp_path, monkeypatch, dump, version):
+    install_containerd(tmp_path, monkeypatch, dump, version)
+    changes, _ = enable_containerd_mirror(MIRROR, tmp_path / "no.sock")
+    assert {change.action for change in changes} == {Action.CREATED}
+
+
+def test_containerd_is_not_restarted_with_files_that_it_rejects(tmp_path, monkeypatch):
+    (socket := tmp_path / "containerd.sock").touch()
+    os.utime(socket, (0, 0))
+    install_containerd(tmp_path, monkeypatch, REJECTS, "1.7.24")
+    assert enable_containerd_mirror(MIRROR, socket)[1]
+    install_containerd(tmp_path, monkeypatch, REJECTS)
+    assert not enable_containerd_mirror(MIRROR, socket)[1]
+
+
+def test_a_pod_that_cannot_see_an_import_uses_the_configured_directory_and_edits_nothing(tmp_path, monkeypatch, capsys):
+    install_containerd(tmp_path, monkeypatch, "exit 0")
+    head = f'version = 3\nimports = ["{tmp_path}/opt/kata.toml"]\n'
+    flags = [f"--containerd-config={configure.CONFIG}", f"--mirror=http://{HOST}:{free_port()}"]
+    configure.CONFIG.write_text(head)
+    assert run(["configure", *flags]) == 0
+    assert f"Add this to the end of {configure.CONFIG}" in capsys.readouterr().err
+    assert run(["configure", "--enable", *flags]) == 1
+    assert configure.CONFIG.read_text() == head
+    configure.CONFIG.write_text(f'{head}[plugins."{IMAGES}".registry]\nconfig_path = "{tmp_path}/own"\n')
+    assert run(["configure", *flags]) == 0
+    assert (tmp_path / "own/_default/hosts.toml").exists()

@@ -1,4 +1,4 @@
-"""Removing the drop-in never leaves containerd with an import of a missing file."""
+"""Writing, upgrading and removing the drop-in never leaves containerd with files that it rejects."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from mirror.config.runtimes.atomic_files import Action
-from mirror.config.runtimes.containerd_config import load
+from mirror.config.runtimes.containerd_config import IMAGES, OLDER, load
 from mirror.config.runtimes.containerd_drop_in import NAME, disable, enable
 from tests.unit.config.runtimes.file_trees import put, tree
 
 VERSION = (2, 1)
+CERTS = Path("/etc/containerd/certs.d")
+IMPORTS = 'imports = ["conf.d/*.toml"]\n'
 
 
 @pytest.mark.parametrize("deleted", [r"# <<<.*\n", r"#.*\n"], ids=["one marker", "both markers"])
@@ -34,3 +36,52 @@ def test_a_pattern_or_a_comment_does_not_keep_the_drop_in(tmp_path: Path) -> Non
     enable(file, load(file, VERSION), VERSION, tmp_path / "certs.d")
     assert [change.action for change in disable(file)] == [Action.REMOVED]
     assert tree(tmp_path) == before
+
+
+def as_released(root: Path, main: str, gpu: str) -> Path:
+    """Write the files that `configure --enable` of 0.12.0 left for containerd 2 and a main file of version 2."""
+    made = "# Made by `skvaller configure --enable`, made-directories=0.\n"
+    put(root, NAME, f'{made}version = 2\n[plugins."{OLDER}"]\n  registry = {{config_path = "{CERTS}"}}\n')
+    put(root, "conf.d/99-gpu.toml", gpu)
+    return put(root, "config.toml", f"{IMPORTS}{main}")
+
+
+@pytest.mark.parametrize(
+    ("main", "gpu", "version", "declared", "table"),
+    [
+        (2, 2, VERSION, None, OLDER),
+        (2, 3, VERSION, 2, OLDER),  # without the line, containerd would ignore the main file's settings
+        (3, 3, VERSION, None, IMAGES),  # the operator has migrated the main file
+        (2, 3, (2, 4), None, OLDER),
+    ],
+)
+def test_a_released_drop_in_keeps_its_version_only_if_the_main_file_depends_on_it(
+    tmp_path: Path, main: int, gpu: int, version, declared: int | None, table: str
+) -> None:
+    file = as_released(tmp_path, f"version = {main}\n", f"version = {gpu}\n")
+    assert not any(change.failed for change in enable(file, load(file, version), version, CERTS))
+    drop_in = dict(load(file, version))[tmp_path / NAME]
+    assert (drop_in.get("version"), [*drop_in["plugins"]]) == (declared, [table])
+    assert {change.action for change in enable(file, load(file, version), version, CERTS)} == {Action.UNCHANGED}
+    assert [change.action for change in disable(file)] == [Action.REMOVED]
+
+
+@pytest.mark.parametrize("version", [(1, 6, 20), VERSION])
+@pytest.mark.parametrize("start", ["no file", "a file", "a released drop-in"])
+def test_all_files_are_restored_if_containerd_objects(tmp_path: Path, start: str, version) -> None:
+    file = tmp_path / "config.toml"
+    if start == "a file":
+        file.write_text("version = 2")
+    elif start == "a released drop-in":
+        as_released(tmp_path, "version = 2\n", "version = 2\n")
+        file.write_text(file.read_text().replace("conf.d", f"{tmp_path}/conf.d"))
+    before, seen = tree(tmp_path), []
+
+    def objection() -> str:
+        seen.append(tree(tmp_path))
+        return "it is invalid"
+
+    [change] = enable(file, load(file, version) if file.exists() else [], version, CERTS, objection)
+    assert change.failed
+    assert change.detail.startswith("it is invalid")
+    assert tree(tmp_path) == before != seen[0]

@@ -125,3 +125,15 @@ def test_an_inline_table_gets_the_drop_in_and_no_table_in_a_later_file_that_woul
     assert (written_files(file), sandbox_image(file)) == ([tmp_path / NAME], "old")
     disable(file)
     assert tree(tmp_path) == before
+
+
+def test_an_edit_for_the_wrong_file_version_is_replaced(tmp_path: Path) -> None:
+    file = put(tmp_path, "config.toml", original := 'imports = ["gpu.toml"]\n')
+    gpu = put(tmp_path, "gpu.toml", "")
+    enabled(file)
+    assert "[plugins.cri.registry]" in file.read_text()
+    gpu.write_text(PLUGIN)  # containerd now rejects that table's name
+    enabled(file)
+    assert (file.read_text(), written_files(file)) == (original, [gpu])
+    disable(file)
+    assert gpu.read_text() == PLUGIN
