@@ -103,7 +103,15 @@ class Scene:
         self.settings, self.gaps, self.is_alone = Settings(), {}, False
         self.space, self.registries, self.obstacle = {}, None, ""
         self.uses.tell([])
-        assessor = Assessor(self.node, self.manifests, lambda: self.policy, self.pushed.get, lambda _: self.obstacle)
+        self.silent_caches = {}
+        assessor = Assessor(
+            self.node,
+            self.manifests,
+            lambda: self.policy,
+            self.pushed.get,
+            lambda _: self.obstacle,
+            silent_caches=self.silent_caches,
+        )
         self.login_files = LoginFiles(lambda: self.settings, Registries({}))
         self.coverage = CoverageReport(
             self.node,
@@ -121,6 +129,7 @@ class Scene:
             is_alone=lambda: self.is_alone,
             pushed=lambda: PushedCopies(None, lambda _name: None),
             ask_space=lambda name: asyncio.sleep(0, Allowance(self.space.get(name))),
+            ask_caches=lambda _names: asyncio.sleep(0),
             ask_registries=lambda names: self.registries.check(names),  # noqa: PLW0108 (a test sets it later)
         )
 
