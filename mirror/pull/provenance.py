@@ -24,13 +24,14 @@ An object that is still being downloaded is not checked here (see `mirror.pull.a
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from cachetools import FIFOCache
 
 from mirror.compat import released
-from mirror.core.errors import NotFoundError
-from mirror.core.oci import Digest, Repository
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import Digest, Kind, Repository
 from mirror.p2p.cluster.protection import Protection
 
 if TYPE_CHECKING:
@@ -46,6 +47,10 @@ OBJECTS_MAX: Final = 16384
 
 The store is asked again if the cached origins do not allow a request.
 """
+EMPTY: Final = frozenset(
+    {Digest.parse("sha256:4f4fb700ef54461cfa02571ae0db9a0dc1e0cdb5577484a6d75e68dc38e8acc1"), Digest.of(b"{}")}
+)
+"""BuildKit's empty layer and the empty config of artifacts. They are no secret, so they are served under any name."""
 
 
 class Provenance:
@@ -64,6 +69,10 @@ class Provenance:
     async def resolve(self, request: Request) -> Descriptor:
         """Describe a stored object, if its origins allow the request."""
         descriptor = await self._store.resolve(request)
+        # The outage check asks this way. Cached origins could approve a blob that is withheld once they are replaced.
+        if request.kind is Kind.BLOB and descriptor.digest in self._origins:
+            with suppress(UnavailableError):
+                self._origins[descriptor.digest] = await self._store.origins(descriptor.digest)
         await self._check(request, descriptor.digest)
         return descriptor
 
@@ -92,7 +101,7 @@ class Provenance:
     async def _check(self, request: Request, digest: Digest) -> None:
         """Raise `NotFoundError` if the origins forbid the request, and `UnavailableError` if they are unreadable."""
         repository = request.repository
-        protection = self._protection_for(request)
+        protection = None if digest in EMPTY else self._protection_for(request)
         if not protection or self._allows(protection, repository, self._origins.get(digest, frozenset())):
             return
         origins = self._origins[digest] = await self._store.origins(digest)

@@ -102,6 +102,7 @@ class Scene:
         self.build, self.add = self.manifests.build, partial(add_member, self.node)
         self.settings, self.gaps, self.is_alone = Settings(), {}, False
         self.space, self.registries, self.obstacle = {}, None, ""
+        self.holder_errors, self.asked = {}, []
         self.uses.tell([])
         self.silent_caches = {}
         assessor = Assessor(
@@ -111,6 +112,7 @@ class Scene:
             self.pushed.get,
             lambda _: self.obstacle,
             silent_caches=self.silent_caches,
+            ask_holder=self._ask_holder,
         )
         self.login_files = LoginFiles(lambda: self.settings, Registries({}))
         self.coverage = CoverageReport(
@@ -132,6 +134,11 @@ class Scene:
             ask_caches=lambda _names: asyncio.sleep(0),
             ask_registries=lambda names: self.registries.check(names),  # noqa: PLW0108 (a test sets it later)
         )
+
+    async def _ask_holder(self, name, request):
+        self.asked.append(name)
+        if error := self.holder_errors.get((name, content_key(request.digest))):
+            raise error
 
     def configure(self, **settings):
         self.settings = replace(self.settings, **settings)

@@ -6,6 +6,6 @@ which objects belong to it, so they are read from this node's store or from a pe
 Read `assessment.py` first. `risks.py` has the reasons and remedies, and `report.py` serves the result with
 the sums of `totals.py`. `spare_copies.py` and `gaps.py` say whether the cover will last, and `alerting.py` counts that.
 `causes.py` says why a copy is missing, `space.py` whether all copies fit, and `exemptions.py` why an image is left out.
-`pushed_copies.py` has the lasting copies of pushed images.
+`pushed_copies.py` has the lasting copies of pushed images, and `withheld.py` the layers that protection holds back.
 Only `registry_check.py` sends requests to registries, and only when the operator asks for that.
 """

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from mirror.core.content.source import Request, read_all
-from mirror.core.errors import NotFoundError
+from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import OCI_MANIFEST, Digest, Kind, Repository
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from mirror.pull.provenance import Provenance
@@ -69,6 +70,31 @@ async def test_an_object_of_a_protected_repository_is_served_only_under_that_nam
     assert await given(store, PRIVATE)
     for other in (NEIGHBOUR, PUBLIC, EVIL):
         assert not await given(store, other)
+
+
+@pytest.mark.parametrize(
+    "data", [b"{}", bytes.fromhex("1f8b08000000000000ff621805a360148c5800080000ffff2eafb5ef00040000")]
+)
+async def test_the_empty_layer_and_config_are_served_under_any_name(store: OciLayout, data: bytes) -> None:
+    ingest = await store.ingest(Request(PRIVATE, Kind.BLOB, Digest.of(data)), len(data))
+    await ingest.write([data])
+    assert await ingest.commit()
+    for repository in (NEIGHBOUR, PUBLIC):
+        content = await Provenance(store, lambda: PROTECTING).open(Request(repository, Kind.BLOB, Digest.of(data)))
+        assert await read_all(content.body, 100) == data
+
+
+async def test_a_blob_is_described_by_its_current_origins_or_else_by_the_cached_ones(tmp_path: Path) -> None:
+    require_attributes(tmp_path)
+    store = Labelled(tmp_path, 10**6)
+    provenance, request = Provenance(store, lambda: PROTECTING), Request(PUBLIC, Kind.BLOB, DIGEST)
+    await came(store, PUBLIC)
+    await provenance.resolve(request)
+    with patch.object(store, "origins", side_effect=UnavailableError("containerd is down")):
+        assert (await provenance.resolve(request)).digest == DIGEST
+    await came(store, PRIVATE)
+    with pytest.raises(NotFoundError):
+        await provenance.resolve(request)
 
 
 PORTED = Repository("registry.corp:5000", "team/app")

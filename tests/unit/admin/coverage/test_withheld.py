@@ -1,0 +1,107 @@
+"""While a registry is protected, the check asks the holders whether they serve an image's objects under its name."""
+
+import asyncio
+
+import pytest
+
+from mirror.admin.coverage.risks import Risk
+from mirror.admin.coverage.verdict import exit_code
+from mirror.admin.coverage.withheld import WithheldObjects
+from mirror.core.errors import NotFoundError, UnavailableError
+from mirror.core.oci import Digest, Kind, Repository
+from mirror.p2p.cluster.keys import content_key
+from mirror.p2p.peers.source import CANDIDATES_MAX
+from mirror.pull.policy import Authorize, Policy, RegistryPolicy
+from tests.support.running_images import AMD, Scene
+
+APP = "r.test/app:1"
+WITHHOLDS, IS_DOWN = NotFoundError("withheld"), UnavailableError("down")
+
+
+def cluster(errors):
+    """A scene with a holder of one image for each error, which the holder raises for the image's last layer."""
+    scene = Scene()
+    scene.policy = Policy({"corp.test": RegistryPolicy(authorize=Authorize.UPSTREAM)})
+    scene.image = image = scene.build(APP)
+    for number, error in enumerate(errors):
+        scene.add(f"n{number}", image.running())
+        scene.holder_errors[f"n{number}", image.objects[AMD][-1]] = error
+    return scene
+
+
+async def check(scene):
+    report = await scene.coverage.answer({"images": APP})
+    return report["images"][0]["risk"], exit_code(report)
+
+
+@pytest.mark.parametrize(
+    ("errors", "result"),
+    [
+        ([None, None], (None, 0)),
+        ([WITHHOLDS, WITHHOLDS], ("withheld", 1)),
+        ([WITHHOLDS, IS_DOWN], ("unchecked", 3)),
+        ([IS_DOWN, None], (None, 0)),
+        ([WITHHOLDS] * (CANDIDATES_MAX - 1) + [None], (None, 0)),
+        ([WITHHOLDS] * 297 + [None] * 3, ("withheld", 1)),
+        ([WITHHOLDS, None, None] * 100, (None, 0)),
+    ],
+)
+async def test_an_image_is_covered_only_if_a_pull_finds_a_holder_that_serves_it(errors, result):
+    scene = cluster(errors)
+    assert {await check(scene) for _ in range(5)} == {result}
+
+
+async def test_no_holder_is_asked_unless_a_registry_is_protected():
+    scene = cluster([WITHHOLDS] * 2)
+    scene.policy = Policy()
+    assert (await check(scene), scene.asked) == ((None, 0), [])
+
+
+@pytest.mark.parametrize("error", [None, WITHHOLDS])
+async def test_more_holders_cost_no_more_requests_and_each_report_asks_the_same_ones(error):
+    few, many = cluster([error] * 20), cluster([error] * 400)
+    await check(few), await check(many)
+    first = list(many.asked)
+    await check(many)
+    assert len(first) == len(few.asked)
+    assert many.asked == first * 2
+
+
+async def test_the_next_report_shows_a_change_at_the_holders():
+    scene = cluster([None, None])
+    assert await check(scene) == (None, 0)
+    scene.holder_errors = dict.fromkeys(scene.holder_errors, WITHHOLDS)
+    assert await check(scene) == ("withheld", 1)
+    scene.add("new", scene.image.objects[AMD])
+    assert await check(scene) == (None, 0)
+
+
+async def test_the_other_entries_of_a_spare_copy_are_checked_too():
+    scene = cluster([])
+    index = scene.manifests.combine(APP, scene.build("r.test/gzip:1"), scene.build("r.test/zstd:1"))
+    scene.configure(prefetch_copies=1)
+    scene.add("a", index.running())
+    scene.holder_errors["a", index.objects[AMD][-1]] = WITHHOLDS
+    assert await check(scene) == ("withheld", 1)
+
+
+@pytest.mark.parametrize(("error", "risk"), [(None, None), (WITHHOLDS, Risk.WITHHELD)])
+async def test_a_report_without_time_keeps_the_earlier_result(error, risk):
+    asked = []
+
+    async def ask(name, _request):
+        asked.append(name)
+        if error:
+            raise error
+
+    withheld, now = WithheldObjects(ask), asyncio.get_running_loop().time()
+
+    def assess(holders, left_s):
+        key = content_key(Digest.of(b"layer"))
+        return withheld.risk(Repository("r.test", "app"), Kind.BLOB, key, holders, now + left_s)
+
+    assert await assess({"a"}, 0) is Risk.UNCHECKED
+    assert await assess({"a"}, 60) is risk
+    assert await assess({"a", "b"}, 0) is risk
+    assert await assess({"b"}, 0) is (risk or Risk.UNCHECKED)
+    assert asked == ["a"]
