@@ -1,6 +1,7 @@
 """Seeded hosts.toml files, each for a registry of its own, and the servers that they name.
 
 A host serves the registry's image or one of its own, or it is broken in a lasting way. Some work only for the runtime.
+A firewall may block the registry, and a host that works may begin to refuse the image.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field
 import trustme
 from aiohttp import web
 
-from mirror.core.oci import OCI_MANIFEST, Digest
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest
 from mirror.upstream.challenge import basic_header
 from tests.lab.failing_server import FailingServer
 from tests.lab.images import HERE
@@ -28,13 +29,20 @@ SILENT_PORT = FIRST_PORT - 1
 
 OPEN = ("same", "own", "redirect", "token")
 RUNTIME_ONLY = ("node login", "node CA")
-SERVING = (*OPEN, "pull secret", *RUNTIME_ONLY)
-CLOSED = ("403", "401", "wrong name")
+SECRETS = ("pull secret", "token secret")
+SERVING = (*OPEN, *SECRETS, *RUNTIME_ONLY)
+CLOSED = ("400", "403", "401", "wrong name", "default certificate")
 """The runtime certainly gets the same refusal as the agent."""
-SKIPPED = ("404", "400", "500", "429", "refused", "silent", *CLOSED)
+SKIPPED = ("404", "500", "429", "refused", "silent", *CLOSED)
 """The agent goes on to the next host by itself."""
-KINDS = (*SERVING, *SKIPPED, "token 404", "token 403", "basic", "unknown CA")
-_OWN_HOST = ("refused", "silent", "wrong name", "unknown CA", *RUNTIME_ONLY)
+REFUSING = ("token 403", "basic")
+"""These work, and refuse every node."""
+KINDS = (*SERVING, *SKIPPED, *REFUSING, "token 404", "unknown CA")
+FIREWALLS = ("refused", "dropped", "503")
+"""The kinds of a registry that is always blocked."""
+REFUSALS = ("expired", "401", "403", "412", "451", "quarantine 403", "quarantine 423", "platform")
+"""A status alone blocks the tag, and a quarantine the whole repository. `platform` is a build for another one."""
+_OWN_HOST = ("refused", "silent", "wrong name", "default certificate", "unknown CA", "token secret", *RUNTIME_ONLY)
 _LOGINS = {"node login": NODE_LOGIN, "pull secret": PULL_SECRET, "basic": ("nobody", "has this login")}
 
 
@@ -48,17 +56,22 @@ class Host:
     builds: int = 0
     delay_s: float = 0.0
     is_down: bool = False
+    refusal: str = ""
 
 
 @dataclass
 class HostsFile:
-    """`hosts` are listed in this order. `server` is None for no such key, and may be the `registry` or a mirror."""
+    """`hosts` are listed in this order. `server` is None for no such key, and may be the `registry` or a mirror.
+
+    `refusal` is how the caches that work will refuse the image for a while, if they do.
+    """
 
     number: int
     registry: Host
     hosts: list[Host]
     server: Host | None
     dice: random.Random
+    refusal: str = ""
     text: str = ""
     name: str = ""
     servers: list[FailingServer] = field(default_factory=list, repr=False)
@@ -71,11 +84,14 @@ class HostsFile:
         return any(each.kind in kinds for each in self.places)
 
 
-def draw(seed: int, number: int, kinds=KINDS, *, given=(), layout: str = "") -> HostsFile:
+def draw(seed: int, number: int, kinds=KINDS, *, given=(), layout: str = "", firewall="", refusal="") -> HostsFile:
     """Draw a file. The `given` kinds of mirror have hosts of their own, unless the `layout` is "projects"."""
     dice, port = random.Random(f"{seed} {number}"), FIRST_PORT + number * PORTS_PER_FILE
-    layout = layout or ("plain" if given else dice.choice(["plain"] * 3 + ["projects", "blocked", "cache last"]))
-    registry, hosts = Host("refused" if layout == "blocked" else "same", port), []
+    layout = layout or ("plain" if given else dice.choice(["plain"] * 3 + ["projects", "cache last"]))
+    if not given:
+        firewall, refusal = dice.choice([*FIREWALLS, "", ""]), dice.choice([*REFUSALS, "", ""])
+        kinds = [*kinds, *(each for each in kinds if each in SERVING and firewall)]
+    registry, hosts = Host(firewall or "same", port), []
     for position, kind in enumerate(given or dice.choices(kinds, k=dice.choice([1, 1, 2, 2, 3]))):
         is_project = kind not in _OWN_HOST and (layout == "projects" or (not given and dice.random() < 0.3))
         hosts.append(Host(kind, port + 1, f"/p{position}") if is_project else Host(kind, port + 2 + position))
@@ -87,7 +103,7 @@ def draw(seed: int, number: int, kinds=KINDS, *, given=(), layout: str = "") -> 
         server = Host("own", port + 8)
     if not given and dice.random() < (0.5 if layout == "cache last" else 0.15):
         hosts.insert(dice.randint(0, len(hosts)), registry)
-    return HostsFile(number, registry, hosts, server, dice)
+    return HostsFile(number, registry, hosts, server, dice, refusal)
 
 
 class Servers:
@@ -103,11 +119,14 @@ class Servers:
         file.name = f"{self.address}:{file.registry.port}/app:v1"
         if file.server:
             file.text = f'server = "https://{self.address}:{file.server.port}"\n'
+        if file.registry.kind == "dropped" and file.number % 3:  # the others wait for containerd's 30 s
+            file.text += 'dial_timeout = "1s"\n'
         file.text += "".join(self._table(file, host, private_ca_file) for host in file.hosts)
         for port, kind in {each.port: each.kind for each in file.places if each.kind != "silent"}.items():
-            authority = {"node CA": self.private, "unknown CA": trustme.CA()}.get(kind, self.public)
+            is_unknown = kind in {"unknown CA", "default certificate"}
+            authority = self.private if kind == "node CA" else trustme.CA() if is_unknown else self.public
             server = FailingServer(self.address, port, authority, lambda request, _: self._answer(file, request))
-            if kind == "wrong name":
+            if kind in {"wrong name", "default certificate"}:
                 server._certificate = authority.issue_cert("ingress.test")
             file.servers.append(server)
             await server.start("refused" if kind == "refused" else None)
@@ -130,8 +149,7 @@ class Servers:
 
     async def _answer(self, file: HostsFile, request: web.BaseRequest) -> web.Response:
         if request.path == "/token":
-            token = random.randbytes(8).hex()
-            return web.json_response({"token": token, "access_token": token})
+            return await _token(next(each for each in file.places if each.port == request.url.port), request)
         asked = re.fullmatch(r"(?:/v2)?(/p\d)?(?:/v2)?/app/(?:manifests|blobs)/(.+)", request.path)
         place = (request.url.port, (asked and asked[1]) or "")
         host = next((each for each in file.places if (each.port, each.path) == place), Host("404", 0))
@@ -139,20 +157,23 @@ class Servers:
             return refusal
         if not asked:
             return web.json_response({})
-        if host.kind == "redirect":
+        if host.refusal.startswith("quarantine") or (host.refusal.isdigit() and asked[2] == "v1"):
+            return web.json_response({"errors": [{"code": "DENIED"}]}, status=int(host.refusal[-3:]))
+        if host.kind == "redirect" and not host.refusal:
             location = f"https://{self.address}:{file.registry.port}/v2/app/{request.path.partition('/app/')[2]}"
             return web.Response(status=307, headers={"Location": location})
         digest = asked[2]
         if digest == "v1":
             await asyncio.sleep(host.delay_s)
             origin = file.registry if host.kind == "same" else host
-            digest = self._build(f"{origin.port}{origin.path} {origin.builds}")
+            digest = self._build(f"{origin.port}{origin.path} {origin.builds}", is_foreign=host.refusal == "platform")
         if digest not in self._objects:
             return web.json_response({"errors": [{"code": "MANIFEST_UNKNOWN"}]}, status=404)
-        headers = {"Docker-Content-Digest": digest, "Content-Type": OCI_MANIFEST}
+        media_type = OCI_INDEX if OCI_INDEX.encode() in self._objects[digest] else OCI_MANIFEST
+        headers = {"Docker-Content-Digest": digest, "Content-Type": media_type}
         return web.Response(body=self._objects[digest], headers=headers)
 
-    def _build(self, text: str) -> str:
+    def _build(self, text: str, *, is_foreign: bool) -> str:
         """Store an image whose only file is named `text`, and return its digest."""
 
         def store(media_type: str, data: bytes) -> dict:
@@ -165,16 +186,32 @@ class Servers:
         config = {"architecture": HERE, "os": "linux", "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}}
         described = store("application/vnd.oci.image.config.v1+json", json.dumps(config).encode())
         manifest = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": described, "layers": [layer]}
-        return store(OCI_MANIFEST, json.dumps(manifest).encode())["digest"]
+        root = store(OCI_MANIFEST, json.dumps(manifest).encode())
+        if is_foreign:
+            entry = root | {"platform": {"architecture": "s390x", "os": "linux"}}
+            index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry]}
+            root = store(OCI_INDEX, json.dumps(index).encode())
+        return root["digest"]
+
+
+async def _token(host: Host, request: web.BaseRequest) -> web.Response:
+    form, login = await request.post(), request.headers.get("Authorization")
+    has_secret = login == basic_header(*PULL_SECRET) or form.get("password") == PULL_SECRET[1]
+    if has_secret and host.refusal == "expired":
+        return web.Response(status=401)
+    token = "pod" * has_secret + random.randbytes(8).hex()
+    return web.json_response({"token": token, "access_token": token})
 
 
 def _refusal(host: Host, request: web.BaseRequest) -> web.Response | None:
     login = request.headers.get("Authorization", "")
     if host.is_down:
         return web.Response(status=503)
-    if host.kind.startswith("token") and not login.startswith("Bearer "):
+    is_expired = host.refusal == "expired"
+    needed = "Bearer pod" if host.kind == "token secret" else "Bearer "
+    if host.kind.startswith("token") and (is_expired or not login.startswith(needed)):
         challenge = f'Bearer realm="https://{request.host}/token",service="cache",scope="repository:app:pull"'
         return web.Response(status=401, headers={"WWW-Authenticate": challenge})
-    if host.kind in _LOGINS and login != basic_header(*_LOGINS[host.kind]):
+    if is_expired or (host.kind in _LOGINS and login != basic_header(*_LOGINS[host.kind])):
         return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="cache"'})
     return web.Response(status=int(host.kind[-3:])) if host.kind[-3:].isdigit() else None
