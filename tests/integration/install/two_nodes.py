@@ -69,7 +69,7 @@ async def follow_pages(lab: Lab) -> Session:
             await follow("concepts/tags.md")
         await until(partial(works, second, "journalctl -u skvaller | grep 'read again'"), READY_TIMEOUT_S)
         await follow("guides/private-registries.md")
-        await follow("concepts/pushed-images.md")
+        await follow("guides/push.md")
         return Session(outputs, sum(map(hub.bytes_sent, nginx.layers())) / nginx.size())
 
 

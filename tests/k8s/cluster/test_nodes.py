@@ -98,7 +98,7 @@ async def test_pods_start_from_one_copy_and_during_an_outage_and_the_uninstall_r
     assert "skvaller_gossip_members_normal 2.0" in metrics
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
     await cluster.follow("guides/upgrade.md", "Save your values", tmp_path)
-    await cluster.follow("guides/upgrade.md", "Upgrade", tmp_path, block=1)
+    await cluster.follow("guides/upgrade.md", "Upgrade", tmp_path)
     await cluster.rolled_out()
     secret = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
     await cluster.follow("guides/rotate-the-secret.md", "On Kubernetes", tmp_path)

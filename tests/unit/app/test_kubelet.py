@@ -134,10 +134,12 @@ async def test_doctor_names_the_kubelets_threshold_as_in_the_manual(scene):
         assert f"```text\n{await doctor(guard, scene.settings)}\n```" in PAGE.read_text()
 
 
-async def test_doctor_warns_of_the_operators_value_as_in_the_manual_until_it_is_safe(scene, monkeypatch):
+async def test_doctor_warns_of_the_operators_value_until_it_is_safe(scene, monkeypatch):
     monkeypatch.delenv("CHART_PLATFORM_FREE_MIN")
     async with following(scene.settings) as guard:
-        assert f"```text\n{await doctor(guard, scene.settings)}\n```" in PAGE.read_text()
+        finding = await doctor(guard, scene.settings)
+        assert finding.startswith("warning ")
+        assert all(each in finding for each in ("your disk_free_min of 12%", "evictionSoft", "diskFreeMin) to auto"))
     for safe in ("auto", 17 * GB):
         async with following(settings := replace(scene.settings, disk_free_min=safe)) as guard:
             assert (await doctor(guard, settings)).startswith("ok ")

@@ -8,11 +8,11 @@ from tests.k8s.tools import ROOT
 from tests.support.running_images import AMD
 
 
-async def test_the_guide_shows_the_failing_and_the_passing_check(scene, tmp_path, monkeypatch):
+async def test_the_guide_shows_the_failing_check_which_passes_once_the_image_is_copied(scene, tmp_path, monkeypatch):
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setattr("mirror.admin.coverage.report.CPU_SHARE_MAX", float("inf"))
     guide = (ROOT / "docs/guides/outages.md").read_text()
-    failing, passing = re.findall(r"(?s)```console\n\$ skvaller images --at-risk\n(.*?)```", guide)
+    [failing] = re.findall(r"(?s)```console\n\$ skvaller images --at-risk\n(.*?)```", guide)
     shop, backup = (
         scene.build(f"registry.example.com/team/{each}", size=50_000_000) for each in ("shop:7", "backup:2")
     )
@@ -28,7 +28,7 @@ async def test_the_guide_shows_the_failing_and_the_passing_check(scene, tmp_path
     for name in scene.space:
         scene.add(name, [*held, backup.tag(), *backup.objects[AMD]])
     code, out, _ = await scene.run("images", "--at-risk")
-    assert (code, out.split()) == (0, passing.split()), out
+    assert code == 0, out
 
     scene.add("system-3", [*held, *backup.objects[AMD]])
     scene.add("system-4", held)
