@@ -108,5 +108,6 @@ def _agent(node: Node, nodes: Sequence[Node], registry: Registry, code: Path, fl
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={RUNTIME_DISK}", "tmpfs", node.content_dir], check=True)
     (node.content_dir / "ingest").mkdir()
     seeds = ",".join(f"{each.address}:{ROUTER_PORT}" for each in nodes)
-    extra = "--spool-dir", small / "spool", "--epoch-file", small / "epoch", *flags
+    # As on a real node, the agent reads the runtime's hosts.toml files, and so knows that both use the same host.
+    extra = "--spool-dir", small / "spool", "--epoch-file", small / "epoch", "--registries-dir", node.certs_d, *flags
     return Agent(node, seeds, [registry], extra, code)

@@ -55,10 +55,15 @@ class BrokenResponses:
             raise UnavailableError(f"the agent's last {BROKEN_MAX} responses for it broke off")
 
     async def _has_fallback(self, request: Request) -> bool:
-        if request.all_or_nothing or request.user_agent == OWN_CLIENT or request.repository.registry in self._pushed:
+        if needs_agent(request, self._pushed):
             return False
         try:
             async with asyncio.timeout(REGISTRY_S_MAX):
                 return await self._registry_can_serve(request)
         except TimeoutError:
             return False
+
+
+def needs_agent(request: Request, pushed: Container[str]) -> bool:
+    """Whether the client cannot continue at the registry: it is podman or the prefetcher, or the image is pushed."""
+    return request.all_or_nothing or request.user_agent == OWN_CLIENT or request.repository.registry in pushed
