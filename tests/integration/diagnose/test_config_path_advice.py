@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,6 +10,7 @@ import pytest
 
 from mirror.config.runtimes.containerd_advice import advise
 from mirror.config.runtimes.containerd_config import IMAGES, OLDER, load
+from tests.integration.install.advice import follow
 from tests.lab.fetch_containerd import version
 from tests.lab.process import run
 
@@ -48,20 +48,6 @@ FILES = {
 
 def containerd() -> tuple[int, ...]:
     return tuple(map(int, version().split(".")))
-
-
-def follow(advice: str) -> None:
-    """Edit the file as the advice says."""
-    if inline := re.match(r"Set (.*) in the existing table \S+ in (\S+),", advice):
-        Path(inline[2]).write_text(Path(inline[2]).read_text().replace('config_path = ""', inline[1]))
-        return
-    instruction, _, lines = advice.partition("\n\n")
-    found = re.match(r"(Create|Add|Replace|Insert)\D*?(?:line (\d+) of )?(/\S+\.toml)", instruction)
-    assert found, advice
-    verb, number, file = found[1], int(found[2] or 0), Path(found[3])
-    old = [] if verb == "Create" else file.read_bytes().decode().split("\n")
-    start, end = {"Replace": (number - 1, number), "Insert": (number, number)}.get(verb, (len(old), len(old)))
-    file.write_text("\n".join([*old[:start], lines, *old[end:]]))
 
 
 async def plugins(file: Path) -> dict[str, Any]:
