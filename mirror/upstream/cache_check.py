@@ -2,7 +2,8 @@
 
 The outage check needs that on every node, because the tags behind such a cache get no last known image
 (`mirror.upstream.mirrors`). Each cache is asked for a tag with HEAD, as by a pod without a pull secret. Asking for
-every image would load the cache, so the first one that it does not refuse stands for the registry's others.
+every image would load the cache, so the first one that it does not refuse stands for the registry's others. A
+repository for which a pull has been refused is asked for separately.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from mirror.core.oci import Repository, Tag
+    from mirror.upstream.bypasses import Bypasses
     from mirror.upstream.endpoints import Endpoint, Registries
     from mirror.upstream.mirrors import Ask, Mirrors
     from mirror.upstream.prefetch_logins import PrefetchLogins
@@ -39,14 +41,17 @@ TRIES_MAX: Final = 3
 class CacheCheck:
     """`refusing` and `unchecked` have the host of such a cache for each repository, as of its latest check."""
 
-    def __init__(self, registries: Registries, mirrors: Mirrors, logins: PrefetchLogins, head: Ask[None]) -> None:
+    def __init__(
+        self, registries: Registries, mirrors: Mirrors, logins: PrefetchLogins, bypasses: Bypasses, head: Ask[None]
+    ) -> None:
         self._registries, self._mirrors, self._logins, self._head = registries, mirrors, logins, head
+        self._bypasses = bypasses
         self.refusing: LRUCache[Repository, str] = LRUCache(RESULTS_MAX)
         self.unchecked: LRUCache[Repository, str] = LRUCache(RESULTS_MAX)
 
     async def run(self, tags: Mapping[Repository, Tag]) -> None:
         """Check all caches of these repositories, also those behind one that works."""
-        behind: defaultdict[tuple[str, Endpoint], list[Request]] = defaultdict(list)
+        behind: defaultdict[tuple[Repository | str, Endpoint], list[Request]] = defaultdict(list)
         for repository, tag in tags.items():
             registry, request = repository.registry, Request(repository, Kind.MANIFEST, tag, accept=ACCEPT)
             podmans = replace(request, all_or_nothing=True)
@@ -58,7 +63,7 @@ class CacheCheck:
             for cache, each in asked.items():
                 is_cache = self._registries.is_runtimes(registry, cache) and cache.resolves
                 if is_cache and not self._registries.is_address_of(registry, cache):
-                    behind[registry, cache].append(each)
+                    behind[repository if self._bypasses.refusing(repository) else registry, cache].append(each)
         results = await asyncio.gather(*(self._refuses(cache, each) for (_, cache), each in behind.items()))
         for repository in tags:
             self.refusing.pop(repository, None)
@@ -67,6 +72,9 @@ class CacheCheck:
             if refuses is not False:
                 found = self.refusing if refuses else self.unchecked
                 found.update(dict.fromkeys((each.repository for each in requests), read_host(cache.url)))
+        for repository, tag in tags.items():
+            if repository not in self.refusing and repository not in self.unchecked:
+                self._bypasses.passed(Request(repository, Kind.MANIFEST, tag))
 
     async def _refuses(self, cache: Endpoint, requests: list[Request]) -> bool | None:
         has_served = any(self._mirrors.has_served(cache, each.repository) for each in requests)

@@ -162,7 +162,9 @@ class Servers:
         if host.kind == "redirect" and not host.refusal:
             location = f"https://{self.address}:{file.registry.port}/v2/app/{request.path.partition('/app/')[2]}"
             return web.Response(status=307, headers={"Location": location})
-        digest = asked[2]
+        return await self._object(file, host, asked[2])
+
+    async def _object(self, file: HostsFile, host: Host, digest: str) -> web.Response:
         if digest == "v1":
             await asyncio.sleep(host.delay_s)
             origin = file.registry if host.kind == "same" else host

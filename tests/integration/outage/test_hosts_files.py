@@ -1,7 +1,7 @@
 """With any hosts.toml, a node with an agent does what containerd alone does, except in an outage.
 
-A node without an agent is the judge. Several pods pull a moving tag at once, as with `imagePullPolicy: Always`. Then the
-caches may refuse the image for a while, and at last some or all hosts go down. Three rules must hold:
+A node without an agent is the judge. Several pods pull a moving tag at once, as with `imagePullPolicy: Always`. Then
+the caches may refuse the image for a while, and at last some or all hosts go down. Three rules must hold:
 
 1. If the judge gets an image, a node with an agent gets the same.
 2. If the judge is refused by a host that works, a node with an agent gets no image by that tag, at any attempt.
@@ -169,7 +169,8 @@ class Site:
         for host in file.places:
             host.refusal = ""
         if latest or file.dice.random() < 0.5:
-            assert (latest := await self.roll_out(file, pods=1))
+            latest = await self.roll_out(file, pods=1)
+            assert latest
             await self.check(self.agents[2], file, latest)
         return latest
 
@@ -258,7 +259,8 @@ async def test_refusals_closed_mirrors_and_projects_end_as_for_the_judge(lab):
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
 async def test_random_files_end_as_for_the_judge(lab, seed):
     kinds = [each for each in KINDS if each != "node login" or seed % 2 == 0]
-    print(judged := await compare(lab, seed, [draw(seed, number, kinds) for number in range(48)]))
+    judged = await compare(lab, seed, [draw(seed, number, kinds) for number in range(48)])
+    print(judged)  # noqa: T201 (`-rP` shows how many stories each rule has judged)
     assert judged["files"] >= 24
     assert min(judged[2], judged[3]) >= 3
 
