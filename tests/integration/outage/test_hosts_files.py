@@ -219,8 +219,10 @@ async def compare(lab, seed: int, files: list[HostsFile], code=ROOT) -> Counter:
                 return await site.play(file)
 
         results = await asyncio.gather(*map(play, files), return_exceptions=True)
+        log = [line for agent in site.agents for line in agent.process.log().splitlines() if "last known" in line]
     faults = [
         f"seed {seed}, file {file.number}: {result!r}\n{file.refusal} {file.places}\n{file.text}"
+        + "\n".join(line for line in log if file.name in line)
         for file, result in zip(files, results, strict=True)
         if isinstance(result, BaseException)
     ]
