@@ -228,9 +228,10 @@ def configure_docker(
     from mirror.config.runtimes.docker_config import dockerd_arguments, read_config
 
     try:
-        config = read_config(dockerd_arguments())
+        machine = inspect_machine()
+        config = machine.docker_config if machine.docker else read_config(dockerd_arguments())
         own_ports = [each.port for each in ports]
-        referrers = inspect_machine().knows_referrers()
+        referrers = machine.knows_referrers()
         return docker.configure(
             config, mirror, own_ports, mode, registries=registries, only_named=only_named, referrers=referrers
         )

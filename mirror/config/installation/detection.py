@@ -98,7 +98,8 @@ def inspect_machine() -> Machine:
     if (arguments := dockerd_arguments()) is not None:
         machine = replace(machine, docker_installed=True, docker_runs=True)
         with suppress(UnavailableError):
-            engine, config = asyncio.run(Docker().engine()), read_config(arguments)
+            engine = asyncio.run(Docker().engine())
+            config = replace(read_config(arguments), containerd_store=engine.containerd_store)
             own = DOCKERS_OWN_CONTAINERD if DOCKERS_OWN_CONTAINERD.exists() else Settings().containerd_socket
             socket = engine.containerd_socket or config.containerd_socket or own
             return replace(machine, docker=replace(engine, containerd_socket=socket), docker_config=config)

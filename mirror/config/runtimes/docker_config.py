@@ -40,6 +40,7 @@ class DockerConfig:
     - `containerd_socket` is the containerd that dockerd was told to use, if any.
     - `loopback_names` are the names in /etc/hosts that end with `.localhost`.
     - `proxies` has the values of those settings in `PROXIES` that are set.
+    - `containerd_store` is true if the running engine has reported that it uses the containerd image store.
     """
 
     file: Path = DAEMON_JSON
@@ -49,6 +50,7 @@ class DockerConfig:
     containerd_socket: Path | None = None
     loopback_names: tuple[str, ...] = ()
     proxies: Mapping[str, str] = field(default_factory=dict, repr=False, hash=False)
+    containerd_store: bool = False
 
     @property
     def insecure_names(self) -> list[str]:

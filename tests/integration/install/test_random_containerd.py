@@ -145,6 +145,7 @@ async def judge(machine: Booted, places: Places, files: dict[str, str], number: 
     assert after, await machine.run("journalctl --no-pager --unit containerd --lines 5")
     assert after[0] == before[0], "no other setting changes"
     assert after[1] >= before[1], "every pull still works"
+    assert "company.lab.test/app" not in after[1] or any(path.endswith("ca.crt") for path in files)
     assert f"{mirror}/v2/app/manifests/after{number}" in places.requests, said
     await machine.run(f"{IN_POD * in_pod} {SKVALLER} cleanup {'--only-hosts' * in_pod}")
     assert await checksums(machine, *TREES) == original

@@ -1,4 +1,4 @@
-"""With any registry settings of Docker, every pull that worked gives the same image after `skvaller install`.
+"""With any registry settings of Docker, every pull has the same result after `skvaller install`.
 
 The same Docker before the change is the judge. A failure prints the files, which the seed repeats.
 """
@@ -30,12 +30,13 @@ KINDS = {
     "empty": "empty",
     "insecure": "own CA",
     "with a CA": "own CA",
+    "untrusted": "own CA",
     "http": "http",
     "website": "website",
     "closed": "closed",
 }
 """How Docker is set up for a host, and the host's kind in `Places`."""
-ROWS = (("insecure", []), ("closed", ["website"]))
+ROWS = (("untrusted", []), ("insecure", []), ("closed", ["website"]))
 """The kinds of Docker Hub and of its mirrors that are known to be hard. They run before the random ones."""
 
 
@@ -51,12 +52,13 @@ class Setup:
         mirrors = dice.choices(["trusted", "empty", "insecure", "http", "website"], k=dice.choice([0, 1, 1, 2]))
         hub, mirrors = row or (dice.choice(["trusted", "trusted", "closed", "insecure", "with a CA"]), mirrors)
         self._add(HUB, hub, ["docker.io", HUB])
+        self._insecure += ["docker.io"] * (hub == "untrusted")  # that name alone does not make Docker Hub insecure
         urls = [
             f"{'http' if kind in {'http', 'website'} else 'https'}://{self._host(f'mirror{number}', kind)}"
             + dice.choice(["", "/"])
             for number, kind in enumerate(mirrors)
         ]
-        others = dice.choices(["trusted", "insecure", "with a CA", "http", "website"], k=2)
+        others = dice.choices(["trusted", "insecure", "with a CA", "untrusted", "http", "website"], k=2)
         self.repositories = ["docker.io/library/app"]
         self.repositories += [f"{self._host(f'registry{number}', kind)}/app" for number, kind in enumerate(others)]
         self.settings, flags = {"registry-mirrors": urls, "insecure-registries": self._insecure}, []
@@ -106,10 +108,10 @@ async def test_pulls_give_the_same_images_with_the_agent_and_after_it_has_died(l
             compared += len(before)
 
             await machine.run(f"{SKVALLER} install --reload-docker")
-            assert (await origins(machine, places, setup, f"with{number}")).items() >= before.items()
+            assert await origins(machine, places, setup, f"with{number}") == before
             # The service removes the mirror from Docker's files when it stops. After a crash it is still there.
             await machine.run(f"systemctl stop skvaller skvaller-hosts && {SKVALLER} configure --runtime docker")
-            assert (await origins(machine, places, setup, f"without{number}")).items() >= before.items()
+            assert await origins(machine, places, setup, f"without{number}") == before
             await machine.run(f"{SKVALLER} uninstall --reload-docker")
             assert await checksums(machine, "/etc/docker") == original
         assert compared >= 2 * COUNT

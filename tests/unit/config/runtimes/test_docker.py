@@ -210,15 +210,17 @@ def test_an_older_containerd_that_may_read_the_files_keeps_the_capability_out(tm
 
 
 @pytest.mark.parametrize(
-    ("insecure", "server"),
+    ("insecure", "containerd_store", "server"),
     [
-        (("registry-1.docker.io",), "http://registry-1.docker.io"),
-        (("docker.io", "registry-1.docker.io"), "http://registry-1.docker.io"),
-        (("docker.io",), "https://registry-1.docker.io"),
+        (("registry-1.docker.io",), True, "http://registry-1.docker.io"),
+        (("registry-1.docker.io",), False, "https://registry-1.docker.io"),
+        (("docker.io", "registry-1.docker.io"), True, "http://registry-1.docker.io"),
+        (("docker.io",), True, "https://registry-1.docker.io"),
     ],
 )
-def test_docker_hub_is_insecure_if_the_host_of_its_api_is(tmp_path: Path, insecure, server: str) -> None:
-    docker.configure(DockerConfig(insecure=insecure, mirrors=("https://cache.test",)), MIRROR, root=tmp_path)
+def test_docker_hub_is_insecure_only_where_it_is_for_docker(tmp_path: Path, insecure, containerd_store, server) -> None:
+    config = DockerConfig(insecure=insecure, mirrors=("https://cache.test",), containerd_store=containerd_store)
+    docker.configure(config, MIRROR, root=tmp_path)
     document = hosts(tmp_path, "docker.io")
     assert (document["server"], "skip_verify" in document) == (server, server.startswith("http:"))
 
