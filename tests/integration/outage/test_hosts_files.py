@@ -43,6 +43,7 @@ from tests.lifecycle import versions
 from tests.waiting import until
 
 AT_ONCE = 8
+UNCHECKED = ("silent", "429")
 PAUSES_S = (0.0, 3.0, 6.0)
 """Before each of a pod's attempts. They are shorter than the kubelet's, but too long for a pod's next pull secret."""
 
@@ -116,7 +117,7 @@ class Site:
             report = await agent.ask(f"running?images={quote(file.name)}")
             row.update(report["images"][0], code=exit_code(report))
             is_known = row["holders"]["count"] and any(name.endswith(f"@{row['digest']}") for name in names)
-            return not image or (is_known and (row["risk"] != "unchecked" or file.has("silent")))
+            return not image or (is_known and (row["risk"] != "unchecked" or file.has(*UNCHECKED)))
 
         row = {}
         await until(ask)
@@ -147,7 +148,7 @@ class Site:
         last = await self.roll_out(file, pods=3)
         row = await self.check(self.agents[2], file, last)
         is_plain = all(_is_plain(each) for each in file.places)
-        assert not is_plain or row["code"] == 3 * file.has("silent"), f"the check fails for nothing: {row}"
+        assert not is_plain or row["code"] == 3 * file.has(*UNCHECKED), f"the check fails for nothing: {row}"
         warnings = str((await self.agents[1].ask("node"))["bypasses"])
         assert not (is_plain and any(f":{each.port}" in warnings for each in file.places)), warnings
         if file.refusal:
