@@ -277,8 +277,8 @@ def _why_skip(file: Path, text: str, mode: Mode) -> str:
     if hosts is not None or not _has_implicit_certificates(file.parent, text):
         return ""
     return (
-        "the certificates beside it would no longer be used; name them in a hosts.toml with a [host] table, "
-        "then configure again"
+        "the certificates beside it would no longer be used; name them in hosts.toml, as in "
+        'ca = "ca.crt", add a line [host] below that, then configure again'
     )
 
 
