@@ -309,7 +309,7 @@ def _configure_containerd(
     if in_effect.disabled:
         print("containerd's CRI plugin is disabled: no kubelet pulls through this containerd.", file=sys.stderr)
     elif options.enable or is_enabled(file):
-        enabled = _enable(file, version, certs_dir, is_requested=options.enable)
+        enabled = _enable(file, version, certs_dir, in_effect.config_path, is_requested=options.enable)
         changes += enabled
         written = any(change.action is not Action.UNCHANGED and not change.failed for change in enabled)
         if written and not will_restart and not is_rehearsed():
@@ -322,14 +322,16 @@ def _configure_containerd(
     return changes
 
 
-def _enable(file: Path, version: Version, certs_dir: Path, *, is_requested: bool) -> list[Change]:
+def _enable(
+    file: Path, version: Version, certs_dir: Path, current: Sequence[Path], *, is_requested: bool
+) -> list[Change]:
     """Set `config_path` where that is needed, and let the node's own containerd check the result.
 
     Without `is_requested`, this only updates our drop-in, and a fault in the operator's files is no failure.
     """
     from mirror.config.runtimes import containerd_dump
     from mirror.config.runtimes.atomic_files import Change
-    from mirror.config.runtimes.containerd_config import ConfigFileError, effective, load
+    from mirror.config.runtimes.containerd_config import ConfigFileError, load
     from mirror.config.runtimes.containerd_drop_in import enable, is_enabled
     from mirror.stores.containerd.runtime import version_number
 
@@ -338,12 +340,15 @@ def _enable(file: Path, version: Version, certs_dir: Path, *, is_requested: bool
         is_own = file.exists() and version_number(containerd_dump.installed_version()) == version
         return containerd_dump.objection(file, version, certs_dir) if is_own else ""
 
+    is_set = certs_dir == Path(":".join(map(str, current)))
     try:
         documents = load(file, version) if file.exists() else []
     except ConfigFileError as error:  # no edit is safe without all imports
-        return [Change(file, Action.FAILED, f"an import cannot be read: {error}")] if is_requested else []
+        return (
+            [Change(file, Action.FAILED, f"an import cannot be read: {error}")] if is_requested and not is_set else []
+        )
     changes = []
-    if is_enabled(file) or certs_dir != Path(":".join(map(str, effective(documents, version).config_path))):
+    if is_enabled(file) or not is_set:
         changes = enable(file, documents, version, certs_dir, objection)
     if is_requested and all(each.action is Action.UNCHANGED for each in changes) and (reason := objection()):
         return [Change(file, Action.FAILED, reason)]

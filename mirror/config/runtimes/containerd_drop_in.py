@@ -1,7 +1,7 @@
 """Makes containerd read hosts.toml files by setting `config_path`, and undoes that byte for byte.
 
 containerd 2 merges the tables of its files, so it gets a *drop-in*: a small file in `conf.d` beside the main file. The
-main file gets an `imports` line between two marker comments, unless it already imports the drop-in. The drop-in
+main file gets an `imports` line between two marker comments, unless it already imports the drop-in. A new drop-in
 declares no format `version`, because before containerd 2.3 that would change the meaning of all other files.
 
 containerd 1 takes a plugin's whole table from the last file that has it. A drop-in must then repeat the operator's
@@ -240,10 +240,10 @@ def _write(drop_in: Path, documents: Sequence[tuple[Path, Table]], version: Vers
     others = [(path, document) for path, document in documents if path != drop_in]
     if reason := conflict(others, version):
         raise FileTextError(reason)
-    # An existing drop-in may repeat the main file's `version`. If containerd would ignore settings of the main file
-    # without that line, the line stays, because the node may depend on them by now.
-    in_force = file_version(documents, version)
-    keeps_version = in_force != file_version(others, version) and in_force == documents[0][1].get("version")
+    # An existing drop-in may repeat the main file's `version`. That line stays, because without it an import of another
+    # version can make containerd ignore the main file's settings.
+    declared = dict(documents).get(drop_in, {}).get("version")
+    keeps_version = declared is not None and declared == documents[0][1].get("version")
     table = registry_table(documents if keeps_version else others, version)
     plugin = whole_plugin(others, version, config_path)
     # The drop-in's first line records how many directories were created for it, so that `disable` can remove them. A
@@ -253,7 +253,7 @@ def _write(drop_in: Path, documents: Sequence[tuple[Path, Table]], version: Vers
         [
             f"{_MADE}{made_directories}.\n# It is replaced as a whole, and goes with `skvaller cleanup`.\n",
             "# containerd 1 forgets what other files say of this plugin, so that is repeated.\n" * (version < (2, 0)),
-            f"version = {in_force}\n" * keeps_version,
+            f"version = {declared}\n" * keeps_version,
             f"[plugins.{key_text(table)}]\n",
             *(f"  {key_text(key)} = {value_text(value)}\n" for key, value in plugin.items()),
         ]
@@ -290,7 +290,7 @@ def _import(file: Path, drop_in: Path, others: Sequence[tuple[Path, Table]], ver
         new = text[: line.start()] + f"{_BEGIN}{_WAS}{line[0]}{new_line}{_END}" + text[line.end() :]
     if _parse(new) != {**original, "imports": [*imports, str(drop_in)]}:
         raise FileTextError(f"add {value_text(str(drop_in))} to its `imports`")
-    replace(file, new)
+    replace(file.resolve(), new)
     return Change(file, Action.CHANGED)
 
 

@@ -49,13 +49,13 @@ def as_released(root: Path, main: str, gpu: str) -> Path:
 @pytest.mark.parametrize(
     ("main", "gpu", "version", "declared", "table"),
     [
-        (2, 2, VERSION, None, OLDER),
+        (2, 2, VERSION, 2, OLDER),
         (2, 3, VERSION, 2, OLDER),  # without the line, containerd would ignore the main file's settings
         (3, 3, VERSION, None, IMAGES),  # the operator has migrated the main file
-        (2, 3, (2, 4), None, OLDER),
+        (2, 3, (2, 4), 2, OLDER),  # also the guess if containerd cannot be asked
     ],
 )
-def test_a_released_drop_in_keeps_its_version_only_if_the_main_file_depends_on_it(
+def test_a_released_drop_in_keeps_its_version_as_long_as_the_main_file_has_it(
     tmp_path: Path, main: int, gpu: int, version, declared: int | None, table: str
 ) -> None:
     file = as_released(tmp_path, f"version = {main}\n", f"version = {gpu}\n")
@@ -66,6 +66,13 @@ def test_a_released_drop_in_keeps_its_version_only_if_the_main_file_depends_on_i
     assert [change.action for change in disable(file)] == [Action.REMOVED]
 
 
+@pytest.mark.parametrize("objection", ["", "it is invalid"])
+def test_a_main_file_that_is_a_link_stays_one(tmp_path: Path, objection: str) -> None:
+    (file := tmp_path / "config.toml").symlink_to(real := put(tmp_path, "real.toml", "version = 2\n"))
+    enable(file, load(file, VERSION), VERSION, CERTS, lambda: objection)
+    assert (file.is_symlink(), NAME in real.read_text()) == (True, not objection)
+
+
 @pytest.mark.parametrize("version", [(1, 6, 20), VERSION])
 @pytest.mark.parametrize("start", ["no file", "a file", "a released drop-in"])
 def test_all_files_are_restored_if_containerd_objects(tmp_path: Path, start: str, version) -> None:
@@ -73,7 +80,7 @@ def test_all_files_are_restored_if_containerd_objects(tmp_path: Path, start: str
     if start == "a file":
         file.write_text("version = 2")
     elif start == "a released drop-in":
-        as_released(tmp_path, "version = 2\n", "version = 2\n")
+        as_released(tmp_path, "version = 3\n" if version == VERSION else "version = 2\n", "")
         file.write_text(file.read_text().replace("conf.d", f"{tmp_path}/conf.d"))
     before, seen = tree(tmp_path), []
 
