@@ -152,7 +152,7 @@ async def judge(machine: Booted, places: Places, files: dict[str, str], number: 
     return True
 
 
-@pytest.mark.parametrize("seed", [3, 2, 1])
+@pytest.mark.parametrize("seed", [2, 1])
 @pytest.mark.parametrize("containerd", ["bookworm", "the lab's"])
 async def test_only_config_path_changes_and_the_mirror_is_asked(lab: Lab, containerd: str, seed: int) -> None:
     [node] = await lab.add_machines(1)

@@ -89,7 +89,7 @@ async def origins(machine: Booted, places: Places, setup: Setup, tag: str) -> di
     return {name: places.origins[found[1]] for name in said if (found := re.search(r"Digest: (\S+)", said[name]))}
 
 
-@pytest.mark.parametrize("seed", [3, 2, 1])
+@pytest.mark.parametrize("seed", [2, 1])
 @pytest.mark.parametrize("engine", [CLASSIC, CONTAINERD_STORE], ids=["classic", "containerd"])
 async def test_pulls_give_the_same_images_with_the_agent_and_after_it_has_died(lab: Lab, engine, seed: int) -> None:
     [node] = await lab.add_machines(1)

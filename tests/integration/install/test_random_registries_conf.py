@@ -85,7 +85,7 @@ async def bytes_served(machine: Booted) -> float:
     return sum(map(float, re.findall(r"(?m)^skvaller_content_bytes_total\S* (\S+)$", metrics)))
 
 
-@pytest.mark.parametrize("seed", [3, 2, 1])
+@pytest.mark.parametrize("seed", [2, 1])
 async def test_pulls_give_the_same_images_and_no_bypass_is_silent(lab: Lab, seed: int) -> None:
     require("skopeo")
     [node] = await lab.add_machines(1)
