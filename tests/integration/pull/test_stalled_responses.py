@@ -4,8 +4,6 @@ import asyncio
 import re
 from functools import partial
 
-import pytest
-
 from mirror.pull.oci_api.stalled_responses import REASON
 from mirror.pull.outages.probes import PREFIX
 from tests.integration.agents import ROUTER_PORT, Agent
@@ -39,7 +37,6 @@ async def is_closed(node, port):
     return not await run("ss", "-Htn", "dst", f"{node.address}:{port}")
 
 
-@pytest.mark.containerd2
 async def test_a_stalled_layer_moves_to_the_registry_once_only_the_runtime_reaches_it(lab):
     """The registry is protected. One of the two runtimes downloads in parallel ranges."""
     registry, nodes = await lab.add_registry("private.test", Login(*LOGIN)), await lab.add_nodes(2)
