@@ -9,9 +9,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from mirror.core.oci import Digest, Repository, Tag
+from mirror.core.oci import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, Digest, Repository, Tag
 from mirror.stores import TagRemoved, TagSet
-from mirror.stores.containerd.api.images_pb2 import Image
+from mirror.stores.containerd.api.images_pb2 import GetImageResponse, Image, ListImagesResponse
+from mirror.stores.containerd.client import Containerd
 from mirror.stores.containerd.names import ImageNames, read_sources, tag_records
 from mirror.stores.tags import TagRecord, changes
 from tests.waiting import until
@@ -56,6 +57,24 @@ def test_a_record_without_a_registry_and_a_tag_is_ignored(name: str) -> None:
 @pytest.mark.parametrize("digest", ["", "sha256:short", "md5:00000000000000000000000000000000"])
 def test_a_record_with_an_invalid_digest_is_ignored(digest: str) -> None:
     assert tag_records([record("docker.io/library/nginx:1.27", digest)]) == {}
+
+
+@pytest.mark.parametrize(
+    ("media_type", "is_image"),
+    [
+        *((each, False) for each in ("text/html", "application/json", "application/xml", "application/octet-stream")),
+        *((each, True) for each in (OCI_INDEX, OCI_MANIFEST, DOCKER_LIST, DOCKER_MANIFEST)),
+        ("application/vnd.oci.artifact.manifest.v1+json", True),
+        ("application/vnd.docker.distribution.manifest.v1+prettyjws", True),
+    ],
+)
+async def test_only_a_record_of_a_manifest_or_an_index_is_an_image(media_type: str, is_image: bool) -> None:
+    image = Image(name="docker.io/library/nginx:1", target={"digest": str(OLD), "media_type": media_type})
+    containerd = Containerd(Mock())
+    containerd._images = AsyncMock(return_value=ListImagesResponse(images=[image]))
+    containerd._image = AsyncMock(return_value=GetImageResponse(image=image))
+    assert await containerd.images("k8s.io") == [image] * is_image
+    assert await containerd.image("k8s.io", image.name) == (image if is_image else None)
 
 
 def test_of_two_namespaces_that_disagree_the_last_one_written_wins() -> None:
