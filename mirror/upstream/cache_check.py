@@ -103,20 +103,20 @@ class CacheCheck:
             return now - self._passed_at.get((cache, request.repository), -inf)
 
         async def ask(request: Request) -> None:
-            try:
-                # With a ticket, the agent fetches the anonymous token that the runtime would fetch.
-                with self._logins.issue(request.repository, []) as ticket:
-                    asked = replace(request, authorization=basic_header(USERNAME, ticket.password))
-                    await self._mirrors.ask_cache(cache, asked, self._ask)
-            except TimeoutError:
-                return
-            except SourceError as error:
-                if is_caused_by(error, TimeoutError, OverQuotaError):
+            # With a ticket, the agent fetches the anonymous token that the runtime would fetch.
+            with self._logins.issue(request.repository, []) as ticket:
+                request = replace(request, authorization=basic_header(USERNAME, ticket.password))
+                try:
+                    await self._mirrors.ask_cache(cache, request, self._ask)
+                except TimeoutError:
                     return
-                if self._mirrors.is_obstacle(cache, asked, error):
-                    refusals[request.repository] = error
-                    self._passed_at.pop((cache, request.repository), None)
-                    return
+                except SourceError as error:
+                    if is_caused_by(error, TimeoutError, OverQuotaError):
+                        return
+                    if self._mirrors.is_obstacle(cache, request, error):
+                        refusals[request.repository] = error
+                        self._passed_at.pop((cache, request.repository), None)
+                        return
             self._passed_at[cache, request.repository] = now
 
         async def work() -> None:
