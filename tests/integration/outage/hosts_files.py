@@ -31,13 +31,13 @@ OPEN = ("same", "own", "redirect", "token")
 RUNTIME_ONLY = ("node login", "node CA")
 SECRETS = ("pull secret", "token secret")
 SERVING = (*OPEN, *SECRETS, *RUNTIME_ONLY)
-CLOSED = ("400", "403", "401", "wrong name", "default certificate")
+CLOSED = ("400", "403", "401", "wrong name")
 """The runtime certainly gets the same refusal as the agent."""
 SKIPPED = ("404", "500", "429", "refused", "silent", *CLOSED)
 """The agent goes on to the next host by itself."""
 REFUSING = ("token 403", "basic")
 """These work, and refuse every node."""
-KINDS = (*SERVING, *SKIPPED, *REFUSING, "token 404", "unknown CA")
+KINDS = (*SERVING, *SKIPPED, "default certificate", *REFUSING, "token 404", "unknown CA")
 FIREWALLS = ("refused", "dropped", "503")
 """The kinds of a registry that is always blocked."""
 REFUSALS = ("expired", "401", "403", "412", "451", "quarantine 403", "quarantine 423", "platform")

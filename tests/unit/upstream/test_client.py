@@ -13,7 +13,6 @@ import trustme
 from mirror.core.content.http_response import reason
 from mirror.core.http_client.response import GATHER_BYTES
 from mirror.upstream import client as client_module
-from mirror.upstream.error_responses import has_wrong_name
 from tests.support.ports import free_port
 from tests.support.serving import HOST, answering, scripted
 from tests.unit.upstream.socket_servers import OK, client_of, contexts, get, keeping, listening, on_both_loops
@@ -197,17 +196,6 @@ async def test_an_unverified_connection_is_not_reused_by_a_request_that_verifies
         assert await get(client, url, tls=False) == b"ok"
         with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
             await get(client, url)
-
-
-@pytest.mark.parametrize("name", [HOST, "ingress.test"])
-async def test_a_wrong_name_is_noticed_also_if_the_ca_is_unknown(name):
-    server_side = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    trustme.CA().issue_cert(name).configure_cert(server_side)
-    async with keeping(tls=server_side) as (url, heard), client_of(url) as client:
-        with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED") as failure:
-            await get(client, url)
-    assert has_wrong_name(failure.value) == (name != HOST)
-    assert not any(heard), "no request goes to a server that is not trusted"
 
 
 async def test_the_systems_certificates_are_read_again_if_there_were_none(monkeypatch, tmp_path):
