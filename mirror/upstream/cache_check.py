@@ -2,7 +2,7 @@
 
 The outage check needs that on every node, because the tags behind such a cache get no last known image
 (`mirror.upstream.mirrors`). Each cache is asked for one tag of each repository, as by a pod without a pull secret. To
-spare the cache, most repositories that have passed lately are not asked for again.
+spare the cache, most repositories that have passed recently are not asked for again.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 CHECK_S_MAX: Final = 8.0
 """The time for all requests. A repository without an answer is unchecked, unless it was served or has passed."""
 AT_ONCE: Final = 8
-"""The number of parallel requests to a cache. So many repositories are asked for even if they have passed lately."""
+"""The number of parallel requests to a cache. This many repositories are asked for even after a recent pass."""
 PASSED_S: Final = 3600.0
 """How long a pass is reused for the other repositories."""
 RESULTS_MAX: Final = 65_536
