@@ -260,9 +260,13 @@ async def held_by_the_second_node(scene: Scene, name: str) -> Image:
 
 
 async def readers(scene: Scene, image: Image) -> int:
-    """How many clients of the first agent are in the middle of the large layer."""
+    """How many clients of the first agent have a part of the large layer, once one of them has a megabyte.
+
+    TCP shares a full link unevenly, so the first client can finish before a later one has a megabyte too.
+    """
     answers = (await scene.agents[0].ask("transfers"))["answers"]
-    return sum(each["digest"] == str(large(image)) and each["bytes"] > SMALL for each in answers)
+    sent = [each["bytes"] for each in answers if each["digest"] == str(large(image)) and each["bytes"]]
+    return len(sent) if max(sent, default=0) > SMALL else 0
 
 
 @asynccontextmanager
