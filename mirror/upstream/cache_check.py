@@ -11,6 +11,7 @@ import asyncio
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -18,10 +19,12 @@ from cachetools import LRUCache
 
 from mirror.core.content.source import Request
 from mirror.core.errors import OverQuotaError, SourceError
+from mirror.core.expiring_cache import ExpiringCache
 from mirror.core.oci import ACCEPT, Kind
 from mirror.upstream.challenge import basic_header
 from mirror.upstream.endpoints import read_host
 from mirror.upstream.error_responses import is_caused_by
+from mirror.upstream.late_caches import SILENT_WAIT_S
 from mirror.upstream.prefetch_logins import USERNAME
 
 if TYPE_CHECKING:
@@ -34,13 +37,22 @@ if TYPE_CHECKING:
     from mirror.upstream.prefetch_logins import PrefetchLogins
 
 CHECK_S_MAX: Final = 8.0
-"""The time for all requests. A repository without an answer is unchecked, unless it was served or has passed."""
+"""The time for all requests. A repository without an answer is unchecked, unless it was served or has a result."""
+SILENT_S: Final = 20.0
+"""For how long a cache that answered nothing gets only `SILENT_WAIT_S`, because reports wait for each other."""
 AT_ONCE: Final = 8
 """The number of parallel requests to a cache. This many repositories are asked for even after a recent pass."""
 PASSED_S: Final = 3600.0
 """How long a pass is reused for the other repositories."""
 RESULTS_MAX: Final = 65_536
 """The maximum number of repositories with a result."""
+
+
+class _Result(Enum):
+    UNKNOWN = auto()
+    PASSED = auto()
+    WANTS_LOGIN = auto()
+    REFUSED = auto()
 
 
 class CacheCheck:
@@ -51,7 +63,9 @@ class CacheCheck:
     ) -> None:
         self._registries, self._mirrors, self._logins, self._ask = registries, mirrors, logins, ask
         self._bypasses = bypasses
-        self._passed_at: LRUCache[tuple[Endpoint, Repository], float] = LRUCache(RESULTS_MAX)
+        self._results: LRUCache[tuple[Endpoint, Repository], tuple[_Result, float]] = LRUCache(RESULTS_MAX)
+        self._private: dict[Endpoint, Repository] = {}  # one that a pod's credentials have opened
+        self._silent: ExpiringCache[bool] = ExpiringCache(SILENT_S)
         self.refusing: LRUCache[Repository, str] = LRUCache(RESULTS_MAX)
         self.unchecked: LRUCache[Repository, str] = LRUCache(RESULTS_MAX)
 
@@ -62,22 +76,23 @@ class CacheCheck:
         for request in plain:
             for cache, asked in self._caches(request):
                 behind[cache].append(asked)
-        results = await asyncio.gather(*map(self._check, behind, behind.values()))
+        await asyncio.gather(*map(self._check, behind, behind.values()))
         for repository in tags:
             self.refusing.pop(repository, None)
             self.unchecked.pop(repository, None)
         doubtful = set()
-        for (cache, requests), refusals in zip(behind.items(), results, strict=True):
-            served = {each.repository for each in requests if self._mirrors.has_served(cache, each.repository)}
-            wants_login = {each for each, error in refusals.items() if getattr(error, "status", 0) in {401, 403}}
-            # If a pod has got what the check is refused, the pods have a pull secret for this cache.
-            excused = wants_login if wants_login & served else set()
-            for repository in (each.repository for each in requests if (cache, each.repository) not in self._passed_at):
-                doubtful.add(repository)
-                if repository in refusals and repository not in excused:
-                    self.refusing[repository] = read_host(cache.url)
-                elif repository not in refusals and repository not in served:
-                    self.unchecked[repository] = read_host(cache.url)
+        for cache, requests in behind.items():
+            host = read_host(cache.url)
+            results = {each.repository: self._latest(cache, each.repository)[0] for each in requests}
+            for repository, result in results.items():
+                if result is not _Result.PASSED:
+                    doubtful.add(repository)
+                if self._is_refusal(cache, result):
+                    self.refusing[repository] = host
+                elif result is _Result.UNKNOWN and (cache.url, repository) not in self._mirrors.served_to_pods:
+                    self.unchecked[repository] = host
+            if doubtful.isdisjoint(results) and host not in self.refusing.values():
+                self._bypasses.cache_works(host)
         for request in (each for each in plain if each.repository not in doubtful):
             self._bypasses.passed(request)
 
@@ -94,40 +109,54 @@ class CacheCheck:
             if is_cache and cache.resolves:
                 yield cache, each
 
-    async def _check(self, cache: Endpoint, requests: list[Request]) -> dict[Repository, SourceError]:
-        """Ask a cache, record the repositories that pass, and return the errors for those that it refuses."""
-        now = asyncio.get_running_loop().time()
-        refusals: dict[Repository, SourceError] = {}
+    async def _check(self, cache: Endpoint, requests: list[Request]) -> None:
+        """Ask a cache for the repositories that are due, starting with the oldest result."""
+        clock = asyncio.get_running_loop().time
+        began_at = clock()
 
-        def age_s(request: Request) -> float:
-            return now - self._passed_at.get((cache, request.repository), -inf)
-
-        async def ask(request: Request) -> None:
-            # With a ticket, the agent fetches the anonymous token that the runtime would fetch.
-            with self._logins.issue(request.repository, []) as ticket:
-                request = replace(request, authorization=basic_header(USERNAME, ticket.password))
-                try:
-                    await self._mirrors.ask_cache(cache, request, self._ask)
-                except TimeoutError:
-                    return
-                except SourceError as error:
-                    if is_caused_by(error, TimeoutError, OverQuotaError):
-                        return
-                    if self._mirrors.is_obstacle(cache, request, error):
-                        refusals[request.repository] = error
-                        self._passed_at.pop((cache, request.repository), None)
-                        return
-            self._passed_at[cache, request.repository] = now
+        def is_reusable(request: Request) -> bool:
+            result, at = self._latest(cache, request.repository)
+            return began_at - at <= PASSED_S and not self._is_refusal(cache, result)
 
         async def work() -> None:
             while due:
-                await ask(due.pop(0))
+                request = due.pop(0)
+                if (result := await self._ask_one(cache, request)) is not _Result.UNKNOWN:
+                    self._results[cache, request.repository] = result, clock()
+                if result is _Result.WANTS_LOGIN and self._mirrors.served_to_pods.get((cache.url, request.repository)):
+                    self._private[cache] = request.repository
 
         for request in (each for each in requests if self._bypasses.refusing(each.repository)):
-            self._passed_at.pop((cache, request.repository), None)
-        oldest = sorted(requests, key=age_s, reverse=True)
-        due = [each for number, each in enumerate(oldest) if number < AT_ONCE or age_s(each) > PASSED_S]
+            self._results.pop((cache, request.repository), None)
+        oldest = sorted(requests, key=lambda each: (is_reusable(each), self._latest(cache, each.repository)[1]))
+        due = [each for number, each in enumerate(oldest) if number < AT_ONCE or not is_reusable(each)]
+        is_silent = self._silent.get(cache)
         with suppress(TimeoutError):
-            async with asyncio.timeout(CHECK_S_MAX):
+            async with asyncio.timeout(SILENT_WAIT_S if is_silent else CHECK_S_MAX):
                 await asyncio.gather(*(work() for _ in range(AT_ONCE)))
-        return refusals
+        if not is_silent and all(self._latest(cache, each.repository)[1] <= began_at for each in requests):
+            self._silent.put(cache, value=True)
+
+    async def _ask_one(self, cache: Endpoint, request: Request) -> _Result:
+        # With a ticket, the agent fetches the anonymous token that the runtime would fetch.
+        with self._logins.issue(request.repository, [], outlasts=False) as ticket:
+            request = replace(request, authorization=basic_header(USERNAME, ticket.password))
+            try:
+                await self._mirrors.ask_once(cache, request, self._ask)
+            except TimeoutError:
+                return _Result.UNKNOWN
+            except SourceError as error:
+                if is_caused_by(error, TimeoutError, OverQuotaError):
+                    return _Result.UNKNOWN
+                if self._mirrors.is_obstacle(cache, request, error):
+                    return _Result.WANTS_LOGIN if getattr(error, "status", 0) in {401, 403} else _Result.REFUSED
+        return _Result.PASSED
+
+    def _latest(self, cache: Endpoint, repository: Repository) -> tuple[_Result, float]:
+        """Return the latest result, and its time."""
+        return self._results.get((cache, repository), (_Result.UNKNOWN, -inf))
+
+    def _is_refusal(self, cache: Endpoint, result: _Result) -> bool:
+        # While the check is refused what a pod has got, the pods have a pull secret for this cache.
+        has_secret = cache in self._private and self._latest(cache, self._private[cache])[0] is _Result.WANTS_LOGIN
+        return result is _Result.REFUSED or (result is _Result.WANTS_LOGIN and not has_secret)

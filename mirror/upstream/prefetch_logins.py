@@ -92,8 +92,8 @@ class PrefetchLogins:
         self._ended: ExpiringCache[Ticket] = ExpiringCache(AFTER_JOB_S, 64)
 
     @contextmanager
-    def issue(self, repository: Repository, keyrings: Sequence[Keyring]) -> Iterator[Ticket]:
-        """Issue a ticket for the job that runs in this block."""
+    def issue(self, repository: Repository, keyrings: Sequence[Keyring], *, outlasts: bool = True) -> Iterator[Ticket]:
+        """Issue a ticket for the job that runs in this block. If it `outlasts` the job, `AFTER_JOB_S` applies."""
         ticket = Ticket(repository, keyrings)
         header = basic_header(USERNAME, ticket.password)
         self._running[header] = ticket
@@ -107,7 +107,9 @@ class PrefetchLogins:
             for account in ticket.with_runtime:
                 self._bypasses.clear(Cause.PREFETCH_LOGIN, account.host)
         finally:
-            self._ended.put(header, self._running.pop(header))
+            del self._running[header]
+            if outlasts:
+                self._ended.put(header, ticket)
 
     def expects(self, registry: str, path: str) -> bool:
         """Whether a request for this path may come from a runtime that pulls with a ticket."""
