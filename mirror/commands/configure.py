@@ -10,9 +10,11 @@ import argparse
 import asyncio
 import shutil
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from mirror.commands import Commands
 from mirror.compat import released
@@ -179,9 +181,24 @@ def _configure(options: argparse.Namespace) -> int:
             raise SettingsError("podman has no mirror for every registry: name some, such as --registry docker.io")
         written = podman.configure(podman.RegistriesConf(options.registries_conf, options.mirror, names, mode, ports))
         changes += written
-        if shutil.which("crio") and any(each.action in {Action.CREATED, Action.CHANGED} for each in written):
-            print("Run `systemctl reload crio` now: CRI-O does not notice the change by itself.", file=sys.stderr)
+        if any(each.action in {Action.CREATED, Action.CHANGED} for each in written):
+            _await_reload(options.registries_conf, options.mirror, ports)
+            if shutil.which("crio"):
+                print("Run `systemctl reload crio` now: CRI-O does not notice the change by itself.", file=sys.stderr)
     return _report(changes)
+
+
+def _await_reload(registries_conf: Path, mirror: str, ports: Sequence[RegistryPort]) -> None:
+    """Let a running agent read the drop-in. Until then it skips the operator's mirrors, whose images may differ."""
+    from mirror.config.reload import POLL_S
+    from mirror.config.runtimes.podman_mirrors import read_podman_mirrors
+
+    own_ports = [each.port for each in ports]
+    with suppress(ValueError):
+        own_ports.append(urlsplit(mirror).port or 0)
+    if any(read_podman_mirrors(registries_conf, own_ports).values()):
+        print("Waiting a few seconds for the agent to read your other mirrors.", file=sys.stderr)
+        time.sleep(2 * POLL_S)
 
 
 def _bypass_mirror(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 
 import pytest
@@ -9,8 +10,11 @@ import pytest
 from mirror.cli import run
 from mirror.commands import configure
 from mirror.commands.configure import _containerd_version, enable_containerd_mirror
+from mirror.config.reload import LiveSettings
 from mirror.config.runtimes.atomic_files import Action
 from mirror.config.runtimes.containerd_config import IMAGES, NEWEST
+from mirror.config.settings.settings import Settings
+from mirror.core.observability.metrics import Metrics
 from tests.support.ports import free_port
 from tests.support.serving import HOST
 
@@ -101,3 +105,19 @@ def test_a_pod_that_cannot_see_an_import_uses_the_configured_directory_and_edits
     configure.CONFIG.write_text(f'{head}[plugins."{IMAGES}".registry]\nconfig_path = "{tmp_path}/own"\n')
     assert run(["configure", *flags]) == 0
     assert (tmp_path / "own/_default/hosts.toml").exists()
+
+
+@pytest.mark.slow
+async def test_a_running_agent_knows_podmans_other_mirrors_when_the_command_ends(tmp_path, capsys):
+    conf, port = tmp_path / "registries.conf", free_port()
+    conf.write_text('[[registry]]\nlocation = "registry.test"\n[[registry.mirror]]\nlocation = "cache.test"\n')
+    settings = Settings(registries_conf=conf, registries_dir=tmp_path, client_port=port)
+    live = LiveSettings(settings, lambda: settings, None, Metrics("", "").live())
+    words = ["configure", "--runtime=podman", f"--registries-conf={conf}", f"--mirror=http://{HOST}:{port}"]
+    async with asyncio.TaskGroup() as tasks:
+        watching = tasks.create_task(live.watch())
+        for registry, has_mirror in (("other.test", False), ("registry.test", True)):
+            assert await asyncio.to_thread(run, [*words, "--registry", registry]) == 0
+            assert ("https://cache.test" in live.registries.configured_urls) is has_mirror
+            assert ("Waiting" in capsys.readouterr().err) is has_mirror
+        watching.cancel()
