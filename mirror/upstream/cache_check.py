@@ -3,6 +3,9 @@
 The outage check needs that on every node, because the tags behind such a cache get no last known image
 (`mirror.upstream.mirrors`). Each cache is asked for one tag of each repository, as by a pod without a pull secret. To
 spare the cache, most repositories that have passed recently are not asked for again.
+
+A cache may want a login that only the pods have. That is no obstacle, and the check sees it when it is refused a
+repository that a pod's credentials have opened. Every check asks for one such repository.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
     from mirror.upstream.prefetch_logins import PrefetchLogins
 
 CHECK_S_MAX: Final = 8.0
-"""The time for all requests. A repository without an answer is unchecked, unless it was served or has a result."""
+"""The time for all requests. A repository without an answer is unchecked, unless it was served or has passed."""
 SILENT_S: Final = 20.0
 """For how long a cache that answered nothing gets only `SILENT_WAIT_S`, because reports wait for each other."""
 AT_ONCE: Final = 8
@@ -49,8 +52,8 @@ RESULTS_MAX: Final = 65_536
 
 
 class _Result(Enum):
-    UNKNOWN = auto()
-    PASSED = auto()
+    SERVED = auto()
+    SKIPPED = auto()  # the agent would go on to the next host
     WANTS_LOGIN = auto()
     REFUSED = auto()
 
@@ -63,8 +66,8 @@ class CacheCheck:
     ) -> None:
         self._registries, self._mirrors, self._logins, self._ask = registries, mirrors, logins, ask
         self._bypasses = bypasses
-        self._results: LRUCache[tuple[Endpoint, Repository], tuple[_Result, float]] = LRUCache(RESULTS_MAX)
-        self._private: dict[Endpoint, Repository] = {}  # one that a pod's credentials have opened
+        self._passed_at: LRUCache[tuple[Endpoint, Repository], float] = LRUCache(RESULTS_MAX)
+        self._private: ExpiringCache[Request] = ExpiringCache(PASSED_S)  # by cache
         self._silent: ExpiringCache[bool] = ExpiringCache(SILENT_S)
         self.refusing: LRUCache[Repository, str] = LRUCache(RESULTS_MAX)
         self.unchecked: LRUCache[Repository, str] = LRUCache(RESULTS_MAX)
@@ -76,23 +79,23 @@ class CacheCheck:
         for request in plain:
             for cache, asked in self._caches(request):
                 behind[cache].append(asked)
-        await asyncio.gather(*map(self._check, behind, behind.values()))
+        answers = await asyncio.gather(*map(self._check, behind, behind.values()))
         for repository in tags:
             self.refusing.pop(repository, None)
             self.unchecked.pop(repository, None)
         doubtful = set()
-        for cache, requests in behind.items():
-            host = read_host(cache.url)
-            results = {each.repository: self._latest(cache, each.repository)[0] for each in requests}
-            for repository, result in results.items():
-                if result is not _Result.PASSED:
+        for (cache, requests), results in zip(behind.items(), answers, strict=True):
+            for repository in (each.repository for each in requests):
+                if results.get(repository) not in {_Result.SERVED, _Result.SKIPPED}:
                     doubtful.add(repository)
-                if self._is_refusal(cache, result):
-                    self.refusing[repository] = host
-                elif result is _Result.UNKNOWN and (cache.url, repository) not in self._mirrors.served_to_pods:
-                    self.unchecked[repository] = host
-            if doubtful.isdisjoint(results) and host not in self.refusing.values():
-                self._bypasses.cache_works(host)
+                if (cache, repository) in self._passed_at:
+                    continue
+                if results.get(repository) in {_Result.WANTS_LOGIN, _Result.REFUSED}:
+                    self.refusing[repository] = read_host(cache.url)
+                elif (cache.url, repository) not in self._mirrors.served_to_pods:
+                    self.unchecked[repository] = read_host(cache.url)
+            if {*results.values()} - {_Result.SKIPPED} == {_Result.SERVED}:
+                self._bypasses.cache_works(read_host(cache.url))
         for request in (each for each in plain if each.repository not in doubtful):
             self._bypasses.passed(request)
 
@@ -109,54 +112,63 @@ class CacheCheck:
             if is_cache and cache.resolves:
                 yield cache, each
 
-    async def _check(self, cache: Endpoint, requests: list[Request]) -> None:
-        """Ask a cache for the repositories that are due, starting with the oldest result."""
-        clock = asyncio.get_running_loop().time
-        began_at = clock()
+    async def _check(self, cache: Endpoint, requests: list[Request]) -> dict[Repository, _Result]:
+        """Ask a cache for the repositories that are due, record those that pass, and return its answers."""
+        now = asyncio.get_running_loop().time()
 
-        def is_reusable(request: Request) -> bool:
-            result, at = self._latest(cache, request.repository)
-            return began_at - at <= PASSED_S and not self._is_refusal(cache, result)
+        def age_s(request: Request) -> float:
+            return now - self._passed_at.get((cache, request.repository), -inf)
 
-        async def work() -> None:
-            while due:
-                request = due.pop(0)
-                if (result := await self._ask_one(cache, request)) is not _Result.UNKNOWN:
-                    self._results[cache, request.repository] = result, clock()
-                if result is _Result.WANTS_LOGIN and self._mirrors.served_to_pods.get((cache.url, request.repository)):
-                    self._private[cache] = request.repository
+        def had_credentials(repository: Repository) -> bool:
+            return self._mirrors.served_to_pods.get((cache.url, repository), False)
 
         for request in (each for each in requests if self._bypasses.refusing(each.repository)):
-            self._results.pop((cache, request.repository), None)
-        oldest = sorted(requests, key=lambda each: (is_reusable(each), self._latest(cache, each.repository)[1]))
-        due = [each for number, each in enumerate(oldest) if number < AT_ONCE or not is_reusable(each)]
-        is_silent = self._silent.get(cache)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SILENT_WAIT_S if is_silent else CHECK_S_MAX):
-                await asyncio.gather(*(work() for _ in range(AT_ONCE)))
-        if not is_silent and all(self._latest(cache, each.repository)[1] <= began_at for each in requests):
-            self._silent.put(cache, value=True)
+            self._passed_at.pop((cache, request.repository), None)
+        oldest = sorted(requests, key=age_s, reverse=True)
+        due = [each for number, each in enumerate(oldest) if number < AT_ONCE or age_s(each) > PASSED_S]
+        due.sort(key=lambda each: not had_credentials(each.repository))
+        by_repository = {each.repository: each for each in (self._private.get(cache), *due) if each}
+        results = await self._ask_all(cache, iter(by_repository.values()))
+        private = {each for each, result in results.items() if result is _Result.WANTS_LOGIN and had_credentials(each)}
+        for request in (each for each in requests if each.repository in results):
+            result = results[request.repository]
+            if result is _Result.REFUSED or (result is _Result.WANTS_LOGIN and not private):
+                self._passed_at.pop((cache, request.repository), None)
+            else:
+                self._passed_at[cache, request.repository] = now
+            if request.repository in private:
+                self._private.put(cache, request)
+        return results
 
-    async def _ask_one(self, cache: Endpoint, request: Request) -> _Result:
+    async def _ask_all(self, cache: Endpoint, requests: Iterator[Request]) -> dict[Repository, _Result]:
+        """Return the answers that arrive in time."""
+        clock, results = asyncio.get_running_loop().time, {}
+
+        async def work() -> None:
+            for request in requests:
+                if result := await self._ask_one(cache, request):
+                    results[request.repository] = result
+
+        began_at, was_silent = clock(), self._silent.get(cache)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SILENT_WAIT_S if was_silent else CHECK_S_MAX):
+                await asyncio.gather(*(work() for _ in range(AT_ONCE)))
+        if not (results or was_silent) and clock() - began_at > SILENT_WAIT_S:
+            self._silent.put(cache, value=True)
+        return results
+
+    async def _ask_one(self, cache: Endpoint, request: Request) -> _Result | None:
         # With a ticket, the agent fetches the anonymous token that the runtime would fetch.
         with self._logins.issue(request.repository, [], outlasts=False) as ticket:
             request = replace(request, authorization=basic_header(USERNAME, ticket.password))
             try:
                 await self._mirrors.ask_once(cache, request, self._ask)
             except TimeoutError:
-                return _Result.UNKNOWN
+                return None
             except SourceError as error:
                 if is_caused_by(error, TimeoutError, OverQuotaError):
-                    return _Result.UNKNOWN
-                if self._mirrors.is_obstacle(cache, request, error):
-                    return _Result.WANTS_LOGIN if getattr(error, "status", 0) in {401, 403} else _Result.REFUSED
-        return _Result.PASSED
-
-    def _latest(self, cache: Endpoint, repository: Repository) -> tuple[_Result, float]:
-        """Return the latest result, and its time."""
-        return self._results.get((cache, repository), (_Result.UNKNOWN, -inf))
-
-    def _is_refusal(self, cache: Endpoint, result: _Result) -> bool:
-        # While the check is refused what a pod has got, the pods have a pull secret for this cache.
-        has_secret = cache in self._private and self._latest(cache, self._private[cache])[0] is _Result.WANTS_LOGIN
-        return result is _Result.REFUSED or (result is _Result.WANTS_LOGIN and not has_secret)
+                    return None
+                if not self._mirrors.is_obstacle(cache, request, error):
+                    return _Result.SKIPPED
+                return _Result.WANTS_LOGIN if getattr(error, "status", 0) in {401, 403} else _Result.REFUSED
+        return _Result.SERVED

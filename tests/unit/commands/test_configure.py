@@ -108,7 +108,8 @@ def test_a_pod_that_cannot_see_an_import_uses_the_configured_directory_and_edits
 
 
 @pytest.mark.slow
-async def test_a_running_agent_knows_podmans_other_mirrors_when_the_command_ends(tmp_path, capsys):
+async def test_a_running_agent_knows_podmans_other_mirrors_when_the_command_ends(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("mirror.config.reload.to_tick", lambda period_s: period_s / 4)  # leaves time on a busy machine
     conf, port = tmp_path / "registries.conf", free_port()
     conf.write_text('[[registry]]\nlocation = "registry.test"\n[[registry.mirror]]\nlocation = "cache.test"\n')
     settings = Settings(registries_conf=conf, registries_dir=tmp_path, client_port=port)
