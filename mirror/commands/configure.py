@@ -198,7 +198,7 @@ def _await_reload(registries_conf: Path, mirror: str, ports: Sequence[RegistryPo
         own_ports.append(urlsplit(mirror).port or 0)
     if any(read_podman_mirrors(registries_conf, own_ports).values()):
         print("Waiting a few seconds for the agent to read your other mirrors.", file=sys.stderr)
-        time.sleep(2 * POLL_S)
+        time.sleep(2 * POLL_S)  # two polls can be 1.5 periods apart
 
 
 def _bypass_mirror(

@@ -126,6 +126,7 @@ class CacheCheck:
             self._passed_at.pop((cache, request.repository), None)
         oldest = sorted(requests, key=age_s, reverse=True)
         due = [each for number, each in enumerate(oldest) if number < AT_ONCE or age_s(each) > PASSED_S]
+        # The repositories that can show a pull secret come first, because the time may not suffice for all.
         due.sort(key=lambda each: not had_credentials(each.repository))
         by_repository = {each.repository: each for each in (self._private.get(cache), *due) if each}
         results = await self._ask_all(cache, iter(by_repository.values()))
@@ -153,7 +154,7 @@ class CacheCheck:
         with suppress(TimeoutError):
             async with asyncio.timeout(SILENT_WAIT_S if was_silent else CHECK_S_MAX):
                 await asyncio.gather(*(work() for _ in range(AT_ONCE)))
-        if not (results or was_silent) and clock() - began_at > SILENT_WAIT_S:
+        if not (results or was_silent) and clock() - began_at > SILENT_WAIT_S:  # a prompt 429 is no silence
             self._silent.put(cache, value=True)
         return results
 
