@@ -71,6 +71,7 @@ def explanation_lines(answer: dict[str, Any]) -> Iterator[str]:
 def _lines(answer: dict[str, Any]) -> Iterator[str]:
     yield f"{answer['image']} is {answer['digest']}"
     yield f"  ({answer['meaning']})"
+    yield from (f"  {line}" for line in answer.get("remedy", ()))  # agents of earlier releases send none
     if answer["last"]:
         yield f"  last requested {_request_text(answer['last'])}"
     if answer["protected"]:

@@ -63,6 +63,13 @@ async def test_the_text_follows_the_rules_of_a_pull(state, failure, options, wor
     assert words in await explain(History(state), failure, **options)
 
 
+async def test_the_rule_for_a_refusal_has_its_own_line_and_a_link_to_its_costs():
+    _, meaning, rule, _, link, *_ = (await explain(History(State.UP), RefusedError(403))).splitlines()
+    assert meaning.endswith("accepts the client's credentials)")
+    assert rule.endswith(f'set refused = "keep" in [registries."{REPOSITORY.registry}"].')
+    assert "docs/troubleshooting.md#if-the-registry-refuses-everyone" in link
+
+
 @pytest.mark.parametrize("refused", Refused)
 async def test_a_cache_that_wants_a_login_gets_no_advice_on_the_rule_refused(refused):
     text = " ".join((await explain(History(State.UP), LoginMissingError(401), refused=refused)).split())
