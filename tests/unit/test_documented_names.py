@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import mirror
 from mirror.admin.coverage.alerting import REASONS
 from mirror.config.settings.registry_table import LOCATION_KEYS, POLICY_KEYS
 from mirror.config.settings.settings import Settings
@@ -45,7 +46,7 @@ OTHERS = {
     "use_local_image_pull",
 }
 """Names of containerd's."""
-NO_KEYS = {"gossip", "metrics", "python-api"}
+NO_KEYS = {"gossip", "metrics"}
 """Pages whose names are labels or Python names."""
 
 every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -104,7 +105,7 @@ FOR_OPERATORS = [page for page in DOCS.rglob("*.md") if page.parent.name != "int
 def test_every_key_that_the_pages_for_operators_name_exists(page: Path) -> None:
     named = {word for line in code(page) for word in re.findall(r"^([a-z]+(?:_[a-z]+)+)(?: = .*)?$", line)}
     assert {word for word in named if not word.startswith(("test_", "skvaller_"))} <= {
-        *SETTINGS, *POLICY_KEYS, *LOCATION_KEYS, *OTHERS, *REASONS
+        *SETTINGS, *POLICY_KEYS, *LOCATION_KEYS, *OTHERS, *REASONS, *mirror.__all__
     }  # fmt: skip
 
 

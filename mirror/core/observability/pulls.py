@@ -15,6 +15,9 @@ registry itself, which is usually harmless. The pull counts as failed only in th
 - The client starts another pull, and again finds no source for the same object. So the registry did not serve it
   either. This covers pulls by digest and failures of a blob store, which do not change a registry's state.
 
+A failure can therefore show as a fallback for a while. A failed pull by digest does so until its retry. While the
+runtime downloads other images, a pull that failed at a rate limit or a refusal does so for up to `QUEUED_S_MAX`.
+
 The results are only reported. They never decide how a request is answered.
 """
 

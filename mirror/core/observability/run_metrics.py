@@ -6,6 +6,18 @@ scrape. It also extrapolates.
 
 These series have a label `run` that is new for each process, so they never reset. The total for a time range is the
 last value in the range. If the run began before the range, the first value is subtracted (`k8s/dashboard.py`).
+
+The totals still differ from a registry's counts:
+
+- They lack what an agent served between its last scrape and its exit, and the bytes that were still on their way when
+  it aborted a download.
+- A prefetched image counts even if it is never used. `ctr pull` counts once for each manifest.
+- Pulls by digest do not count as served during an outage, because they need no registry. Pulls by tag are counted up to
+  30 seconds late.
+- A pull that fails after a scrape raises the savings for a while.
+
+Unlike the totals, the dashboard's graphs miss what an agent did before its first scrape, and its first event of each
+kind.
 """
 
 from __future__ import annotations
