@@ -21,6 +21,7 @@ from mirror.core.oci import Digest
 from mirror.upstream.bypasses import Cause
 from mirror.upstream.challenge import Challenge, basic_header
 from mirror.upstream.endpoints import read_host
+from mirror.upstream.error_responses import OutageError, TokenServerError, is_caused_by
 from mirror.upstream.login_hosts import choose_login
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ class Ticket:
     - `with_runtime` has the accounts whose passwords the runtime got.
     - `advice` says for each host why it got no login.
     - `is_with_runtime` is true while the runtime pulls with the ticket.
+    - `is_check` is true for the outage check, which must tell a failing token server from a missing login.
     """
 
     repository: Repository
@@ -69,6 +71,7 @@ class Ticket:
     with_runtime: set[Account] = field(default_factory=set)
     advice: dict[str, str] = field(default_factory=dict)
     is_with_runtime: bool = False
+    is_check: bool = False
 
 
 class PrefetchLogins:
@@ -92,9 +95,9 @@ class PrefetchLogins:
         self._ended: ExpiringCache[Ticket] = ExpiringCache(AFTER_JOB_S, 64)
 
     @contextmanager
-    def issue(self, repository: Repository, keyrings: Sequence[Keyring], *, outlasts: bool = True) -> Iterator[Ticket]:
-        """Issue a ticket for the job that runs in this block. If it `outlasts` the job, `AFTER_JOB_S` applies."""
-        ticket = Ticket(repository, keyrings)
+    def issue(self, repository: Repository, keyrings: Sequence[Keyring], *, is_check: bool = False) -> Iterator[Ticket]:
+        """Issue a ticket for the job that runs in this block. `AFTER_JOB_S` does not apply to the check."""
+        ticket = Ticket(repository, keyrings, is_check=is_check)
         header = basic_header(USERNAME, ticket.password)
         self._running[header] = ticket
         try:
@@ -108,7 +111,7 @@ class PrefetchLogins:
                 self._bypasses.clear(Cause.PREFETCH_LOGIN, account.host)
         finally:
             del self._running[header]
-            if outlasts:
+            if not is_check:
                 self._ended.put(header, ticket)
 
     def expects(self, registry: str, path: str) -> bool:
@@ -166,7 +169,8 @@ class PrefetchLogins:
         except UnavailableError as error:
             # At a cache, an error would skip it, although the runtime may get a token for it.
             is_last = endpoint.url == self._registries.endpoints(repository.registry)[-1].url
-            if is_last and not isinstance(error.__cause__, RefusedError):
+            is_down = isinstance(error, OutageError | TokenServerError) and not is_caused_by(error, PermissionError)
+            if (is_last or (ticket.is_check and is_down)) and not isinstance(error.__cause__, RefusedError):
                 raise
             header = None
         response = await send(header) if header else None

@@ -1,7 +1,10 @@
 """Asks the registries whether they still have the needed images, for `skvaller images --at-risk --ask-registries`.
 
 A pull of a deleted tag fails even if nodes hold its image. The result is only a hint, because a registry or a proxy may
-also answer 404 for a private image. The requests bypass the agent's listener, so they move no tag.
+also answer 404 for a private image. The requests bypass the agent's listener, so they move no tag in the cluster.
+
+A cache would move its own tag, to an image whose layers nobody fetches. So behind a cache, the request names the tag's
+last known digest, and a tag without one stays unconfirmed.
 """
 
 from __future__ import annotations
@@ -12,14 +15,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.core.content.source import Request
 from mirror.core.errors import RefusedError, SourceError
-from mirror.core.oci import ACCEPT, Kind, parse_image_name
+from mirror.core.oci import ACCEPT, Kind, Tag, parse_image_name
 from mirror.prefetch.credentials import Login
 from mirror.upstream.prefetch_logins import USERNAME
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
+    from mirror.core.oci import Digest, Repository
     from mirror.prefetch.job_logins import JobLogins
+    from mirror.upstream.endpoints import Registries
     from mirror.upstream.source import Upstream
 
 ROUND_S_MAX: Final = 4.0
@@ -36,7 +41,14 @@ FAILURES_MAX: Final = 8
 class RegistryCheck:
     """Sends one HEAD for each image, with the logins of automatic copies."""
 
-    def __init__(self, upstream: Upstream, logins: JobLogins) -> None:
+    def __init__(
+        self,
+        upstream: Upstream,
+        logins: JobLogins,
+        registries: Registries,
+        last_digest: Callable[[Repository, Tag], Digest | None],
+    ) -> None:
+        self._registries, self._last_digest = registries, last_digest
         self._upstream = upstream
         self._logins = logins
         self._statuses: dict[str, int | None] = {}
@@ -72,6 +84,10 @@ class RegistryCheck:
         repository, reference = parse_image_name(name)
         if self._failures.get(repository.registry, 0) >= FAILURES_MAX:
             return None
+        if isinstance(reference, Tag) and self._has_cache(repository.registry):
+            if not (digest := self._last_digest(repository, reference)):
+                return None
+            reference = digest
         try:
             async with asyncio.timeout(ANSWER_S_MAX), self._logins.open(repository, None, "") as login:
                 # With a ticket, the upstream answers a challenge itself.
@@ -85,3 +101,9 @@ class RegistryCheck:
             self._failures[repository.registry] = self._failures.get(repository.registry, 0) + 1
             return None
         return 200
+
+    def _has_cache(self, registry: str) -> bool:
+        """Whether a request may reach a cache. The `server` in hosts.toml may be one, unlike a rule's `url`."""
+        registries = self._registries
+        hosts = filter(None, (*registries.endpoints(registry), registries.fallback(registry)))
+        return any(each.is_proxy or not registries.is_address_of(registry, each) for each in hosts)
