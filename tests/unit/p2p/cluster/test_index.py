@@ -104,6 +104,22 @@ async def test_a_store_over_the_limit_advertises_its_tags_and_counts_the_omitted
     assert "exceeds the index limit by 3 objects" in caplog.text
 
 
+async def test_objects_that_are_deleted_while_keys_are_published_are_not_counted_as_omitted(
+    node: NodeWithMembers, caplog: pytest.LogCaptureFixture
+) -> None:
+    both, digests = cluster(node), [Digest.of(b"%d" % number) for number in range(3 * STEP_EVENTS)]
+    for digest in digests:
+        both._apply(ContentAdded(digest), None)
+    publishing = asyncio.create_task(both._publish())  # as the task that keeps the notes about tags does
+    await asyncio.sleep(0)
+    both._apply(ContentRemoved(digests[0]), None)
+    await publishing
+    await both._publish()
+    assert len(node.keys) == len(digests) - 1
+    assert node.counters.refused_keys == 0
+    assert "exceeds" not in caplog.text
+
+
 async def test_a_moved_tag_has_only_one_key(node: NodeWithMembers) -> None:
     both = cluster(node)
     await both.advertise(OneListing(TagSet(REPOSITORY, TAG, OLD, 5), TagSet(REPOSITORY, TAG, NEW, 6)))  # type: ignore[arg-type]
