@@ -46,6 +46,8 @@ CLUSTERS: Final = ("2x20", "50x400", "500x500", "1000x1000", "2000x1000")
 VARIETY: Final = 20
 LIMIT_BYTES: Final = 512 * 2**20
 """The chart's memory limit."""
+PULLED_S_MAX: Final = 7 * 86400
+"""The nodes have pulled their images at random seconds of this period."""
 SETTLE_S: Final = 2.0
 FACES: Final = ("client", "peer", "publish", "router", "metrics")
 
@@ -93,7 +95,9 @@ async def measure(nodes: int, objects: int, directory: Path, images: int, *, adv
         ]
         for number in range(1, nodes):
             held = rng.sample(built, images)
-            keys = [key for each in held for key in (each.tag(), *each.objects[AMD], *[each.use.key] * advertised)]
+            keys = [key for each in held for key in (*each.objects[AMD], *[each.use.key] * advertised)]
+            # Each node dates a tag by its own pull, so the holders of a tag do not share a key.
+            keys += (each.tag(int(time.time()) - rng.randrange(PULLED_S_MAX)) for each in held)
             add_member(node, f"member{number:04}", keys, reports=advertised)
             await asyncio.sleep(0)
         uses.tell([each.use for each in held] if advertised else None)

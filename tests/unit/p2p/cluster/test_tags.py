@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster import tags as cluster_tags_module
 from mirror.p2p.cluster.keys import SwitchKey, TagFact, TagKey, TagStatus, fact_key, tag_group
-from mirror.p2p.cluster.tag_precedence import Fact, Origin
+from mirror.p2p.cluster.tag_precedence import SKEW_S_MAX, Fact, Origin
 from mirror.p2p.cluster.tags import VERIFIED_S_MAX, ClusterTags, Verified
 from tests.unit.p2p.cluster.fake_node import NOW, FakeNode, cluster_tags
 
@@ -36,6 +38,34 @@ def test_verified_and_stored_digests_are_kept_apart_and_the_newest_of_each_appli
     assert known.last == NEW, "a store that dated its old image anew does not make the cluster stale"
     assert known.fresh(NOW, 11) == NEW
     assert known.fresh(NOW, 10) is None
+
+
+def test_a_tag_has_no_more_facts_to_parse_if_more_holders_have_dated_it(node: FakeNode) -> None:
+    node.keys = {stored(NEW, NOW - age) for age in range(1000)}
+    assert [fact.at_ms // 1000 for fact in cluster_tags(node).known(REPOSITORY, TAG, NOW).facts] == [NOW - 999, NOW]
+
+
+def test_the_keys_that_are_skipped_as_repeats_decide_nothing(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    chance, group = Random(1), tag_group(REPOSITORY, TAG)
+
+    def key() -> bytes:
+        at = NOW + chance.choice([-VERIFIED_S_MAX, -50, 0, SKEW_S_MAX, 5000]) + chance.randint(-2, 2)
+        digest, word = chance.choice([OLD, NEW]), chance.choice(words)
+        if isinstance(word, Origin):
+            return fact_key(group, Fact(word, at * 1000, digest))
+        return TagKey(word, at, None if word is TagFact.INVALIDATED else digest, group).key
+
+    def decision() -> tuple[object, ...]:
+        known = cluster_tags(node).known(REPOSITORY, TAG, NOW + 0.5)
+        return known, known.meaning, known.recalled, known.shown
+
+    for _ in range(500):
+        words = [TagFact.STORED, *chance.sample([*TagFact, Origin.PULL, Origin.IMPORT, Origin.REGISTRY], 2)]
+        node.keys = {key() for _ in range(chance.randrange(30))}
+        decided = decision()
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster_tags_module, "without_repeats", lambda keys, _now: keys)
+            assert decision() == decided
 
 
 def test_a_direct_pull_counts_only_if_no_agent_has_had_an_answer_since(node: FakeNode) -> None:
