@@ -7,7 +7,8 @@ A pull tries `CANDIDATES_MAX` holders at random. If there are no more, one that 
 a quarter of a sample must serve it. The sample is the same in every report and on every node, so the result does not
 depend on chance, and an object costs a limited number of requests in a cluster of any size.
 
-A report asks again only while it has time to spare, so in a large cluster it uses earlier answers for some objects.
+A report starts with the images that have no answers yet, and asks again only while it has time to spare. So in a large
+cluster it uses earlier answers for some objects.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ is accepted, so that the report gets to the objects without an answer.
 
 
 class _Answer(NamedTuple):
-    at: float
+    deadline: float
+    """The deadline of the report that asked. It dates the answer, and keeps that report from asking twice."""
     serving: tuple[str, ...]
     """Enough holders that serve the object, or none."""
 
@@ -61,12 +63,16 @@ class WithheldObjects:
         now, known = asyncio.get_running_loop().time(), self._answers.get((repository, key))
         if known and not all(name in holders for name in known.serving):
             known = None
-        is_old = not known or any(deadline - now > left and now - known.at >= age for left, age in AGES_S_MAX)
+        is_old = not known or any(deadline - now > left and deadline - known.deadline > age for left, age in AGES_S_MAX)
         if is_old and now < deadline:
             serving = await self._find_serving(Request(repository, kind, content_digest(key)), holders, deadline)
             if serving is not None:
-                known = self._answers[repository, key] = _Answer(now, serving)
+                known = self._answers[repository, key] = _Answer(deadline, serving)
         return Risk.UNCHECKED if known is None else None if known.serving else Risk.WITHHELD
+
+    def has_answer(self, repository: Repository, key: bytes) -> bool:
+        """Whether an answer about an object is cached."""
+        return (repository, key) in self._answers
 
     def forget(self) -> None:
         """Free the cached answers."""

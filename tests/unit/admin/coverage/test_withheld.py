@@ -1,6 +1,7 @@
 """While a registry is protected, the check asks the holders whether they serve an image's objects under its name."""
 
 import asyncio
+import math
 
 import pytest
 
@@ -105,3 +106,27 @@ async def test_a_report_without_time_keeps_the_earlier_result(error, risk):
     assert await assess({"a", "b"}, 0) is risk
     assert await assess({"b"}, 0) is (risk or Risk.UNCHECKED)
     assert asked == ["a"]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_a_report_asks_first_for_the_images_that_have_no_answers_yet(is_named, monkeypatch):
+    monkeypatch.setattr("mirror.admin.coverage.report.AT_ONCE", 1)
+    monkeypatch.setattr("mirror.admin.coverage.report.CPU_SHARE_MAX", math.inf)
+    scene, names = cluster([None]), [APP]
+    for name in ("r.test/a:1", "r.test/z:1"):
+        await scene.coverage.answer({"images": ",".join(names)} if is_named else {})
+        names.append(name)
+        scene.add(name[7], scene.build(name).running())
+        scene.asked.clear()
+        await scene.coverage.answer({"images": ",".join(names)} if is_named else {})
+        assert scene.asked[0] == name[7]
+        assert "n0" in scene.asked, "the time that is left is used to ask again"
+
+
+async def test_a_report_asks_once_for_an_object_that_several_images_share():
+    scene = cluster([None])
+    await scene.coverage.answer({"images": f"{APP},r.test/app@{scene.image.use.digest}"})
+    once = len(scene.image.objects[AMD])
+    scene.asked.clear()
+    await scene.coverage.answer({"images": f"{APP},r.test/app@{scene.image.use.digest}"})
+    assert len(scene.asked) == once
