@@ -72,7 +72,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
 
 def _load(options: argparse.Namespace) -> int:
     from mirror.push.archives import ArchiveError, read_archive
-    from mirror.push.loading import pin_digest
+    from mirror.push.loading import check_limits, pin_digest
 
     archives = [each for each in (*options.input, options.archive, *options.more) if each is not None] or ["-"]
     if "-" in archives and sys.stdin.isatty():
@@ -85,13 +85,17 @@ def _load(options: argparse.Namespace) -> int:
     name_prefix = prefix if needs_prefix else ""
     origins: dict[Name, tuple[str, Digest]] = {}  # for each cluster name: the name and digest in the archive
     runnable: dict[Name, Loaded] = {}  # the loaded images that are not referrers
+    taken = {each["name"] for each in view["images"]}
     for archive in archives:
         try:
             source = sys.stdin.buffer if archive == "-" else Path(archive)
             with read_archive(source, wanted=selection, bytes_max=bytes_max, guard=_guard()) as images:
-                for image, name in _names(images, options.name, view["registries"], origins):
-                    loaded = _load_image(client, name, image, partial(pushed_view, options))
-                    if _is_pinned(image, name, options.name, view["registries"]) and not loaded.refusal:
+                named = _names(images, options.name, view["registries"], origins)
+                pinned = {each for each in named if _is_pinned(*each, options.name, view["registries"])}
+                taken |= check_limits(named, pinned, taken)
+                for image, name in named:
+                    loaded = _load_image(client, name, image, partial(_view_of, options.agent))
+                    if (image, name) in pinned and not loaded.refusal:
                         pin_digest(client, name.repository, image)
                     full_name = (
                         f"{loaded.name}@{loaded.digest}" if isinstance(name.reference, Tag) else str(loaded.name)
@@ -229,10 +233,10 @@ def _is_pinned(image: Image, name: Name, chosen: str | None, registries: Sequenc
     return any(cluster_name(each, registries).repository == name.repository for each in texts)
 
 
-def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable[[], Any]) -> Loaded:
+def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable[[Name], Any]) -> Loaded:
     """Upload the blobs that the cluster lacks, tag the image, and print a report.
 
-    `view` returns the current list of pushed images.
+    `view` returns a current list of pushed images, which has at least the entry for a name.
     """
     from mirror.push.loading import push_referrers
 
@@ -249,7 +253,7 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
         set_status("waiting for a second copy")
         earlier, loaded = _name_image(client, name, image, view)
         referrers = push_referrers(client, name.repository, image)
-    listing = view()
+    listing = view(loaded.name)
     holders: list[str] = _listed(listing, loaded.name).get("holders", [])
     remarks = [f"sent {len(missing)} of {len(blobs)} blobs ({size_text(total)})", f"on {', '.join(holders)}"]
     if len(holders) == 1:
@@ -262,7 +266,7 @@ def _load_image(client: RegistryClient, name: Name, image: Image, view: Callable
 
 
 def _name_image(
-    client: RegistryClient, name: Name, image: Image, view: Callable[[], Any]
+    client: RegistryClient, name: Name, image: Image, view: Callable[[Name], Any]
 ) -> tuple[Mapping[str, Any], Loaded]:
     """Tag an image. Returns the name's previous entry in the list of pushed images, and the result of tagging.
 
@@ -279,16 +283,21 @@ def _name_image(
     from mirror.push.loading import name_image
 
     for _ in range(NAMING_TRIES_MAX):
-        earlier = _listed(view(), name)
+        earlier = _listed(view(name), name)
         try:
             loaded = name_image(client, name, image, Digest.parse(earlier["digest"]) if earlier else None)
         except RegistryError as error:
             if error.status != 412:
                 raise
         else:
-            if _listed(view(), loaded.name).get("digest") in {None, str(loaded.digest)}:
+            if _listed(view(loaded.name), loaded.name).get("digest") in {None, str(loaded.digest)}:
                 return earlier, loaded
     raise AgentError(f"other clients keep changing {name}; load it again when they are done")
+
+
+def _view_of(agent: str, name: Name) -> Any:
+    """Request the list of pushed images for one name. Agents of 0.13.0 and earlier return the whole list."""
+    return ask_agent(agent, "pushed", repository=str(name.repository), reference=str(name.reference))
 
 
 def _listed(view: Mapping[str, Any], name: Name) -> Mapping[str, Any]:

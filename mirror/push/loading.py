@@ -17,12 +17,15 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from mirror.core.oci import Digest, Kind, Tag
-from mirror.push.catalog import Name
+from mirror.push.archives.limits import LimitError
+from mirror.push.catalog import IMAGES_MAX, NAME_CHARACTERS_MAX, Name
 from mirror.push.client import RegistryError
-from mirror.push.manifests import Manifest
+from mirror.push.manifests import OBJECTS_MAX, Manifest
 from mirror.push.variants import Variant, index_of, kept_variants, lacking_attestations, platforms, subject_of_tag
 
 if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Set
+
     from mirror.core.oci import Repository
     from mirror.push.archives import Image
     from mirror.push.client import RegistryClient
@@ -44,6 +47,31 @@ class Loaded:
     """The cluster's reason for refusing the archive's own index, or "" if the index was not refused."""
     unattested: list[str] = field(default_factory=list)
     """The platforms whose attestation the index lists and the cluster lacks. Not determined if `kept` has entries."""
+
+
+def check_limits(
+    named: Iterable[tuple[Image, Name]], pinned: Container[tuple[Image, Name]], taken: Set[str]
+) -> set[str]:
+    """Return the names that these images would add to the `taken` ones, with those of referrers and pinned digests.
+
+    Raises `LimitError` if the agent would refuse one of the images, which it does only after it has the blobs.
+    """
+    names: set[Name] = set()
+    for image, name in named:
+        if any(len(each.manifests) + len(each.blobs) > OBJECTS_MAX for each in (image, *image.referrers)):
+            raise LimitError(f"{name} has more than {OBJECTS_MAX:,} manifests and blobs, which is the limit")
+        if len(str(name)) > NAME_CHARACTERS_MAX:
+            raise LimitError(f"{name} has more than {NAME_CHARACTERS_MAX} characters, which is the limit")
+        references = [name.reference, *[image.root] * ((image, name) in pinned)]
+        references += (each for referrer in image.referrers for each in _references(referrer))
+        names.update(Name(name.repository, each) for each in references)
+    new = set(map(str, names)) - taken
+    if new and len(taken) + len(new) > IMAGES_MAX:
+        raise LimitError(
+            f"the cluster would have {len(taken) + len(new):,} pushed images, and the limit is {IMAGES_MAX:,}; "
+            "remove some, or select fewer with --image"
+        )
+    return new
 
 
 def name_image(client: RegistryClient, name: Name, image: Image, earlier: Digest | None) -> Loaded:
@@ -77,13 +105,19 @@ def push_referrers(client: RegistryClient, repository: Repository, image: Image)
     """Push the manifests of an image's referrers, and return the number of referrers pushed. Raises `RegistryError`."""
     count = 0
     for referrer in image.referrers:
-        references: list[Tag | Digest] = [Tag.parse(tag) for tag in referrer.tags if subject_of_tag(tag)]
-        if Manifest.parse(referrer.manifests[referrer.root]).subject is not None:
-            references.append(referrer.root)
-        for reference in references:  # none for an attestation that only an annotation links to its image
+        references = _references(referrer)
+        for reference in references:
             _push(client, Name(repository, reference), referrer)
         count += bool(references)
     return count
+
+
+def _references(referrer: Image) -> list[Tag | Digest]:
+    """Return what a referrer is pushed under: nothing for an attestation that only an annotation links to its image."""
+    references: list[Tag | Digest] = [Tag.parse(tag) for tag in referrer.tags if subject_of_tag(tag)]
+    if Manifest.parse(referrer.manifests[referrer.root]).subject is not None:
+        references.append(referrer.root)
+    return references
 
 
 def _name(client: RegistryClient, name: Name, image: Image, earlier: Digest | None, old: list[Variant]) -> Loaded:

@@ -23,6 +23,7 @@ from mirror.core.oci import Digest, Kind
 from mirror.push import client, loading
 from mirror.push.archives.images import REFERENCE
 from mirror.push.client import RegistryClient, RegistryError
+from mirror.push.service import PushService
 from tests.unit.push.agents import APP, agents, descriptor, manifest
 from tests.unit.push.archives import (
     BASE,
@@ -490,3 +491,53 @@ async def test_a_digest_that_an_archive_names_outlives_its_tag_also_after_a_merg
         await load(agent, vendor.archive(("app:v1", other)))
         assert await agent.command("remove", "app:v1") == 0
         assert list(await agent.images()) == [f"skvaller.internal/app@{Digest.of(pinned)}"]
+
+
+async def test_the_agent_describes_no_more_images_for_a_name_if_the_cluster_has_more(tmp_path, load, monkeypatch):
+    vendor, described, view = Vendor(), [], PushService._view
+    image = vendor.image(BASE)
+    monkeypatch.setattr(PushService, "_view", lambda *given: described.append(len(rows := view(*given))) or rows)
+    async with agents(tmp_path) as (agent,):
+        await load(agent, vendor.archive(*((f"app:{each}", image) for each in range(3))))
+        assert max(described) == 1
+        assert len(await agent.images()) == 3
+
+
+async def test_a_tag_is_merged_through_an_agent_that_returns_the_whole_list(tmp_path, load, monkeypatch):
+    monkeypatch.setattr("mirror.push.service._queried_name", lambda _query: None)
+    vendor = Vendor()
+    own, foreign = vendor.image(BASE), vendor.image(TOP, FOREIGN)
+    async with agents(tmp_path) as (agent,):
+        await load(agent, vendor.archive(("app:a", foreign), ("app:v1", own)))
+        await load(agent, vendor.archive(("app:v1", foreign)))
+        assert await listed(agent, "v1") == digests(own, foreign)
+
+
+@pytest.mark.parametrize("excess", ["names", "referrers", "pinned digests", "blobs", "characters"])
+async def test_an_archive_past_a_limit_is_refused_before_anything_is_sent(excess, tmp_path, load, monkeypatch):
+    monkeypatch.setattr(loading, "IMAGES_MAX", 3)
+    monkeypatch.setattr(loading, "OBJECTS_MAX", 4)
+    vendor = Vendor()
+    first, image = vendor.image(BASE), vendor.image(TOP)
+    last = {
+        "names": [("app:2", image), ("app:3", image)],
+        "referrers": [("app:2", image), ({}, vendor.artifact(b"sbom", first))],
+        "pinned digests": [(f"app:2@{Digest.of(image)}", image)],
+        "blobs": [("app:2", vendor.index(first, image))],
+        "characters": [(f"{'a' * 200}:{'b' * 100}", image)],
+    }[excess]
+    async with agents(tmp_path) as (agent,):
+        await agent.push("earlier", b"layer")
+        before = agent.files("blobs"), (await agent.images()).keys()
+        assert "the limit" in await load(agent, vendor.archive(("app:1", first), *last), code=1)
+        assert (agent.files("blobs"), (await agent.images()).keys()) == before
+
+
+async def test_a_cluster_at_the_limit_on_names_still_takes_new_images_for_them(tmp_path, load, monkeypatch):
+    monkeypatch.setattr(loading, "IMAGES_MAX", 1)
+    vendor = Vendor()
+    old, new = vendor.image(BASE), vendor.image(TOP)
+    async with agents(tmp_path) as (agent,):
+        await load(agent, vendor.archive(("app:v1", old)), vendor.archive(("app:v2", old)), code=1)
+        await load(agent, vendor.archive(("app:v1", new)))
+        assert [await pulled(agent, each) for each in ("v1", "v2")] == [new, None]
