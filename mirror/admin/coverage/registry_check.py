@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from mirror.core.oci import Digest, Repository
     from mirror.prefetch.job_logins import JobLogins
-    from mirror.upstream.endpoints import Registries
     from mirror.upstream.source import Upstream
 
 ROUND_S_MAX: Final = 4.0
@@ -42,13 +41,9 @@ class RegistryCheck:
     """Sends one HEAD for each image, with the logins of automatic copies."""
 
     def __init__(
-        self,
-        upstream: Upstream,
-        logins: JobLogins,
-        registries: Registries,
-        last_digest: Callable[[Repository, Tag], Digest | None],
+        self, upstream: Upstream, logins: JobLogins, last_digest: Callable[[Repository, Tag], Digest | None]
     ) -> None:
-        self._registries, self._last_digest = registries, last_digest
+        self._last_digest = last_digest
         self._upstream = upstream
         self._logins = logins
         self._statuses: dict[str, int | None] = {}
@@ -84,7 +79,7 @@ class RegistryCheck:
         repository, reference = parse_image_name(name)
         if self._failures.get(repository.registry, 0) >= FAILURES_MAX:
             return None
-        if isinstance(reference, Tag) and self._has_cache(repository.registry):
+        if isinstance(reference, Tag) and self._upstream.cache_check.has_cache(repository.registry):
             if not (digest := self._last_digest(repository, reference)):
                 return None
             reference = digest
@@ -101,9 +96,3 @@ class RegistryCheck:
             self._failures[repository.registry] = self._failures.get(repository.registry, 0) + 1
             return None
         return 200
-
-    def _has_cache(self, registry: str) -> bool:
-        """Whether a request may reach a cache. The `server` in hosts.toml may be one, unlike a rule's `url`."""
-        registries = self._registries
-        hosts = filter(None, (*registries.endpoints(registry), registries.fallback(registry)))
-        return any(each.is_proxy or not registries.is_address_of(registry, each) for each in hosts)

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 from mirror.admin.coverage.registry_check import FAILURES_MAX, RegistryCheck
 from mirror.core.errors import RefusedError, UnavailableError
-from mirror.upstream.endpoints import Registries
 
 
 async def test_a_long_list_is_asked_once_over_several_reports_and_a_dead_registry_is_given_up(scene, monkeypatch):
@@ -17,10 +16,10 @@ async def test_a_long_list_is_asked_once_over_several_reports_and_a_dead_registr
         raise UnavailableError("down") if asked[-1] == "down.test" else RefusedError(404)
 
     tickets = SimpleNamespace(issue=lambda *_: nullcontext(SimpleNamespace(password="ticket")))
-    upstream = SimpleNamespace(confirm=confirm, prefetch_logins=tickets)
-    scene.registries = RegistryCheck(
-        upstream, SimpleNamespace(open=lambda *_: nullcontext()), Registries({}), lambda *_: None
+    upstream = SimpleNamespace(
+        confirm=confirm, prefetch_logins=tickets, cache_check=SimpleNamespace(has_cache=lambda _: False)
     )
+    scene.registries = RegistryCheck(upstream, SimpleNamespace(open=lambda *_: nullcontext()), lambda *_: None)
     names = [f"{registry}.test/app:{number}" for registry in ("down", "r") for number in range(12)]
     scene.add("a", [key for name in names for key in scene.build(name).running()])
     code, out, _ = await scene.run("images", "--at-risk", "--ask-registries")

@@ -76,7 +76,7 @@ def test_asking_the_registries_names_a_tag_only_if_no_cache_can_get_the_request(
     async def scene(world: World) -> None:
         paths, logins = with_caches(world), SimpleNamespace(open=lambda *_: nullcontext())
         world._registries.replace({}, {REGISTRY: hosts})
-        check = RegistryCheck(world, logins, world._registries, lambda *_: last)
+        check = RegistryCheck(world, logins, lambda *_: last)
         result = await check.check([f"{V1.repository}:{V1.reference}"])
         assert references(paths) == set(map(str, asked))
         assert (result["found"], len(result["unconfirmed"])) == (len(asked), 1 - len(asked))
