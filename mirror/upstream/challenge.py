@@ -102,16 +102,18 @@ def is_basic(authorization: str | None) -> bool:
 
 
 def expires_at(authorization: str) -> float | None:
-    """Return the Unix time at which a Bearer token expires, or None unless it is a JWT with an `exp` claim.
+    """Return the Unix time at which a Bearer token expires, or None unless it is a JWT with an `exp` claim."""
+    ends = read_claims(authorization).get("exp")
+    return float(ends) if isinstance(ends, int | float) else None
 
-    The token's signature is not verified.
-    """
+
+def read_claims(authorization: str) -> dict[str, object]:
+    """Return the claims of a Bearer token, or none unless it is a JWT. The signature is not verified."""
     parts = authorization.partition(" ")[2].split(".")
     if len(parts) != 3:
-        return None
+        return {}
     try:
         claims = orjson.loads(base64.urlsafe_b64decode(parts[1] + "=" * (-len(parts[1]) % 4)))
     except (binascii.Error, ValueError):
-        return None
-    ends = claims.get("exp") if isinstance(claims, dict) else None
-    return float(ends) if isinstance(ends, int | float) else None
+        return {}
+    return claims if isinstance(claims, dict) else {}

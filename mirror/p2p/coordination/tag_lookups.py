@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mirror.core.content.source import Request, Source
+    from mirror.core.oci import Repository
     from mirror.p2p.coordination.claims import Claims, Lease
     from mirror.p2p.coordination.messages import Verdict
 
@@ -65,7 +66,8 @@ class SharedTags:
 
     It implements `mirror.pull.tag_resolution.SharedLookup`.
 
-    `is_known` returns whether the cluster knows an image for a request's tag.
+    `is_known` returns whether the cluster knows an image for a request's tag. `may_share` returns whether other nodes
+    may use an answer. If not, each asks the registry itself.
     """
 
     def __init__(
@@ -74,7 +76,9 @@ class SharedTags:
         claims: Claims,
         rng: random.Random,
         is_known: Callable[[Request], bool] = lambda _: False,
+        may_share: Callable[[Repository, Descriptor], bool] = lambda *_: True,
     ) -> None:
+        self._may_share = may_share
         self._is_known = is_known
         self._upstream = upstream
         self._claims = claims
@@ -96,18 +100,23 @@ class SharedTags:
                     break
                 leases.append(self._claims.hold(Scope.ZONE, name, 0))
             else:
-                return _share(leases, ResolvedTag(await self._ask(request)))
+                return self._answered(leases, request, await self._ask(request))
             match verdict:
                 case Given(small) if small.age_s <= age_max_s and (resolved := _read(small)):
                     return _share(leases, resolved)
                 case Probe():  # the zone's leader failed, so the group need not wait for this node's attempt
                     _end(leases, End.REFUSED)
-            return _share(leases, ResolvedTag(await self._upstream.resolve(request)))
+            return self._answered(leases, request, await self._upstream.resolve(request))
         except SourceError:
             _end(leases, End.REFUSED)  # unlike CLOSED, this makes coordinators of every release let each node ask
             raise
         finally:
             _end(leases, End.LOST)
+
+    def _answered(self, leases: list[Lease], request: Request, answer: Descriptor) -> ResolvedTag:
+        if not self._may_share(request.repository, answer):
+            _end(leases, End.REFUSED)
+        return _share(leases, ResolvedTag(answer))
 
     def _lease_names(self, request: Request, invalidated_at: int) -> list[str]:
         """The leases that this node needs, in order, to ask the registry for the whole zone."""

@@ -2,7 +2,7 @@
 
 Several ranges in one request are an error.
 
-Sources: reports to project-zot/zot.
+Sources: reports to project-zot/zot, and zot 2.1, which `tests/real_registries` runs.
 """
 
 from __future__ import annotations
@@ -21,12 +21,16 @@ FETCHING_S = 1.5
 
 
 class Zot(Imitation):
-    """`zot.corp.example`, as a cache that fetches on demand."""
+    """`zot.corp.example`, as a cache that fetches on demand.
+
+    While it `is_copying`, layers take all its connections to the registry, so it holds the request for any tag.
+    """
 
     name = "zot.corp.example"
 
     def __init__(self, host: str, port: int, storage_port: int | None = None) -> None:
         super().__init__(host, port, storage_port)
+        self.is_copying = False
         self._fetched: set[Digest] = set()
 
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
@@ -41,3 +45,8 @@ class Zot(Imitation):
         if "," in request.headers.get("Range", ""):
             return refusal(416, "RANGE_INVALID")
         return await super().blob(request, data, digest)
+
+    async def _respond(self, request: web.Request) -> web.Response:
+        while self.is_copying and "/manifests/" in request.path and ":" not in request.path:
+            await asyncio.sleep(0.1)
+        return await super()._respond(request)

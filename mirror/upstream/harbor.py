@@ -1,0 +1,133 @@
+"""The two answers of Harbor that need rules of their own.
+
+**A lost database looks like a refusal.** If Harbor cannot look up a project, it answers 401 with an empty challenge.
+Only the body of a GET says whether the project is missing or the database has failed. The agent treats the latter as a
+server error.
+
+**A block can apply to one platform.** Harbor's policy on vulnerabilities lets a tag and its index pass, and answers 412
+for the platform's manifest, which the cluster would serve without asking. So after Harbor has resolved a tag to an
+index, the agent asks it about each manifest of that repository before it serves one. Each node must have asked for the
+tag itself, so nodes do not share such an answer.
+
+Source: src/server/middleware/v2auth and src/server/middleware/vulnerable in goharbor/harbor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import Code, RefusedError, SourceError, error_body
+from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.oci import DOCKER_LIST, OCI_INDEX, Digest, Kind
+from mirror.upstream.challenge import read_claims
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.http_client.response import Response
+    from mirror.core.oci import Descriptor, Repository
+
+    Head = Callable[[Digest], Awaitable[Response]]
+    """Sends a HEAD for a manifest to the host that has resolved a tag, with the same token."""
+
+BLOCKED: Final = 412
+ASK_S_MAX: Final = 2.0
+"""The timeout for asking about a manifest. A pull waits this long if Harbor hangs after it has resolved the tag."""
+PULL_S_MAX: Final = 600.0
+"""How long after a tag's lookup a manifest may belong to that pull, which can wait in the runtime's download queue."""
+
+_INDEXES: Final = frozenset({OCI_INDEX, DOCKER_LIST})
+_AUDIENCE: Final = "harbor-registry"
+_DATABASE_ERROR: Final = re.compile(rb"SQLSTATE |failed to connect to |dial tcp |pq: |bad connection|conn closed")
+"""Matches the errors of Harbor's PostgreSQL drivers. Each has a space, so no repository's name can match."""
+
+
+def has_empty_challenge(response: Response) -> bool:
+    """Whether a response may come from a Harbor that has not found a project."""
+    return response.status == 401 and response.headers.get("WWW-Authenticate") == ""
+
+
+def names_database(body: bytes) -> bool:
+    """Whether the body of such a response shows that the database has failed."""
+    return _DATABASE_ERROR.search(body) is not None
+
+
+@dataclass(slots=True)
+class _Lookup:
+    """A tag's lookup that gave an index. `tagged` has the manifests that other tags have resolved to since."""
+
+    head: Head
+    tagged: set[Digest] = field(default_factory=set)
+
+
+class PlatformBlocks:
+    """Asks Harbor whether it blocks a manifest. `is_off` returns whether a registry must not be asked."""
+
+    def __init__(self, is_off: Callable[[str], bool]) -> None:
+        self._is_off = is_off
+        self._lookups: ExpiringCache[_Lookup] = ExpiringCache(PULL_S_MAX)
+
+    def resolved(self, repository: Repository, media_type: str, authorization: str, head: Head) -> None:
+        """Record that some host has resolved a tag for this Authorization header. The token shows if it is Harbor."""
+        if media_type in _INDEXES and read_claims(authorization).get("aud") in (_AUDIENCE, [_AUDIENCE]):
+            self._lookups.put(repository, _Lookup(head))
+
+    def may_share(self, repository: Repository, answer: Descriptor) -> bool:
+        """Whether other nodes may use this answer for a tag, instead of asking themselves."""
+        return answer.media_type not in _INDEXES or self._find(repository) is None
+
+    def tagged(self, repository: Repository, digest: Digest) -> None:
+        """Record what a client's tag has resolved to. Harbor would have refused the tag of a blocked manifest."""
+        if lookup := self._find(repository):
+            lookup.tagged.add(digest)
+
+    async def check(self, repository: Repository, manifest: Descriptor) -> None:
+        """Raise `RefusedError` if Harbor answers 412 for a manifest. Any other outcome lets the pull go on."""
+        lookup = self._find(repository)
+        if lookup is None or manifest.media_type in _INDEXES or manifest.digest in lookup.tagged:
+            return
+        response = None
+        with suppress(SourceError, TimeoutError):
+            async with asyncio.timeout(ASK_S_MAX):
+                (response := await lookup.head(manifest.digest)).close()
+        if response is None:  # later pulls need not wait for a Harbor that resolves no more tags
+            self._lookups.discard(repository)
+        elif response.status == BLOCKED:
+            body = error_body(Code.DENIED, f"a policy of Harbor blocks {repository}@{manifest.digest}")
+            raise RefusedError(BLOCKED, (("Content-Type", "application/json"),), body)
+
+    def _find(self, repository: Repository) -> _Lookup | None:
+        lookup = self._lookups.get(repository)
+        return None if lookup is None or self._is_off(repository.registry) else lookup
+
+
+@dataclass(frozen=True, slots=True)
+class UnlessBlocked:
+    """Passes the requests of clients to `source`, and refuses the manifests that Harbor blocks."""
+
+    source: Source
+    blocks: PlatformBlocks
+
+    async def resolve(self, request: Request) -> Descriptor:
+        """Describe an object."""
+        descriptor = await self.source.resolve(request)
+        if not isinstance(request.reference, Digest):
+            self.blocks.tagged(request.repository, descriptor.digest)
+        return descriptor
+
+    async def open(self, request: Request) -> Content:
+        """Open an object. Harbor is not asked about a manifest that has just come from upstream, or an extra copy."""
+        content = await self.source.open(request)
+        is_from_cluster = content.origin != "upstream" and isinstance(request.reference, Digest)
+        if request.kind is Kind.MANIFEST and is_from_cluster and not request.only_cached:
+            try:
+                await self.blocks.check(request.repository, content.descriptor)
+            except BaseException:
+                await content.body.aclose()
+                raise
+        return content

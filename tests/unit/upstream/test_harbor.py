@@ -1,0 +1,144 @@
+"""Harbor's two odd answers, between the agent's registry client and an imitation of Harbor."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from mirror.core.content.source import Content, MemoryBody, Request
+from mirror.core.errors import RefusedError, UnavailableError
+from mirror.core.oci import OCI_MANIFEST, Descriptor, Kind, Repository, Tag
+from mirror.core.registry_state import State
+from mirror.p2p.coordination.messages import End, Lead
+from mirror.p2p.coordination.tag_lookups import SharedTags
+from mirror.upstream import harbor as rules
+from mirror.upstream.challenge import Challenge, basic_header
+from mirror.upstream.endpoints import Endpoint, Registries
+from mirror.upstream.harbor import UnlessBlocked
+from mirror.upstream.source import Upstream
+from tests.lab.images import HERE, Image, build
+from tests.lab.registries import Harbor, Quay
+from tests.lab.registries.harbor import STOPPED_DATABASE
+from tests.lab.registries.imitation import PASSWORD, USER, refusal
+from tests.support.ports import free_port
+
+LOGIN = basic_header(USER, PASSWORD)
+
+
+class Peers:
+    """Resolves tags at the registry, and has every manifest."""
+
+    def __init__(self, upstream: Upstream) -> None:
+        self.resolve, self.origin = upstream.resolve, "peer"
+
+    async def open(self, request: Request) -> Content:
+        return Content(Descriptor(OCI_MANIFEST, request.digest, 0), range(0), MemoryBody(b""), self.origin)
+
+
+@asynccontextmanager
+async def scene(directory, kind=Harbor, *, keeps: bool = False):
+    """The tag `v1` is an index, and `plain` is the manifest in it."""
+    async with kind("127.0.0.1", free_port(), free_port()) as server:
+        image = Image("", build(directory, "v1", "seed", [10], [HERE, "s390x"]), directory)
+        server.add(directory, "team/app", "v1", image.root.digest)
+        server.add(directory, "team/app", "plain", image.manifest(HERE))
+        registries = Registries({server.name: (Endpoint(server.url),)})
+        async with Upstream(registries, keeps_refused=lambda _: keeps) as upstream:
+            challenge = Challenge.find([("WWW-Authenticate", server.challenges("team/app")[0])])
+            token = f"Bearer {await upstream.token(server.name, challenge, LOGIN)}"
+            tag = Request(Repository(server.name, "team/app"), Kind.MANIFEST, Tag("v1"), authorization=token)
+            manifest = replace(tag, reference=image.manifest(HERE), authorization=None)
+            source = UnlessBlocked(Peers(upstream), upstream.blocks)
+            yield SimpleNamespace(server=server, upstream=upstream, source=source, tag=tag, manifest=manifest)
+
+
+@pytest.mark.parametrize("has_password", [False, True])
+@pytest.mark.parametrize(
+    "error", [STOPPED_DATABASE, 'FATAL: database "registry" is not currently accepting connections (SQLSTATE 55000)']
+)
+async def test_a_lost_database_is_a_server_error(tmp_path, error, has_password) -> None:
+    async with scene(tmp_path) as it:
+        it.server.database_error = error
+        with pytest.raises(UnavailableError, match="cannot use its database") as caught:
+            await it.upstream.resolve(replace(it.tag, authorization=LOGIN) if has_password else it.tag)
+        assert caught.value.retry_s > 0
+
+
+@pytest.mark.parametrize("project", ["typo", "sqlstate", "pq", "dial-tcp"])
+async def test_a_missing_project_stays_a_refusal(tmp_path, project) -> None:
+    async with scene(tmp_path) as it:
+        with pytest.raises(RefusedError) as caught:
+            await it.upstream.resolve(replace(it.tag, repository=Repository(Harbor.name, f"{project}/app")))
+        assert (caught.value.status, f"project {project} not found".encode() in caught.value.body) == (401, True)
+
+
+async def test_one_head_with_the_tags_token_finds_a_block(tmp_path) -> None:
+    async with scene(tmp_path) as it:
+        it.server.blocked.add(it.manifest.digest)
+        await it.source.resolve(it.tag)
+        it.server.exchanges.clear()
+        with pytest.raises(RefusedError) as caught:
+            await it.source.open(it.manifest)
+        assert caught.value.status == 412
+        assert [(each.method, each.status) for each in it.server.exchanges] == [("HEAD", 412)]
+
+
+@pytest.mark.parametrize("why", ["other registry", "no index", "plain tag", "just got", "keep", "outage", "no tag"])
+async def test_no_further_request_is_sent(tmp_path, why) -> None:
+    async with scene(tmp_path, Quay if why == "other registry" else Harbor, keeps=why == "keep") as it:
+        for tag in {"no index": ["plain"], "plain tag": ["v1", "plain"], "no tag": []}.get(why, ["v1"]):
+            await it.source.resolve(replace(it.tag, reference=Tag(tag)))
+        if why == "outage":
+            it.upstream.condition.report(Harbor.name, State.DOWN)
+        it.source.source.origin = "upstream" if why == "just got" else "peer"
+        it.server.exchanges.clear()
+        await it.source.open(it.manifest)
+        assert not it.server.exchanges
+
+
+async def test_an_earlier_pull_of_the_manifests_own_tag_hides_no_block(tmp_path) -> None:
+    async with scene(tmp_path) as it:
+        for tag in ("v1", "plain", "v1"):
+            await it.source.resolve(replace(it.tag, reference=Tag(tag)))
+        it.server.blocked.add(it.manifest.digest)
+        with pytest.raises(RefusedError):
+            await it.source.open(it.manifest)
+
+
+@pytest.mark.parametrize("answer", [401, 403, 404, 429, 500, "database", "stopped", "hangs"])
+async def test_any_other_answer_lets_the_pull_go_on_and_silence_costs_once(tmp_path, monkeypatch, answer) -> None:
+    async def fail(*_arguments):
+        asked.append(answer)
+        return await asyncio.Event().wait() if answer == "hangs" else refusal(answer, "DENIED")
+
+    async with scene(tmp_path) as it:
+        await it.source.resolve(it.tag)
+        asked, it.server.manifest = [], fail
+        it.server.database_error = STOPPED_DATABASE * (answer == "database")
+        if answer == "stopped":
+            await it.server.stop()
+        if answer == "hangs":
+            monkeypatch.setattr(rules, "ASK_S_MAX", 0.1)
+        for _pull in range(2):
+            assert (await it.source.open(it.manifest)).origin == "peer"
+        assert asked.count("hangs") <= 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "tag", "end"), [(Harbor, "v1", End.REFUSED), (Harbor, "plain", End.DONE), (Quay, "v1", End.DONE)]
+)
+async def test_only_harbors_answer_with_an_index_is_kept_from_other_nodes(tmp_path, kind, tag, end) -> None:
+    async def claim(_claim):
+        return Lead()
+
+    ends = []
+    lease = SimpleNamespace(end=lambda how, _small: ends.append(how))
+    claims = SimpleNamespace(claim=claim, hold=lambda *_: lease, roster=lambda: SimpleNamespace(size=1))
+    async with scene(tmp_path, kind) as it:
+        tags = SharedTags(it.upstream, claims, None, may_share=it.upstream.blocks.may_share)
+        await tags.meaning(replace(it.tag, reference=Tag(tag)), 1.0, 0)
+    assert ends == [end]
