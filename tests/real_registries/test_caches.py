@@ -1,0 +1,75 @@
+"""A real Distribution or zot is a pull-through cache, and it or the registry behind it fails."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.real_registries.cluster import KEEP_DELETED
+from tests.real_registries.servers import Distribution, Zot
+from tests.real_registries.sites import MIRROR, NAMED
+
+BOTH = (NAMED, MIRROR)
+SLOW_BYTES_PER_S, COPY_S = 300_000, 35
+"""The copy outlasts the 20 seconds for which an agent waits for a tag."""
+
+each_cache = pytest.mark.parametrize("kind", [Distribution, Zot], ids=lambda kind: kind.title)
+
+
+@each_cache
+async def test_a_cache_serves_its_images_with_and_without_its_registry(lab, sites, kind):
+    cluster = await sites.cache(lab, kind)
+    await cluster.check_cover()
+    await cluster.compare("healthy")
+    await cluster.renew()
+    async with cluster.origin.stopped("registry"):
+        await cluster.compare("origin stopped")
+
+
+@each_cache
+async def test_a_cache_that_stops_or_hangs_is_an_outage(lab, sites, kind):
+    cluster = await sites.cache(lab, kind)
+    async with cluster.server.frozen("cache"):
+        await cluster.compare("cache hangs", lost=BOTH)
+    await cluster.renew()
+    async with cluster.server.stopped("cache"):
+        await cluster.compare("cache stopped", lost=BOTH)
+
+
+@each_cache
+async def test_an_empty_cache_without_its_registry_needs_the_rule_if_it_is_in_the_name(lab, sites, kind):
+    cluster = await sites.cache(lab, kind)
+    async with cluster.server.without_volume(), cluster.origin.stopped("registry"):
+        await cluster.compare("volume lost, origin stopped", lost=[MIRROR], refused=[NAMED], rule=KEEP_DELETED)
+
+
+@each_cache
+@pytest.mark.parametrize("firewall", ["resets", "drops"])
+async def test_a_registry_that_hangs_behind_a_cache_is_an_outage(lab, sites, kind, firewall):
+    cluster = await sites.cache(lab, kind)
+    await cluster.origin.admit_only(cluster.server, drop=firewall == "drops")
+    async with cluster.origin.frozen("registry"):
+        # zot gives up after 30 seconds and answers from its store. Distribution never does.
+        expected = {"either" if kind is Zot else "lost": BOTH}
+        await cluster.compare("origin hangs" + ", firewall drops" * (firewall == "drops"), **expected)
+
+
+@each_cache
+async def test_a_firewall_that_drops_the_caches_packets_is_an_outage(lab, sites, kind):
+    cluster = await sites.cache(lab, kind)
+    await cluster.origin.admit_only(drop=True)
+    await cluster.compare("firewall drops the cache too", either=BOTH)
+
+
+@pytest.mark.parametrize(("images", "firewall"), [(1, "resets"), (3, "resets"), (3, "drops")])
+async def test_a_zot_that_is_copying_new_images_never_gives_an_old_one(lab, sites, images, firewall):
+    cluster = await sites.cache(lab, Zot, images=images, bytes_per_s=SLOW_BYTES_PER_S)
+    await cluster.origin.admit_only(cluster.server, drop=firewall == "drops")
+    for setups in [cluster.setups] if images > 1 else [[each] for each in cluster.setups]:
+        for each in setups:
+            tag = each.name.partition("/")[2]
+            await cluster.origin.publish(tag, index=True, layer_bytes=COPY_S * SLOW_BYTES_PER_S)
+        event = f"copies {len(setups)} new" + ", firewall drops" * (firewall == "drops")
+        judged = await cluster.compare(event, only=[each.label for each in setups], timeout_s=4 * COPY_S)
+        for each in setups:
+            assert judged[each.label].image_id != each.image_id, "zot itself serves the old image"
+            assert judged[each.label].seconds > 25, "zot does not hold the tag while it copies"

@@ -1,0 +1,15 @@
+"""The parts of a real Harbor hang, one at a time."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.real_registries.sites import ALL
+
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.xdist_group("harbor-hangs")]
+
+
+@pytest.mark.parametrize("part", ["storage", "redis", "database", "core"])
+async def test_a_part_that_hangs_is_an_outage(cluster, part):
+    async with cluster.server.frozen(part):
+        await cluster.compare(f"{part} hangs", lost=ALL)

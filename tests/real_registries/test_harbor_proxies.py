@@ -1,0 +1,35 @@
+"""The registry behind a real Harbor's proxy projects fails.
+
+Each test has a new Harbor, because time changes its answers: it checks the registry's health every five minutes, and
+stores an incomplete index after about seven.
+"""
+
+from __future__ import annotations
+
+from tests.real_registries.cluster import KEEP_DELETED
+from tests.real_registries.sites import MIRROR, PROXY, PROXY_SECRET
+
+PROXIED = (PROXY, PROXY_SECRET, MIRROR)
+
+
+async def test_a_stopped_registry_makes_an_index_look_deleted_so_a_project_in_the_name_needs_the_rule(lab, sites):
+    async with sites.harbor(lab) as cluster:
+        await cluster.renew()
+        async with cluster.origin.stopped("registry"):
+            await cluster.compare("origin stopped", lost=[MIRROR], refused=[PROXY], rule=KEEP_DELETED)
+
+
+async def test_a_registry_that_hangs_is_an_outage_whether_the_firewall_resets_or_drops(lab, sites):
+    async with sites.harbor(lab) as cluster:
+        for drop in (False, True):
+            await cluster.origin.admit_only(cluster.server, drop=drop)
+            await cluster.renew()
+            async with cluster.origin.frozen("registry"):
+                await cluster.compare("origin hangs" + ", firewall drops" * drop, lost=PROXIED)
+
+
+async def test_a_firewall_that_drops_harbors_packets_is_an_outage(lab, sites):
+    async with sites.harbor(lab) as cluster:
+        await cluster.renew()
+        await cluster.origin.admit_only(drop=True)
+        await cluster.compare("firewall drops the cache too", either=PROXIED)
