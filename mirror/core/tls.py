@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 BUNDLE_BYTES_MAX: Final = 4 * 1024 * 1024
+_LEGACY_SERVER_CONNECT: Final = 0x4  # `ssl` names this option only from Python 3.12 on
 _CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
@@ -36,12 +37,17 @@ def tls_context(
 
     `certificate` has the paths of this side's certificate and key. The key is None if both are in one file. This
     function reads files, and raises `OSError`.
+
+    `system_cas` is for registries, caches and proxies. Like Go, such a context also accepts a server without secure
+    renegotiation (RFC 5746), and never renegotiates.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = not (skip_verify or server_side)
     context.verify_mode = ssl.CERT_NONE if skip_verify else ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_alpn_protocols(["http/1.1"])
+    if system_cas:
+        context.options |= _LEGACY_SERVER_CONNECT | ssl.OP_NO_RENEGOTIATION
     if system_cas and not skip_verify:
         context.load_default_certs()
         _load_directories(context)
