@@ -11,6 +11,7 @@ from mirror.admin.api.disks import answer_disks
 from mirror.admin.doctor import Level, diagnose
 from mirror.config.settings.settings import Settings
 from mirror.core.disk import Disk, DiskGuard, Space
+from mirror.upstream.bypasses import Cause
 from tests.unit.admin.doctor.healthy_node import WELL, agent
 
 IMAGE = {"name": "skvaller.internal/app:v1", "holders": ["a"], "copies_wanted": 3, "declined": {}}
@@ -60,12 +61,41 @@ async def test_a_directory_past_the_guards_limit_is_reported_once(monkeypatch: p
     assert "set push_dir" in text
 
 
-@pytest.mark.parametrize(("why", "cure"), [("the certificate is not trusted", "CA"), ("it timed out", "HTTPS_PROXY")])
+@pytest.mark.parametrize(
+    ("why", "cure"),
+    [
+        ("the certificate is not trusted", "CA"),
+        ("it timed out", "HTTPS_PROXY"),
+        ("the name r.test cannot be resolved", "/etc/hosts"),
+        ("the connection was closed before the TLS handshake ended", "old ciphers"),
+    ],
+)
 def test_a_registry_that_only_the_runtime_reaches_is_reported_with_its_remedy(why: str, cure: str) -> None:
     [(level, text)] = complaints(agent=agent(cut_off_registries={"r.test": why}, silent_registries={"r.test": why}))
     assert level is Level.WARNING
     assert why in text
     assert cure in text
+
+
+@pytest.mark.parametrize(
+    ("why", "cause"),
+    [
+        ("the certificate is not trusted: EE certificate key too weak", "too short"),
+        ("the certificate is not trusted: CA certificate key too weak", "too short"),
+        ("TLS failed to r.test:443: dh key too small", "too short"),
+        ("TLS failed to r.test:443: sslv3 alert handshake failure", "old ciphers"),
+        ("TLS failed to r.test:443: ssl/tls alert handshake failure", "old ciphers"),
+    ],
+)
+def test_a_short_key_or_an_old_cipher_is_named_instead_of_a_missing_ca(why: str, cause: str) -> None:
+    for report in (
+        {"cut_off_registries": {"r.test": why}},
+        {"silent_registries": {"r.test": why}},
+        {"bypasses": [Cause.CACHE_TLS.describe("r.test", why)]},
+    ):
+        [(_, text)] = complaints(agent=agent(**report))
+        assert cause in text
+        assert "ca_file" not in text
 
 
 def test_a_spool_without_disk_space_does_not_fail_the_check_of_a_healthy_node() -> None:
