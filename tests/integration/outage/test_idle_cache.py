@@ -43,7 +43,7 @@ async def test_spare_copies_and_reports_cause_no_request_behind_a_cache_and_move
     registry.forget()
     seen = len(cache.log())
     await until(lambda: cache.log()[seen:].count('"HEAD /v2/team/app/manifests/') >= 12)
-    for question in ("running", "running?registries", "same-registries"):
+    for question in ("running", "running?registries", "same-registries", f"explain?image={image.name}"):
         await agents[1].ask(question)
     assert not registry.exchanges
     link = machine.directory / "cache/docker/registry/v2/repositories/team/app/_manifests/tags/v1/current/link"

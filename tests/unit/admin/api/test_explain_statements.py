@@ -38,7 +38,10 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, *
         is_recalled=lambda _: recalled,
         copies=lambda _: 1,
         registries=SimpleNamespace(
-            condition=history.health, shows_repository=shows_repository, prober=SimpleNamespace(is_gone=is_gone)
+            cache_check=SimpleNamespace(has_cache=lambda _: False),
+            condition=history.health,
+            shows_repository=shows_repository,
+            prober=SimpleNamespace(is_gone=is_gone),
         ),
     )
     return "\n".join(explanation_lines(asdict(await explainer.explain(REPOSITORY, Tag("v1")))))

@@ -188,3 +188,35 @@ def test_a_served_digest_does_not_end_the_refusal_of_a_blocked_tag_but_a_pull_do
         assert (await world.pull(), await obstacle(world)) == (NEW, "")
 
     play(scene)
+
+
+@pytest.mark.parametrize("status", [403, 412])
+def test_a_tag_that_a_cache_has_refused_to_a_pod_fails_the_check_although_its_digest_is_served(status) -> None:
+    async def scene(world: World) -> None:
+        assert await world.pull() == NEW
+        world.fails(status, "cache")
+        assert await world.pull() == status
+        await world.cache_check.run({V1.repository: OLD})
+        assert world.cache_check.obstacle(V1.repository)
+
+    play(scene, has_cache=True)
+
+
+def test_a_harbor_that_issues_a_token_and_has_lost_its_database_passes_the_check() -> None:
+    async def scene(world: World) -> None:
+        with_caches(world, "token 401")
+        exchange = world.sender.exchange
+
+        async def lose_database(method, *arguments):
+            response = await exchange(method, *arguments)
+            if response.status == 401 and not response.headers:
+                body = b"failed to connect to `host=database`" * (method == "GET")
+                return Response(401, CIMultiDict({"WWW-Authenticate": ""}), body)
+            return response
+
+        world.sender.exchange = lose_database
+        assert (await obstacle(world), world.bypasses.describe()) == ("", [])
+        world.sender.exchange = exchange
+        assert await obstacle(world), "any other 401 is a refusal"
+
+    play(scene)
