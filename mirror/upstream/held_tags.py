@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from cachetools import FIFOCache
 
 from mirror.core.errors import SourceError
+from mirror.core.oci import Tag
 from mirror.upstream.error_responses import is_caused_by
 from mirror.upstream.health import REGISTRIES_MAX
 
@@ -26,33 +27,46 @@ if TYPE_CHECKING:
     from mirror.core.http_client.response import Response
     from mirror.core.oci import Descriptor
     from mirror.upstream.endpoints import Endpoint
+    from mirror.upstream.health import RegistryHealth
     from mirror.upstream.mirrors import Ask
 
 
 class HeldTags:
     """Handles the requests that have a `made_up_tag`. `ask` sends one request with the given method."""
 
-    def __init__(self, ask: Callable[[str, Endpoint, Request], Awaitable[Response]], describe: Ask[Descriptor]) -> None:
-        self._ask, self._describe = ask, describe
-        self._is_distribution: FIFOCache[str, bool] = FIFOCache(REGISTRIES_MAX)  # by URL
+    def __init__(
+        self,
+        health: RegistryHealth,
+        ask: Callable[[str, Endpoint, Request], Awaitable[Response]],
+        describe: Ask[Descriptor],
+    ) -> None:
+        self._health, self._ask, self._describe = health, ask, describe
+        # Both are by URL. A server is holding from the request for a made-up tag until it answers for any tag.
+        self._is_distribution: FIFOCache[str, bool] = FIFOCache(REGISTRIES_MAX)
+        self._holding: FIFOCache[str, bool] = FIFOCache(REGISTRIES_MAX)
 
-    def record(self, endpoint: Endpoint, manifest: Response) -> None:
-        """Note the kind of server from its successful response for a manifest."""
+    def record(self, endpoint: Endpoint, request: Request, manifest: Response) -> None:
+        """Note a server's successful response for a manifest."""
         headers = manifest.headers
         self._is_distribution[endpoint.url] = headers.get("ETag", "").strip('"') == headers.get("Docker-Content-Digest")
+        if isinstance(request.reference, Tag):
+            self._holding.pop(endpoint.url, None)
 
     async def describe(self, endpoint: Endpoint, request: Request) -> Descriptor:
-        """Describe a manifest by digest. At Distribution, first wait for any answer for the made-up tag."""
+        """Describe a manifest by digest. Distribution must also answer for the made-up tag, in any way."""
         tag, request = request.made_up_tag, replace(request, made_up_tag=None)
         assert tag is not None
-        # Once the server is known, the tag goes first, because an answer by digest would end an outage's short wait.
-        if not self._is_distribution.get(endpoint.url):
+        # An answer by digest ends an outage's short wait, so a server that is already holding gets the tag first.
+        if endpoint.url not in self._holding:
             descriptor = await self._describe(endpoint, request)
             if not self._is_distribution.get(endpoint.url):
                 return descriptor
+            self._health.answered(request.repository.registry)
+        self._holding[endpoint.url] = True
         try:
             (await self._ask("HEAD", endpoint, replace(request, reference=tag))).close()
         except SourceError as error:
             if is_caused_by(error, TimeoutError):
                 raise
+        self._holding.pop(endpoint.url, None)
         return await self._describe(endpoint, request)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ from multidict import CIMultiDict
 
 from mirror.admin.coverage.registry_check import RegistryCheck
 from mirror.core.oci import Repository
+from mirror.upstream.bypasses import BLOCKED_S
 from mirror.upstream.cache_check import AT_ONCE
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, read_host
 from tests.support.running_images import Scene
@@ -186,6 +188,17 @@ def test_a_served_digest_does_not_end_the_refusal_of_a_blocked_tag_but_a_pull_do
         world.bypasses.refused(V1, "first.test", status)
         assert bool(await obstacle(world)) == stays
         assert (await world.pull(), await obstacle(world)) == (NEW, "")
+
+    play(scene)
+
+
+def test_the_refusal_of_a_tag_that_no_pod_retries_ends_by_itself() -> None:
+    async def scene(world: World) -> None:
+        with_caches(world, "serves")
+        world.bypasses.refused(V1, "first.test", 412)
+        assert await obstacle(world)
+        world.bypasses.blocked_tags.expire(time.monotonic() + BLOCKED_S)
+        assert not await obstacle(world)
 
     play(scene)
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from mirror.pull.outages.probes import PREFIX
+from mirror.upstream.endpoints import Endpoint
 from mirror.upstream.health import SHORT_WAIT_S
 from tests.unit.pull.moving_tag import NEW, OLD
 from tests.unit.pull.outages.world import BEARER, FOREVER, LEFT, Response, World, play
@@ -79,3 +82,38 @@ def test_the_made_up_tag_does_not_go_on_from_a_cache_that_answers_it(firewall) -
         assert await world.pull() == LEFT
 
     play(scene, has_cache=True)
+
+
+@pytest.mark.parametrize("has_cache", [False, True])
+@pytest.mark.parametrize("has_hung", [False, True])
+def test_a_distribution_that_is_slow_after_another_outage_gives_the_new_image(has_cache, has_hung) -> None:
+    def tags_take(world: World, seconds: float) -> None:
+        behind_firewall(world, "refused", seconds) if has_cache else world.fails(seconds, "tag", "probe")
+
+    async def scene(world: World) -> None:
+        world.is_distribution = True
+        if has_hung:
+            tags_take(world, FOREVER)
+            assert await world.pull() == OLD
+            await asyncio.sleep(60)
+        world.fails(None)
+        assert await world.pull() == NEW
+        world.fails("refused")
+        assert await world.pull() == OLD
+        tags_take(world, 3.0)
+        await asyncio.sleep(5)
+        assert await world.pull() == NEW
+
+    play(scene, has_cache=has_cache)
+
+
+def test_a_mirror_that_only_a_rule_names_holds_the_made_up_tag_no_longer_than_any_request() -> None:
+    async def scene(world: World) -> None:
+        endpoints = Endpoint("https://cache.test"), Endpoint("https://registry.test")
+        world._registries.endpoints = lambda _registry: endpoints
+        world.is_distribution = True
+        world.trouble = {"cache": FOREVER, "tag": 35.0}.get
+        assert await world.pull() == LEFT
+        assert world.requests["cached digest"]
+
+    play(scene, challenge="")
