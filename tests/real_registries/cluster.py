@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from tests.integration.agents import COMMAND, ROUTER_PORT, Agent, all_joined, all_see, all_see_tag
+from tests.integration.agents import COMMAND, ROUTER_PORT, Agent, all_agree, all_joined, all_see, all_see_tag
 from tests.lab import PullError
 from tests.lab.api.cri_pb2 import ImageSpec, RemoveImageRequest, RemoveImageResponse
 from tests.lab.process import CommandError
@@ -195,8 +195,9 @@ class Cluster:
 
     async def _await_gossip(self) -> None:
         for each in self.setups:
-            await all_see(self.agents[1:], each.image.objects(), self.holder.name, only=False)
+            await all_see(self.agents[1:], each.image.layers(), self.holder.name, only=False)
             await all_see_tag(self.agents[1:], each.name, each.image.root.digest)
+        await all_agree(self.agents)
 
     async def _attempts(self, node: Node, setup: Setup, timeout_s: float) -> Result:
         is_judge, began = node is self.judge, time.monotonic()

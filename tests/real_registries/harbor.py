@@ -12,6 +12,7 @@ import secrets
 import shutil
 import signal
 import ssl
+from base64 import b64encode
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 
 DATABASE_PORT, REDIS_PORT, STORAGE_PORT, JOBS_PORT, SCANNER_PORT = 5432, 6379, 5001, 5002, 5003
 AS_POSTGRES = ("setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--pdeathsig=KILL")
+
+ADMIN, JOBS_SECRET = ("admin", "Harbor12345"), "jobs"
+FOR_USERS = ("configurations", "robots")
 
 JOB = json.dumps({"job": {"id": "1", "status": "Scheduled"}})
 SCANNER = json.dumps(
@@ -54,7 +58,6 @@ class Harbor(Server):
     """Harbor with an `Origin` for its proxy projects. `robot` is a login that may pull from every project."""
 
     title = "Harbor"
-    push_login = ("admin", "Harbor12345")
 
     async def _start(self, origin: Origin) -> None:
         require("openssl", "redis-server")
@@ -72,20 +75,23 @@ class Harbor(Server):
         environment = await self._configure() | {"POSTGRES_MIGRATION_SCRIPTS_PATH": str(built / "migrations")}
         await self._add_part("core", PORT, "env", f"--chdir={self.directory}", built / "harbor-core", **environment)
         await self.api("POST", "registries", {"name": "origin", "type": "docker-registry", "url": origin.url})
-        pulls = {"kind": "project", "namespace": "*", "access": [{"resource": "repository", "action": "pull"}]}
-        robot = {"name": "pods", "level": "system", "duration": -1, "permissions": [pulls]}
-        robot = await self.api("POST", "robots", robot)
-        self.robot, self._robot_path = (robot["name"], robot["secret"]), f"robots/{robot['id']}"
+        self.robot, self._robot_path = await self._add_robot("pods", "pull")
+        self.push_login, _ = await self._add_robot("builds", "pull", "push")
 
     async def close(self) -> None:
         """Stop PostgreSQL in order. If it were killed, it would leave shared memory behind."""
         await self._stop_part("database")
 
     async def api(self, method: str, path: str, document: object = None, *, missing_ok: bool = False) -> Any:
-        """Call Harbor's API as its administrator, and return the JSON."""
-        trust, login = ssl.create_default_context(cafile=self.authority.file), ":".join(self.push_login)
-        url = f"https://{login}@{self.name}/api/v2.0/{path}"
-        async with aiohttp.ClientSession() as session, session.request(method, url, json=document, ssl=trust) as answer:
+        """Call Harbor's API, and return the JSON.
+
+        Harbor takes a second of CPU to check a user's password, so only the calls that need a user send one.
+        """
+        login = f"Basic {b64encode(':'.join(ADMIN).encode()).decode()}"
+        headers = {"Authorization": login if path.startswith(FOR_USERS) else f"Harbor-Secret {JOBS_SECRET}"}
+        options = {"json": document, "headers": headers, "ssl": ssl.create_default_context(cafile=self.authority.file)}
+        url = f"{self.url}/api/v2.0/{path}"
+        async with aiohttp.ClientSession() as session, session.request(method, url, **options) as answer:
             text = await answer.text()
         assert answer.ok or missing_ok, f"{method} {path}: {answer.status} {text}"
         return json.loads(text or "null") if answer.ok else None
@@ -107,7 +113,7 @@ class Harbor(Server):
         """Wait until the core has replaced the connections that a failure has broken."""
 
         async def is_well() -> bool:
-            return all(await asyncio.gather(*(self.api("GET", "robots", missing_ok=True) for _ in range(4))))
+            return all(await asyncio.gather(*(self.api("GET", "projects", missing_ok=True) for _ in range(4))))
 
         await until(is_well, START_TIMEOUT_S)
 
@@ -152,6 +158,14 @@ class Harbor(Server):
         finally:
             await self.machine.run(*psql, "alter database postgres allow_connections true")
 
+    async def _add_robot(self, name: str, *actions: str) -> tuple[tuple[str, str], str]:
+        """Return the login of a new robot for all projects, and its path in the API."""
+        access = [{"resource": "repository", "action": each} for each in actions]
+        permissions = [{"kind": "project", "namespace": "*", "access": access}]
+        robot = {"name": name, "level": "system", "duration": -1, "permissions": permissions}
+        robot = await self.api("POST", "robots", robot)
+        return (robot["name"], robot["secret"]), f"robots/{robot['id']}"
+
     @asynccontextmanager
     async def _switched(self, path: str, document: dict, switch: str):
         await self.api("PUT", path, document | {switch: True})
@@ -195,9 +209,9 @@ class Harbor(Server):
             "JOBSERVICE_URL": f"{local}:{JOBS_PORT}",
             "PORTAL_URL": f"{local}:1",
             "REGISTRY_CONTROLLER_URL": f"{local}:1",
-            "HARBOR_ADMIN_PASSWORD": self.push_login[1],
+            "HARBOR_ADMIN_PASSWORD": ADMIN[1],
             "CORE_SECRET": "core",
-            "JOBSERVICE_SECRET": "jobs",
+            "JOBSERVICE_SECRET": JOBS_SECRET,
             "CSRF_KEY": secrets.token_hex(16),
             "WITH_TRIVY": "false",
             "REGISTRY_STORAGE_PROVIDER_NAME": "filesystem",

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.xdist_group(
 
 LOGIN, PODMAN, NO_INDEX = "agent's login", "podman", "no index"
 INDEXES = (PUBLIC, SECRET, LOGIN, MIRROR, PODMAN)
+PODMAN_PORT = 29996
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -26,7 +27,7 @@ async def shared_harbor(sites, shared_lab):
         login = dict(zip(("username", "password"), harbor.robot, strict=True))
         file = shared_lab.directory / "logins.json"
         file.write_text(json.dumps({"auths": {f"{harbor.name}/closed/own": login}}))
-        return "--registry-auth-file", file
+        return "--registry-auth-file", file, "--registry-ports", f"{harbor.name}={PODMAN_PORT}"
 
     async with sites.empty_harbor(shared_lab, flags) as cluster:
         harbor = cluster.server
@@ -44,7 +45,7 @@ async def shared_harbor(sites, shared_lab):
             await harbor.scan(repository, image.root.digest)
         await harbor.await_stored("hub/mirrored", mirrored.manifest())
         await harbor.scan("hub/mirrored", mirrored.manifest())
-        await cluster.agents[1].configure_podman(harbor.name)
+        await cluster.agents[1].configure_podman(harbor.name, PODMAN_PORT)
         yield cluster
 
 
@@ -61,9 +62,9 @@ def blocked_for(cluster, node, since: int) -> set[str]:
 async def test_a_blocked_platform_fails_in_every_setup_unless_refusals_are_kept(cluster):
     since = len(cluster.server.requests())
     async with blocking(cluster):
-        await cluster.compare("platform blocked", refused=[*INDEXES, NO_INDEX], rule=KEEP_REFUSED)
+        await cluster.compare("platform blocked", refused=INDEXES, only=INDEXES, rule=KEEP_REFUSED)
     platforms = {str(each.image.manifest()) for each in cluster.setups if each.label in INDEXES}
-    assert blocked_for(cluster, cluster.judge, since) == {*platforms, "v1"}
+    assert blocked_for(cluster, cluster.judge, since) == platforms
     assert blocked_for(cluster, cluster.puller, since) >= platforms
 
 

@@ -34,8 +34,9 @@ async def test_a_lost_database_is_an_outage_that_status_names_and_the_check_stay
 
 async def test_a_lost_volume_looks_like_deleted_images_and_needs_the_rule(cluster):
     async with cluster.server.without_volume():
-        refused = (PUBLIC, SECRET, PROXY, PROXY_SECRET)
-        await cluster.compare("volume lost", lost=[MIRROR], refused=refused, rule=KEEP_DELETED)
+        # A proxy project still resolves the tag of an index that it has not stored, and only lacks the platform.
+        refused = (PUBLIC, SECRET, PROXY_SECRET)
+        await cluster.compare("volume lost", lost=[PROXY, MIRROR], refused=refused, rule=KEEP_DELETED)
 
 
 @pytest.mark.parametrize("part", ["storage", "core"])
