@@ -100,12 +100,12 @@ class Harbor(Server):
         project = {"project_name": name, "metadata": {"public": json.dumps(public)}}
         await self.api("POST", "projects", project | ({"registry_id": 1} if proxy else {}))
 
-    async def await_stored(self, repository: str, digest: Digest) -> None:
+    async def await_stored(self, repository: str, reference: Digest | str) -> None:
         """Wait until a proxy project has stored a manifest, which it does 20 seconds or more after the first pull."""
 
         async def is_stored() -> object:
             await asyncio.sleep(1)
-            return await self.api("GET", _artifact(repository, digest), missing_ok=True)
+            return await self.api("GET", _artifact(repository, reference), missing_ok=True)
 
         await until(is_stored, START_TIMEOUT_S)
 
@@ -221,6 +221,6 @@ class Harbor(Server):
         return {name: str(value) for name, value in variables.items()}
 
 
-def _artifact(repository: str, digest: Digest) -> str:
+def _artifact(repository: str, reference: Digest | str) -> str:
     project, _, rest = repository.partition("/")
-    return f"projects/{project}/repositories/{quote(quote(rest, safe=''))}/artifacts/{digest}"
+    return f"projects/{project}/repositories/{quote(quote(rest, safe=''))}/artifacts/{reference}"

@@ -39,6 +39,7 @@ class Request(NamedTuple):
     method: str
     path: str
     status: str
+    seconds: str
 
 
 class Authority:
@@ -160,7 +161,7 @@ class Server:
             daemon off; master_process off; pid {here}/nginx.pid; error_log stderr; events {{}}
             http {{
                 {" ".join(f"{kind}_temp_path {here}/{kind};" for kind in kinds)}
-                log_format short '$remote_addr $request_method $uri $status'; access_log off;
+                log_format short '$remote_addr $request_method $uri $status $request_time'; access_log off;
                 server {{
                     listen 443 ssl; ssl_certificate {here}/tls.pem; ssl_certificate_key {here}/tls.pem;
                     access_log {here}/requests short; client_max_body_size 0;

@@ -69,6 +69,7 @@ class Sites:
             cluster.setups.sort(key=lambda each: ALL.index(each.label))
             for repository, image in zip(("hub/named", "closed-hub/locked", "hub/mirrored"), proxied, strict=True):
                 await harbor.await_stored(repository, image.manifest())
+            await harbor.await_stored("closed-hub/locked", "v1")  # the tag follows up to ten seconds later
             yield cluster
 
     async def cache(self, lab: Lab, kind: type[Server], *, images: int = 1, bytes_per_s: int = 0) -> Cluster:

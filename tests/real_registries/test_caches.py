@@ -9,6 +9,7 @@ from tests.real_registries.servers import Distribution, Zot
 from tests.real_registries.sites import MIRROR, NAMED
 
 BOTH = (NAMED, MIRROR)
+HANGS = {"resets": "origin hangs", "drops": "origin hangs, firewall drops", "drops-all": "firewall drops the cache too"}
 SLOW_BYTES_PER_S, COPY_S = 300_000, 35
 """The copy outlasts the 20 seconds for which an agent waits for a tag."""
 
@@ -35,29 +36,37 @@ async def test_a_cache_that_stops_or_hangs_is_an_outage(lab, sites, kind):
         await cluster.compare("cache stopped", lost=BOTH)
 
 
-@each_cache
-async def test_an_empty_cache_without_its_registry_needs_the_rule_if_it_is_in_the_name(lab, sites, kind):
-    cluster = await sites.cache(lab, kind)
+async def test_an_empty_zot_without_its_registry_is_an_outage_because_it_answers_503(lab, sites):
+    cluster = await sites.cache(lab, Zot)
+    async with cluster.server.without_volume(), cluster.origin.stopped("registry"):
+        await cluster.compare("volume lost, origin stopped", lost=BOTH)
+
+
+async def test_an_empty_distribution_without_its_registry_needs_the_rule_if_it_is_in_the_name(lab, sites):
+    cluster = await sites.cache(lab, Distribution)
     async with cluster.server.without_volume(), cluster.origin.stopped("registry"):
         await cluster.compare("volume lost, origin stopped", lost=[MIRROR], refused=[NAMED], rule=KEEP_DELETED)
 
 
-@each_cache
-@pytest.mark.parametrize("firewall", ["resets", "drops"])
-async def test_a_registry_that_hangs_behind_a_cache_is_an_outage(lab, sites, kind, firewall):
-    cluster = await sites.cache(lab, kind)
-    await cluster.origin.admit_only(cluster.server, drop=firewall == "drops")
+async def hang_origin(cluster, fault: str, **expected) -> None:
+    """Let the origin hang behind a firewall that resets or drops, or let the firewall drop the cache's packets too."""
+    await cluster.origin.admit_only(*[cluster.server] * (fault != "drops-all"), drop=fault != "resets")
     async with cluster.origin.frozen("registry"):
-        # zot gives up after 30 seconds and answers from its store. Distribution never does.
-        expected = {"either" if kind is Zot else "lost": BOTH}
-        await cluster.compare("origin hangs" + ", firewall drops" * (firewall == "drops"), **expected)
+        await cluster.compare(HANGS[fault], **expected)
 
 
-@each_cache
-async def test_a_firewall_that_drops_the_caches_packets_is_an_outage(lab, sites, kind):
-    cluster = await sites.cache(lab, kind)
-    await cluster.origin.admit_only(drop=True)
-    await cluster.compare("firewall drops the cache too", either=BOTH)
+@pytest.mark.parametrize("fault", HANGS)
+async def test_a_registry_that_hangs_behind_distribution_is_an_outage(lab, sites, fault):
+    cluster = await sites.cache(lab, Distribution)
+    await hang_origin(cluster, fault, lost=BOTH)
+    log = cluster.agents[1].process.log()  # the puller has more time than the judge, and could outwait the cache
+    assert [each.name for each in cluster.setups if f"serving the last known image of {each.name}" not in log] == []
+
+
+@pytest.mark.parametrize("fault", HANGS)
+async def test_a_zot_whose_registry_hangs_is_no_worse_than_without_an_agent(lab, sites, fault):
+    """The agent cannot tell it from a zot that is copying, so a pull works only if it outwaits zot."""
+    await hang_origin(await sites.cache(lab, Zot), fault, either=BOTH, uncovered=True, timeout_s=150)
 
 
 @pytest.mark.parametrize(("images", "firewall"), [(1, "resets"), (3, "resets"), (3, "drops")])

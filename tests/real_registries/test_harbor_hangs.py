@@ -12,4 +12,5 @@ pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.xdist_group(
 @pytest.mark.parametrize("part", ["storage", "redis", "database", "core"])
 async def test_a_part_that_hangs_is_an_outage(cluster, part):
     async with cluster.server.frozen(part):
-        await cluster.compare(f"{part} hangs", lost=ALL)
+        # Harbor gives up on Redis after each of several waits, whose sum may be within the judge's time.
+        await cluster.compare(f"{part} hangs", lost=ALL, either=ALL if part == "redis" else ())
