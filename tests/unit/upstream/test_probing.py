@@ -64,9 +64,12 @@ def test_a_probe_waits_for_a_slow_link_only_while_a_server_counts_as_down(down) 
         ("nothing", None, False),
     ],
 )
-async def test_a_repository_shows_by_its_old_image_its_tags_or_the_lack_of_logins(served, authorization, shows) -> None:
+@pytest.mark.parametrize("otherwise", ["404 Not Found", "500 Internal Server Error"])
+async def test_a_repository_shows_by_its_old_image_its_tags_or_the_lack_of_logins(
+    served, authorization, shows, otherwise
+) -> None:
     async def script(heard, writer) -> None:
-        status = "401 Unauthorized" if heard.path == "/v2/" else "404 Not Found"
+        status = "401 Unauthorized" if heard.path == "/v2/" else otherwise
         body = b"" if heard.method == "HEAD" else b"{}"
         answer = answering(
             "200 OK" if heard.path.endswith(served) else status, [NAMED, TYPE, "Content-Length: 2"], body
