@@ -69,14 +69,16 @@ async def test_a_zot_whose_registry_hangs_is_no_worse_than_without_an_agent(lab,
     await hang_origin(await sites.cache(lab, Zot), fault, either=BOTH, uncovered=True, timeout_s=150)
 
 
-@pytest.mark.parametrize(("images", "firewall"), [(1, "resets"), (3, "resets"), (3, "drops")])
+@pytest.mark.parametrize(("images", "firewall"), [(1, "resets"), (2, "resets"), (2, "drops")])
 async def test_a_zot_that_is_copying_new_images_never_gives_an_old_one(lab, sites, images, firewall):
     cluster = await sites.cache(lab, Zot, images=images, bytes_per_s=SLOW_BYTES_PER_S)
     await cluster.origin.admit_only(cluster.server, drop=firewall == "drops")
-    for setups in [cluster.setups] if images > 1 else [[each] for each in cluster.setups]:
+    # Three copies take all of zot's connections. A fourth would wait for a minute, and then fail for the judge too.
+    for setups in [cluster.setups[:3]] if images > 1 else [[each] for each in cluster.setups]:
         for each in setups:
             tag = each.name.partition("/")[2]
-            await cluster.origin.publish(tag, index=True, layer_bytes=COPY_S * SLOW_BYTES_PER_S)
+            # With an index, zot would answer for the tag at once, and hold only the platform's manifest.
+            await cluster.origin.publish(tag, index=False, layer_bytes=COPY_S * SLOW_BYTES_PER_S)
         event = f"copies {len(setups)} new" + ", firewall drops" * (firewall == "drops")
         judged = await cluster.compare(event, only=[each.label for each in setups], timeout_s=4 * COPY_S)
         for each in setups:
