@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
@@ -12,7 +11,6 @@ from multidict import CIMultiDict
 
 from mirror.admin.coverage.registry_check import RegistryCheck
 from mirror.core.oci import Repository
-from mirror.upstream.bypasses import BLOCKED_S
 from mirror.upstream.cache_check import AT_ONCE
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, read_host
 from tests.support.running_images import Scene
@@ -181,36 +179,19 @@ def test_a_repository_that_needs_two_tokens_fails_the_checks_that_reuse_its_answ
     play(scene)
 
 
-@pytest.mark.parametrize(("status", "stays"), [(403, True), (412, True), (401, False), (0, False)])
-def test_a_served_digest_does_not_end_the_refusal_of_a_blocked_tag_but_a_pull_does(status, stays) -> None:
-    async def scene(world: World) -> None:
-        with_caches(world, "serves")
-        world.bypasses.refused(V1, "first.test", status)
-        assert bool(await obstacle(world)) == stays
-        assert (await world.pull(), await obstacle(world)) == (NEW, "")
-
-    play(scene)
-
-
-def test_the_refusal_of_a_tag_that_no_pod_retries_ends_by_itself() -> None:
-    async def scene(world: World) -> None:
-        with_caches(world, "serves")
-        world.bypasses.refused(V1, "first.test", 412)
-        assert await obstacle(world)
-        world.bypasses.blocked_tags.expire(time.monotonic() + BLOCKED_S)
-        assert not await obstacle(world)
-
-    play(scene)
-
-
 @pytest.mark.parametrize("status", [403, 412])
-def test_a_tag_that_a_cache_has_refused_to_a_pod_fails_the_check_although_its_digest_is_served(status) -> None:
+def test_the_check_passes_as_soon_as_a_cache_that_has_refused_a_pod_serves_the_last_known_image(status) -> None:
     async def scene(world: World) -> None:
+        async def check() -> str:
+            await world.cache_check.run({V1.repository: OLD})
+            return world.cache_check.obstacle(V1.repository)
+
         assert await world.pull() == NEW
-        world.fails(status, "cache")
+        world.fails(status, "cache", "cached digest")
         assert await world.pull() == status
-        await world.cache_check.run({V1.repository: OLD})
-        assert world.cache_check.obstacle(V1.repository)
+        assert await check()
+        world.fails(None)
+        assert not await check()
 
     play(scene, has_cache=True)
 
