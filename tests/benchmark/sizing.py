@@ -49,12 +49,12 @@ LIMIT_BYTES: Final = 512 * 2**20
 PULLED_S_MAX: Final = 7 * 86400
 """The nodes have pulled their images at random seconds of this period."""
 SETTLE_S: Final = 2.0
-FACES: Final = ("client", "peer", "publish", "router", "metrics")
+LISTENERS: Final = ("client", "peer", "publish", "router", "metrics")
 
 
 async def measure(nodes: int, objects: int, directory: Path, images: int, *, advertised: bool) -> None:
     """Run the agent, feed it the other members, and print its memory."""
-    ports = dict(zip((f"{face}_port" for face in FACES), free_ports(len(FACES)), strict=True))
+    ports = dict(zip((f"{listener}_port" for listener in LISTENERS), free_ports(len(LISTENERS)), strict=True))
     secret = directory / "secret"
     secret.write_bytes(os.urandom(32))
     flags = {name: str(port) for name, port in ports.items()} | {

@@ -102,7 +102,7 @@ def hold(method: str, raw_path: bytes, query: bytes, headers: Sequence[tuple[byt
 
 @cache
 def _edge() -> Starlette:
-    return create_registry(Checked(), Metrics().face("client"))
+    return create_registry(Checked(), Metrics().listener("client"))
 
 
 def _check_answer(method: str, status: int, headers: dict[bytes, bytes], body: bytes) -> None:

@@ -80,7 +80,7 @@ async def play(directory: Path) -> Rollout:
     layout = OciLayout(directory / "registry", sys.maxsize)
     slow = Middleware(Throttled, pause_s=PIECE_S)
     metrics = Metrics()
-    registry = create_registry(layout, metrics.face("client"), [slow], itself=REPOSITORY.registry)
+    registry = create_registry(layout, metrics.listener("client"), [slow], itself=REPOSITORY.registry)
     names = [f"node-{number}" for number in range(1, NODES + 1)]
     got = dict.fromkeys(names, 0)
     rollout = Rollout(shares={name: [] for name in names})

@@ -36,7 +36,7 @@ async def main(directory):
         build_image(directory / "registry", f"{REPOSITORY}:{tag}", {"amd64": [[("data", os.urandom(size * MB))]]})
     slow = Middleware(Throttled, pause_s=0.2)
     layout = OciLayout(directory / "registry", sys.maxsize)
-    registry = create_registry(layout, Metrics().face("client"), [slow], itself=REPOSITORY.registry)
+    registry = create_registry(layout, Metrics().listener("client"), [slow], itself=REPOSITORY.registry)
     names = [f"node-{number}" for number in range(1, 7)]
     async with (
         serving(registry) as url,

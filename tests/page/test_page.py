@@ -173,7 +173,7 @@ async def test_a_herd_of_ten_is_watched_as_a_tree(
     digest = await asyncio.to_thread(make_layer, tmp_path / "registry", LAYER_BYTES)
     layout = OciLayout(tmp_path / "registry", sys.maxsize)
     slow = Middleware(Throttled, pause_s=REGISTRY_S)
-    registry = create_registry(layout, Metrics().face("upstream"), [slow], itself=REPOSITORY.registry)
+    registry = create_registry(layout, Metrics().listener("upstream"), [slow], itself=REPOSITORY.registry)
     names = [f"node-{number}" for number in range(AGENTS)]
     async with (
         serving(registry) as url,

@@ -130,7 +130,7 @@ def simulated_agent(directory: Path, members: int, services: int = 0, running: S
         "savings": Savings(node, metrics, answer).answer,
         "prefetch": Prefetching(node, JobQueue(time.monotonic), Rollouts(), lambda: True).answer,
     }
-    app = create_registry(FirstOf([]), journal.face("client", metrics.face("client")))
+    app = create_registry(FirstOf([]), journal.listener("client", metrics.listener("client")))
     app.mount(PREFIX, create_local_api(answers, EventStream(views, lambda: False)))
     app.mount(PAGE_PREFIX, create_page())
     return app

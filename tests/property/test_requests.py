@@ -102,7 +102,7 @@ def test_any_bytes_on_a_connection_are_answered_in_http_or_not_at_all(connection
 async def sent_raw(connections: list[bytes]) -> list[bytes]:
     """Send each byte string on its own connection, and return everything that the listener responds."""
     answers = []
-    async with serving(create_registry(Checked(), Metrics().face("client"))) as url:
+    async with serving(create_registry(Checked(), Metrics().listener("client"))) as url:
         for data in connections:
             reader, writer = await asyncio.open_connection(HOST, int(url.rpartition(":")[2]))
             writer.write(data)

@@ -21,7 +21,7 @@ from mirror.p2p.pieces.download_policy import (
     URGENT_S_MAX,
     Contacts,
     Downloader,
-    Pace,
+    PieceRate,
 )
 from mirror.p2p.pieces.upload_policy import UPLOADS_MAX, Full, Nothing, Upload, Uploader
 
@@ -96,7 +96,7 @@ def make_herd(count: int, rng: random.Random) -> dict[str, Node]:
         name, pieces = f"node-{number}", Pieces(PIECE_BYTES * 25 + 1, PIECE_BYTES)
         contacts = Contacts(name, rng)
         contacts.hear(["node-0"])
-        herd[name] = Node(name, pieces, Downloader(contacts), Uploader({"it": pieces}.get, Pace(), contacts))
+        herd[name] = Node(name, pieces, Downloader(contacts), Uploader({"it": pieces}.get, PieceRate(), contacts))
     for piece in range(25 + 1):
         herd["node-0"].pieces.add(piece)
     return herd
@@ -155,7 +155,7 @@ def test_the_rarest_piece_across_several_objects_is_uploaded_first():
     for pieces in objects.values():
         pieces.add(0)
         pieces.add(1)
-    uploader: Uploader[str] = Uploader(objects.get, Pace(), Contacts("me", random.Random(1)))
+    uploader: Uploader[str] = Uploader(objects.get, PieceRate(), Contacts("me", random.Random(1)))
     wanted = [(name, Wanted(0, 0b11)) for name in "ab"]
     uploads = []
     for _ in range(5):
@@ -170,7 +170,7 @@ def test_a_piece_that_did_not_arrive_is_uploaded_before_those_that_others_have()
     pieces = Pieces(PIECE_BYTES * 3, PIECE_BYTES)
     for piece in range(3):
         pieces.add(piece)
-    uploader: Uploader[str] = Uploader({"it": pieces}.get, Pace(), Contacts("me", random.Random(1)))
+    uploader: Uploader[str] = Uploader({"it": pieces}.get, PieceRate(), Contacts("me", random.Random(1)))
     uploads = []
     for arrived in (True, False, True, True):
         answer = uploader.answer([("it", Wanted(0, 0b111))], 0.0)
@@ -182,7 +182,7 @@ def test_a_piece_that_did_not_arrive_is_uploaded_before_those_that_others_have()
 
 
 def test_a_piece_that_arrives_slower_than_usual_is_not_relayed():
-    pace, pieces = Pace(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
+    pace, pieces = PieceRate(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
     pace.note(PIECE_BYTES, 1.0)
     arrival = Arrival(PIECE_BYTES, 0.0, 0, 10)
     pieces.begin(0, arrival)
@@ -195,14 +195,14 @@ def test_a_piece_that_arrives_slower_than_usual_is_not_relayed():
 
 
 def test_a_piece_is_overdue_after_a_multiple_of_the_usual_time():
-    pace, arrival = Pace(), Arrival(PIECE_BYTES, 5.0, 0, 10)
+    pace, arrival = PieceRate(), Arrival(PIECE_BYTES, 5.0, 0, 10)
     assert pace.overdue_at(arrival, 7.0) > 7.0
     pace.note(PIECE_BYTES, 2.0)
     assert pace.overdue_at(arrival, 7.0) == 5.0 + OVERDUE * 2.0
 
 
 def test_a_short_rest_of_a_piece_barely_changes_the_usual_time():
-    pace = Pace()
+    pace = PieceRate()
     pace.note(PIECE_BYTES, 1.0)
     pace.note(1, 1.0)
     usual_s = pace.seconds(PIECE_BYTES)
@@ -254,7 +254,7 @@ def test_a_peer_that_offers_a_wanted_piece_is_asked_once_before_others():
 
 def test_a_node_offers_pieces_while_it_has_a_free_upload_slot():
     contacts = Contacts("me", random.Random(1))
-    uploader: Uploader[str] = Uploader({"it": Pieces.complete(PIECE_BYTES)}.get, Pace(), contacts)
+    uploader: Uploader[str] = Uploader({"it": Pieces.complete(PIECE_BYTES)}.get, PieceRate(), contacts)
     uploads = [uploader.answer([("it", Wanted(0, 1))], 0.0) for _ in range(UPLOADS_MAX)]
     assert isinstance(uploader.answer([("it", Wanted(0, 1))], 0.0), Full)
     assert not contacts.has_free_slot
@@ -268,7 +268,7 @@ def test_a_node_offers_pieces_while_it_has_a_free_upload_slot():
 def test_an_urgent_piece_goes_first_however_often_it_was_uploaded(seed):
     rng = random.Random(seed)
     objects = {name: Pieces.complete(10**9) for name in "abc"}
-    uploader = Uploader(objects.get, Pace(), Contacts("me", rng))
+    uploader = Uploader(objects.get, PieceRate(), Contacts("me", rng))
     for _ in range(200):
         urgent = rng.choice("abc")
         wanted = {name: Wanted(rng.randrange(4), rng.getrandbits(64) | 1, urgent=name == urgent) for name in objects}
@@ -280,7 +280,7 @@ def test_an_urgent_piece_goes_first_however_often_it_was_uploaded(seed):
 
 @pytest.mark.parametrize("usual_s", [0.01, 2.0, 100.0])
 def test_a_piece_becomes_urgent_while_the_runtime_waits_for_it_and_no_peer_sends_it(usual_s):
-    pace, pieces, late = Pace(), Pieces(PIECE_BYTES * 3, PIECE_BYTES), URGENT_S_MAX + 1
+    pace, pieces, late = PieceRate(), Pieces(PIECE_BYTES * 3, PIECE_BYTES), URGENT_S_MAX + 1
     pace.note(PIECE_BYTES, usual_s)
     assert [pace.wanted(pieces, now).urgent for now in (0.0, URGENT_S, late)] == [False, False, True]
     pieces.begin(0, Arrival(PIECE_BYTES, late, 0, PIECE_BYTES))
@@ -290,7 +290,7 @@ def test_a_piece_becomes_urgent_while_the_runtime_waits_for_it_and_no_peer_sends
 
 
 def test_a_leader_whose_registry_is_slow_passes_on_what_is_urgent():
-    pace, pieces = Pace(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
+    pace, pieces = PieceRate(), Pieces(PIECE_BYTES * 2, PIECE_BYTES)
     pace.note(PIECE_BYTES, 0.1)
     pieces.begin(0, Arrival(PIECE_BYTES, 0.0, 0, 10))
     uploader = Uploader({"it": pieces}.get, pace, Contacts("me", random.Random(1)))
@@ -299,7 +299,7 @@ def test_a_leader_whose_registry_is_slow_passes_on_what_is_urgent():
 
 
 def test_a_piece_that_is_nearly_there_gets_more_time():
-    pace = Pace()
+    pace = PieceRate()
     pace.note(PIECE_BYTES, 1.0)
     half, nearly = (pace.overdue_at(Arrival(PIECE_BYTES, 0.0, 0, have), OVERDUE) for have in (50, 90))
     assert half == OVERDUE < nearly

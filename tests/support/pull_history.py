@@ -31,7 +31,7 @@ class History:
         self.metrics.tracker = PullTracker(lambda: self.now)
         self.metrics.watch_registries(self.health.states)
         self.journal = Journal(self.metrics.tracker)
-        self._observer = self.journal.face("client", self.metrics.face("client"))
+        self._observer = self.journal.listener("client", self.metrics.listener("client"))
         self.report(state)
 
     def report(self, state):

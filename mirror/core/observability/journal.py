@@ -5,7 +5,7 @@ The journal observes the HTTP listeners (`mirror.core.content.trace.Observer`) a
 observer. It makes an entry and a log line for each response to a request for an object. Entries contain neither
 credentials nor content.
 
-A *face* is the name under which a response is recorded: `client` or `peer` for those listeners, or `piece` for a piece
+Each response is recorded under the name of its listener: `client` or `peer`, or `piece` for a piece
 of a blob that is sent to a peer. A response has *content* if it carries the object's bytes, unlike an error or the
 response to a HEAD.
 
@@ -126,7 +126,7 @@ class Journal:
         until its GET for the digest, whose journal entry then shows the tag.
         """
 
-    def face(self, name: str, then: Observer) -> ListenerJournal:
+    def listener(self, name: str, then: Observer) -> ListenerJournal:
         """The observer for one listener (`client`, `peer` or `piece`). It forwards every event to `then`."""
         return ListenerJournal(self, name, then)
 
@@ -141,35 +141,35 @@ class Journal:
 
     def running(self) -> Iterator[Entry]:
         """The responses in progress, with their progress so far."""
-        for answer, face in self._running.items():
-            yield _entry(answer, face, 0)
+        for answer, listener in self._running.items():
+            yield _entry(answer, listener, 0)
 
-    def begin(self, answer: ResponseRecord, face: str) -> None:
+    def begin(self, answer: ResponseRecord, listener: str) -> None:
         """Record that a status line is sent. A response without content is logged now, and any other when it ends."""
         if answer.content is not None:
-            self._running[answer] = face
-            if face == "client":
+            self._running[answer] = listener
+            if listener == "client":
                 self.pulls.begin(answer)
         elif answer.request is not None:
-            entry = _entry(answer, face, 0)
-            if face == "client":
+            entry = _entry(answer, listener, 0)
+            if listener == "client":
                 self.pulls.end(answer, entry)
                 self._remember(answer.request, entry)
                 if answer.described:
                     self._remember_tag(entry, str(answer.described))
             _write(_level(entry), entry)
 
-    def end(self, answer: ResponseRecord, face: str) -> None:
+    def end(self, answer: ResponseRecord, listener: str) -> None:
         """Record that the content was sent in full, or that the source or the client aborted."""
         self._running.pop(answer, None)
         assert answer.request is not None
-        if face == PIECE:  # Pieces are not kept, because a blob can have hundreds.
-            log.debug("%s", _entry(answer, face, 0))
+        if listener == PIECE:  # Pieces are not kept, because a blob can have hundreds.
+            log.debug("%s", _entry(answer, listener, 0))
             return
         self._number += 1
-        entry = _entry(answer, face, self._number)
+        entry = _entry(answer, listener, self._number)
         self._recent.append(entry)
-        if face == "client":
+        if listener == "client":
             self.pulls.end(answer, entry)
             resolved_from = self._tags.pop((entry.repository, entry.digest), "")
             entry.tag = entry.tag or resolved_from
@@ -195,9 +195,9 @@ class Journal:
 class ListenerJournal:
     """Records one listener's responses in the journal, and forwards each event to the next observer."""
 
-    def __init__(self, journal: Journal, face: str, then: Observer) -> None:
+    def __init__(self, journal: Journal, listener: str, then: Observer) -> None:
         self._journal = journal
-        self._face = face
+        self._listener = listener
         self._then = then
 
     def noted(self, step: Step) -> None:
@@ -206,16 +206,16 @@ class ListenerJournal:
 
     def answered(self, answer: ResponseRecord) -> None:
         """Record and forward the start of a response."""
-        self._journal.begin(answer, self._face)
+        self._journal.begin(answer, self._listener)
         self._then.answered(answer)
 
     def ended(self, answer: ResponseRecord) -> None:
         """Record and forward the end of a response."""
-        self._journal.end(answer, self._face)
+        self._journal.end(answer, self._listener)
         self._then.ended(answer)
 
 
-def _entry(answer: ResponseRecord, face: str, number: int) -> Entry:
+def _entry(answer: ResponseRecord, listener: str, number: int) -> Entry:
     request = answer.request
     content = answer.content
     assert request is not None
@@ -230,7 +230,7 @@ def _entry(answer: ResponseRecord, face: str, number: int) -> Entry:
         answer.message[:MESSAGE_CHARACTERS_MAX],
         number,
         request.trace.id,
-        face,
+        listener,
         answer.reader,
         str(request.repository),
         request.kind.value,

@@ -80,7 +80,7 @@ class Outcome(StrEnum):
 
 
 @dataclass(slots=True, eq=False)
-class Pull:
+class PullRecord:
     """One attempt of a client to pull an image. All times are monotonic.
 
     - `name` is the tag or digest with which it began, and `digest` is what that resolved to. Either may be "".
@@ -158,15 +158,15 @@ class PullTracker:
         self._reviewed_at = clock()
         self._downloaded_at = -math.inf  # when the runtime's last download ended
         self._last_id = 0
-        self._open: dict[int, Pull] = {}
-        self._by_repository: dict[str, list[Pull]] = {}
-        self._listed: deque[Pull] = deque(maxlen=PULLS_MAX)
-        self._running: dict[ResponseRecord, Pull] = {}
-        self._missed_by: FIFOCache[tuple[str, str, bool], Pull] = FIFOCache(PULLS_MAX)
+        self._open: dict[int, PullRecord] = {}
+        self._by_repository: dict[str, list[PullRecord]] = {}
+        self._listed: deque[PullRecord] = deque(maxlen=PULLS_MAX)
+        self._running: dict[ResponseRecord, PullRecord] = {}
+        self._missed_by: FIFOCache[tuple[str, str, bool], PullRecord] = FIFOCache(PULLS_MAX)
         self._children: LRUCache[str, frozenset[str]] = LRUCache(OBJECTS_MAX, len)
         """The objects that each manifest lists. A retry needs them, because it does not download the manifest again."""
 
-    def latest(self) -> list[Pull]:
+    def latest(self) -> list[PullRecord]:
         """Return the recent pulls, newest first. A lookup of a name at a working registry is not among them."""
         self.review()
         return sorted(self._listed, key=lambda pull: -pull.id)
@@ -215,12 +215,12 @@ class PullTracker:
             else:
                 self._judge(pull)
 
-    def _may_be_queued(self, pull: Pull, now: float) -> bool:
+    def _may_be_queued(self, pull: PullRecord, now: float) -> bool:
         if pull.is_prefetch or pull.failure or now - pull.ended_at > QUEUED_S_MAX or self._is_over(pull):
             return False
         return now - self._downloaded_at <= QUIET_S or not all(each.is_prefetch for each in self._running.values())
 
-    def _assign(self, answer: ResponseRecord) -> Pull | None:
+    def _assign(self, answer: ResponseRecord) -> PullRecord | None:
         """Return the pull of a response that starts now, or None if it is not part of a pull."""
         request = answer.request
         now = self._clock()
@@ -259,7 +259,7 @@ class PullTracker:
                 self._children[str(digest)] = frozenset(map(str, request.trace.listed))
         return pull
 
-    def _find(self, pulls: list[Pull], digest: str, *, is_blob: bool) -> Pull | None:
+    def _find(self, pulls: list[PullRecord], digest: str, *, is_blob: bool) -> PullRecord | None:
         """Return the pull to which a download belongs. `pulls` are the candidates, newest first."""
         if needing := next((pull for pull in pulls if self._needs(pull, digest)), None):
             return needing
@@ -270,27 +270,29 @@ class PullTracker:
         pulls = [pull for pull in pulls if (is_blob or not pull.manifests) and (pull.digest or not pull.failure)]
         return max(pulls, key=lambda pull: bool(pull.digest), default=None)
 
-    def _needs(self, pull: Pull, digest: str) -> bool:
+    def _needs(self, pull: PullRecord, digest: str) -> bool:
         """Whether an object is known to be a part of a pull's image, and the pull has not received it."""
         if digest in pull.received:
             return False
         parents = pull.manifests or (pull.digest, *self._children.get(pull.digest, ()))
         return digest in {pull.name, pull.digest} or any(digest in self._children.get(each, ()) for each in parents)
 
-    def _is_over(self, pull: Pull) -> bool:
+    def _is_over(self, pull: PullRecord) -> bool:
         """Whether a pull has all blobs of its image, or has closed. A runtime skips the layers that it already has."""
         lists = [self._children.get(each) for each in pull.manifests]
         return not pull.is_open or (bool(lists) and all(blobs and blobs <= pull.received for blobs in lists))
 
-    def _start(self, repository: str, name: str, began_at: float) -> Pull:
+    def _start(self, repository: str, name: str, began_at: float) -> PullRecord:
         if len(self._open) >= PULLS_MAX:
             self._close(next(iter(self._open.values())))
         self._last_id += 1
-        pull = self._open[self._last_id] = Pull(self._last_id, repository, name, began_at, self._clock(), self._clock())
+        pull = self._open[self._last_id] = PullRecord(
+            self._last_id, repository, name, began_at, self._clock(), self._clock()
+        )
         self._by_repository.setdefault(repository, []).append(pull)
         return pull
 
-    def _close(self, pull: Pull) -> None:
+    def _close(self, pull: PullRecord) -> None:
         pull.is_open = False
         self._judge(pull)
         self._count(pull)
@@ -300,7 +302,7 @@ class PullTracker:
         if not self._by_repository[pull.repository]:
             del self._by_repository[pull.repository]
 
-    def _miss(self, pull: Pull, miss: Entry) -> None:
+    def _miss(self, pull: PullRecord, miss: Entry) -> None:
         pull.misses[miss.reference] = miss
         status = self._status(pull)
         if miss.status == 503 and not miss.tag and not (status and status.state is State.CUT_OFF):
@@ -318,7 +320,7 @@ class PullTracker:
                     other.misses.setdefault(miss.reference, miss)
                     self._fail(other, miss)
 
-    def _judge(self, pull: Pull) -> None:
+    def _judge(self, pull: PullRecord) -> None:
         """Mark a pull as failed if it has a miss during an outage."""
         if pull.failure or not pull.misses:
             return
@@ -329,10 +331,10 @@ class PullTracker:
             if is_certain or (not pull.is_open and state in _OUTAGES):
                 self._fail(pull, miss)
 
-    def _status(self, pull: Pull) -> Status | None:
+    def _status(self, pull: PullRecord) -> Status | None:
         return self.states().get(pull.repository.partition("/")[0])
 
-    def _fail(self, pull: Pull, miss: Entry) -> None:
+    def _fail(self, pull: PullRecord, miss: Entry) -> None:
         if pull.failure is None:
             status = self._status(pull)
             # The request's own error may be only a challenge or a backoff, which does not name the cause.
@@ -343,7 +345,7 @@ class PullTracker:
             self.on_failure(miss)
             self._count(pull)
 
-    def _count(self, pull: Pull) -> None:
+    def _count(self, pull: PullRecord) -> None:
         """Bring the counters and the list up to date after a pull has changed."""
         has_failed = pull.failure is not None
         if pull.is_listed and not (has_failed or pull.is_last_known or any(pull.counted)):
@@ -365,7 +367,7 @@ class PullTracker:
             self._listed.append(pull)
 
 
-def _continues(pull: Pull, answer: ResponseRecord) -> bool:
+def _continues(pull: PullRecord, answer: ResponseRecord) -> bool:
     """Whether another request for a pull's name is part of that pull: it brings a login, or is the GET after a HEAD."""
     assert answer.request is not None
     if miss := pull.misses.get(pull.name):
@@ -374,7 +376,7 @@ def _continues(pull: Pull, answer: ResponseRecord) -> bool:
     return answer.method == "GET" and not (pull.bytes or pull.running)
 
 
-def _forget_overcome_misses(pull: Pull, *, is_blob: bool) -> None:
+def _forget_overcome_misses(pull: PullRecord, *, is_blob: bool) -> None:
     """Record that a client has resolved the tag if it downloads anything, and has the manifest if that is a blob."""
     for reference, miss in list(pull.misses.items()):
         if not pull.failure and (miss.tag or (is_blob and miss.kind == Kind.MANIFEST.value)):
@@ -382,7 +384,7 @@ def _forget_overcome_misses(pull: Pull, *, is_blob: bool) -> None:
             pull.bypassed = pull.bypassed if miss.tag else miss
 
 
-def _has_fallen_back(pull: Pull) -> bool:
+def _has_fallen_back(pull: PullRecord) -> bool:
     """Whether a pull has a miss other than the registry's usual answers to a name, which are 401 and 404."""
     return any(miss.status >= 500 or reference != pull.name for reference, miss in pull.misses.items())
 

@@ -129,7 +129,7 @@ class Contacts:
         return [name for name in names if name != besides][:count]
 
 
-class Pace:
+class PieceRate:
     """The rate at which a piece arrives at this node: a moving average, weighted by bytes."""
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from mirror.core.content.piece_state import Pieces, Wanted
-    from mirror.p2p.pieces.download_policy import Contacts, Pace
+    from mirror.p2p.pieces.download_policy import Contacts, PieceRate
 
 UPLOADS_MAX: Final = 6
 """How many pieces a node sends at a time, which is as many as it downloads. One more or fewer makes a rollout
@@ -54,7 +54,7 @@ class Uploader(Generic[Key]):
     told whether an upload slot is free, which this node mentions in its own requests.
     """
 
-    def __init__(self, pieces: Callable[[Key], Pieces | None], pace: Pace, contacts: Contacts) -> None:
+    def __init__(self, pieces: Callable[[Key], Pieces | None], pace: PieceRate, contacts: Contacts) -> None:
         self.contacts = contacts
         self.uploads = 0
         self._pieces = pieces

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from mirror.core.oci import Digest
-    from mirror.p2p.pieces.download_policy import Contacts, Pace
+    from mirror.p2p.pieces.download_policy import Contacts, PieceRate
     from mirror.p2p.pieces.messages import WantedObject
 
 OBJECTS_MAX: Final = 256
@@ -103,7 +103,7 @@ class PieceUploader:
         *,
         blobs: ASGIApp,
         supply: Availability,
-        pace: Pace,
+        pace: PieceRate,
         contacts: Contacts,
         near: Callable[[str], bool],
         chains: Callable[[], bool] = lambda: False,

@@ -71,9 +71,9 @@ def await_listening(port: int) -> None:
 
 
 @contextmanager
-def face(layout: Path, *peers: str) -> Iterator[Process]:
+def listener(layout: Path, *peers: str) -> Iterator[Process]:
     port = free_port()
-    command = [sys.executable, "-m", "tests.benchmark.face", str(port), str(layout), *peers]
+    command = [sys.executable, "-m", "tests.benchmark.listener", str(port), str(layout), *peers]
     process = subprocess.Popen(command, cwd=ROOT)
     try:
         await_listening(port)
@@ -89,11 +89,11 @@ def mirror(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Process]:
     directory = tmp_path / "blobs" / "sha256"
     directory.mkdir(parents=True)
     (directory / DIGEST.hex).write_bytes(DATA)
-    with face(tmp_path) as holder:
+    with listener(tmp_path) as holder:
         if request.param == "store":
             yield holder
             return
-        with face(tmp_path, f"http://{HOST}:{holder.port}") as relay:
+        with listener(tmp_path, f"http://{HOST}:{holder.port}") as relay:
             yield relay
 
 

@@ -35,7 +35,7 @@ async def test_a_flood_waits_and_new_pulls_are_refused_before_those_that_have_be
         if "status" in message:
             statuses.append(message["status"])
 
-    limited = LimitMiddleware(app, metrics.face("client"), 0.5)
+    limited = LimitMiddleware(app, metrics.listener("client"), 0.5)
 
     async def ask(address: str, path: str, count: int = 1) -> tuple[int, int]:
         """How many of the requests start at once, and how many get 503."""
@@ -60,8 +60,10 @@ async def test_a_flood_waits_and_new_pulls_are_refused_before_those_that_have_be
 
 @pytest.mark.parametrize(("kind", "status"), [("blobs", 200), ("manifests", 503)])
 def test_a_blob_waits_for_minutes_and_a_manifest_sends_the_job_to_the_registry(kind: str, status: int) -> None:
-    sent, face = [], Metrics().face("client")
-    app = create_mirror_app(FakeRegistry(objects={BLOB.digest: b"{}"}, first_byte_s=300), list, face, face, None)
+    sent, listener = [], Metrics().listener("client")
+    app = create_mirror_app(
+        FakeRegistry(objects={BLOB.digest: b"{}"}, first_byte_s=300), list, listener, listener, None
+    )
     scope = {"type": "http", "method": "GET", "path": f"/v2/a/{kind}/{BLOB.digest}", "query_string": b"", "headers": []}
 
     async def send(message) -> None:

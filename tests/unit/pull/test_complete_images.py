@@ -106,7 +106,7 @@ async def test_foreign_layers_need_not_be_available() -> None:
     ("path", "status"), [("lib/app/manifests/v1?ns=registry.test", 200), ("registry.test/lib/app/manifests/v1", 404)]
 )
 async def test_a_client_that_names_the_registry_in_the_path_cannot_fall_back(path: str, status: int) -> None:
-    app = create_registry(AllOrNothing(Scene(manifest(), blobs=set())), Metrics().face("client"))
+    app = create_registry(AllOrNothing(Scene(manifest(), blobs=set())), Metrics().listener("client"))
     async with serving(app) as url, aiohttp.ClientSession(url) as session:
         async with session.get(f"/v2/{path}") as response:
             assert response.status == status

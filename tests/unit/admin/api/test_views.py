@@ -66,7 +66,7 @@ async def shown(tmp_path: Path) -> AsyncGenerator[RunningApi]:
     metrics, journal = Metrics("z1"), Journal()
     transfers = Transfers(Spool(tmp_path, 0), OciLayout(tmp_path, 1000), lambda _digest, _givers, _relays: None)
     views = Views(node, Cluster(node), settings, metrics, journal, transfers, lambda: None, time.monotonic())
-    app = create_registry(PeerSource(), journal.face("client", metrics.face("client")))
+    app = create_registry(PeerSource(), journal.listener("client", metrics.listener("client")))
     agent = RunningApi("", node, metrics)
     app.mount(PREFIX, create_local_api(views.answers(), EventStream(views, lambda: agent.stopping)))
     async with serving(app) as url:

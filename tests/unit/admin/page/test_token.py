@@ -24,7 +24,7 @@ TOKEN = "0123456789abcdef;,=%"
 async def page(metrics: Metrics) -> AsyncGenerator[aiohttp.ClientSession]:
     """A page behind the token middleware, and a client that keeps cookies."""
     routes = [Route("/-/", lambda _: PlainTextResponse("the page"))]
-    middleware = Middleware(TokenMiddleware, observer=metrics.face("page"), token=TOKEN)
+    middleware = Middleware(TokenMiddleware, observer=metrics.listener("page"), token=TOKEN)
     jar = aiohttp.CookieJar(unsafe=True)  # an IP address may have cookies too
     async with serving(Starlette(routes=routes, middleware=[middleware])) as url:
         async with aiohttp.ClientSession(url, cookie_jar=jar) as session:

@@ -81,7 +81,7 @@ async def get(
     source: RecordingSource, path: str, greet: Callable[[str | None], Awaitable[None]] | None = None
 ) -> tuple[int, str]:
     """The status and the challenge with which the port of `REGISTRY` responds."""
-    app = create_registry(source, Metrics().face("client"), itself=REGISTRY, greet=greet)
+    app = create_registry(source, Metrics().listener("client"), itself=REGISTRY, greet=greet)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(f"{base}{path}", headers={"Authorization": "Bearer x"}) as response:
             return response.status, response.headers.get("WWW-Authenticate", "")
@@ -99,7 +99,7 @@ async def test_requests_on_the_port_go_to_its_registry_and_cannot_fall_back() ->
 async def test_several_accept_headers_are_joined_into_one() -> None:
     source = RecordingSource()
     kinds = [OCI_MANIFEST, DOCKER_MANIFEST, f"{DOCKER_MANIFEST.replace('v2', 'v1')}", DOCKER_LIST, OCI_INDEX, "*/*"]
-    app = create_registry(source, Metrics().face("client"), itself=REGISTRY)
+    app = create_registry(source, Metrics().listener("client"), itself=REGISTRY)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         headers = [("Accept", kind) for kind in kinds]
         async with session.get(f"{base}/v2/library/nginx/manifests/v1", headers=headers) as response:

@@ -28,7 +28,7 @@ TAGS = b'{"name": "lib/app", "tags": ["v1", "v2"]}'
 async def ask(server: Scripted, path: str, **headers: str) -> tuple[int, Mapping[str, str], bytes]:
     """Send a GET to a mirror of `server`, and return the response."""
     async with Upstream(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
-        app = create_registry(upstream, Metrics().face("client"), lists=upstream)
+        app = create_registry(upstream, Metrics().listener("client"), lists=upstream)
         async with serving(app) as base, aiohttp.ClientSession() as session:
             async with session.get(f"{base}{path}", headers=headers) as response:
                 return response.status, response.headers.copy(), await response.read()

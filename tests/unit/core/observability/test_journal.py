@@ -45,9 +45,9 @@ class PausedBody:
 
 
 @asynccontextmanager
-async def journalled(face: str, body: Body | None = None) -> AsyncGenerator[tuple[Journal, aiohttp.ClientSession]]:
+async def journalled(listener: str, body: Body | None = None) -> AsyncGenerator[tuple[Journal, aiohttp.ClientSession]]:
     journal = Journal()
-    observer = journal.face(face, Metrics().face(face))
+    observer = journal.listener(listener, Metrics().listener(listener))
     source = PeerSource(body, holder="node-c", stale="node-b")
     async with serving(create_registry(source, observer)) as url, aiohttp.ClientSession(url) as session:
         yield journal, session

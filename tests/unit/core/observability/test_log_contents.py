@@ -97,7 +97,7 @@ async def test_a_clients_credentials_are_in_no_log_and_no_answer(caplog: pytest.
     async with scripted(upstream_says) as server:
         registries = Registries({"registry.test": (Endpoint(server.url),)})
         async with Upstream(registries) as upstream:
-            app = create_registry(upstream, Metrics().face("client"), lists=upstream)
+            app = create_registry(upstream, Metrics().listener("client"), lists=upstream)
             async with serving(app) as url, aiohttp.ClientSession(url) as session:
                 for path in (f"blobs/{digest}", "manifests/v1", "tags/list"):
                     headers = {"Authorization": f"Bearer {SECRET}"}
@@ -125,7 +125,7 @@ async def test_a_signed_url_is_reported_without_its_signature(caplog: pytest.Log
         Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,
     ):
         async with (
-            serving(create_registry(upstream, metrics.face("client"))) as url,
+            serving(create_registry(upstream, metrics.listener("client"))) as url,
             aiohttp.ClientSession(url) as session,
         ):
             async with session.get(f"/v2/lib/app/blobs/{digest}?ns=registry.test") as response:

@@ -70,7 +70,7 @@ def samples(metrics: Metrics, name: str) -> dict[tuple[str, ...], float]:
 
 async def fetch(source: FakeSource, metrics: Metrics, *paths: str, headers: dict[str, str] | None = None) -> None:
     """Request each path from a client listener."""
-    async with serving(create_registry(source, metrics.face("client"))) as url, aiohttp.ClientSession() as session:
+    async with serving(create_registry(source, metrics.listener("client"))) as url, aiohttp.ClientSession() as session:
         for each in paths:
             async with session.get(url + each, headers=headers) as response:
                 await response.read()
@@ -108,7 +108,7 @@ async def test_the_number_of_registry_labels_is_limited() -> None:
 
 async def test_every_step_is_counted_even_if_the_trace_is_full() -> None:
     metrics = Metrics()
-    trace = RequestTrace.of(None, metrics.face("client").noted)
+    trace = RequestTrace.of(None, metrics.listener("client").noted)
     for _ in range(STEPS_MAX + 5):
         trace.note(StepKind.RESUMED, "peer", "node-b")
     for what in StepKind:
@@ -175,11 +175,11 @@ async def test_the_upload_gauge_counts_a_slot_only_while_it_is_in_use() -> None:
     source.body = CheckingBody(metrics)
     slots = Middleware(
         UploadSlots,
-        observer=metrics.face("peer"),
+        observer=metrics.listener("peer"),
         slots=2,
         surroundings=SlotDependencies(lambda _: [], lambda _: [], lambda _: True, lambda: False),
     )
-    app = create_registry(source, metrics.face("peer"), [slots])
+    app = create_registry(source, metrics.listener("peer"), [slots])
     async with serving(app) as url, aiohttp.ClientSession() as session, session.get(url + path()) as response:
         assert await response.read() == DATA
     assert samples(metrics, "skvaller_uploads") == {}
@@ -191,7 +191,7 @@ async def test_bytes_are_counted_while_a_large_object_is_being_sent(tmp_path: Pa
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
     (tmp_path / "blobs" / "sha256" / DIGEST.hex).write_bytes(bytes(size))  # the client verifies it, not the store
     source = OciLayout(tmp_path, sys.maxsize)
-    app = create_registry(source, metrics.face("client"))
+    app = create_registry(source, metrics.listener("client"))
     async with serving(app) as url, aiohttp.ClientSession() as session, session.get(url + path()) as response:
         await response.content.readexactly(size // 4)
         before = metrics.client_bytes()["store"]

@@ -54,7 +54,7 @@ def test_slices_shrink_so_that_each_upload_sends_one_per_round(bytes_per_s: int)
 async def test_several_uploads_together_keep_to_the_rate_and_share_it_evenly(tmp_path: Path) -> None:
     bytes_per_s = 12 * MEGABYTE
     rate = UploadRate(bytes_per_s)
-    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().face("peer"))
+    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().listener("peer"))
     ended = []
 
     async def fetch(session: aiohttp.ClientSession, base: str) -> bytes:
@@ -75,7 +75,7 @@ async def test_several_uploads_together_keep_to_the_rate_and_share_it_evenly(tmp
 
 async def test_a_range_has_the_same_bytes_when_it_is_sent_in_slices(tmp_path: Path) -> None:
     rate = UploadRate(50 * MEGABYTE)
-    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().face("peer"))
+    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().listener("peer"))
     headers = {"Range": "bytes=1000-1500000"}
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(url(base), headers=headers) as response:
@@ -86,7 +86,7 @@ async def test_a_range_has_the_same_bytes_when_it_is_sent_in_slices(tmp_path: Pa
 @pytest.mark.slow
 async def test_a_closed_upload_releases_its_share(tmp_path: Path) -> None:
     rate = UploadRate(MEGABYTE)
-    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().face("peer"))
+    app = create_registry(RateLimitedSource(store(tmp_path), rate), Metrics().listener("peer"))
     async with serving(app) as base:
         async with aiohttp.ClientSession() as session, session.get(url(base)) as response:
             await response.content.read(1)

@@ -7,7 +7,7 @@ from starlette.responses import Response
 
 from mirror.core.content.piece_state import Pieces, Wanted
 from mirror.core.oci import Digest, Repository
-from mirror.p2p.pieces.download_policy import Contacts, Pace
+from mirror.p2p.pieces.download_policy import Contacts, PieceRate
 from mirror.p2p.pieces.messages import WantedObject, write_question
 from mirror.p2p.pieces.uploader import Availability, PieceUploader
 
@@ -29,7 +29,9 @@ def test_the_counts_of_sent_pieces_survive_when_the_blob_is_stored():
 async def test_a_piece_that_the_rules_or_the_store_refuse_is_refused_for_good(status, told, next_piece):
     supply, wanted, sent = Availability(lambda *_: None, lambda *_: False, lambda _: True), Wanted(0, 0b11), []
     contacts = Contacts("me", random.Random(1))
-    giver = PieceUploader(None, blobs=Response(b"", status), supply=supply, pace=Pace(), contacts=contacts, near=bool)
+    giver = PieceUploader(
+        None, blobs=Response(b"", status), supply=supply, pace=PieceRate(), contacts=contacts, near=bool
+    )
     layer = WantedObject(Repository("registry.test", "lib/app"), DIGEST, SIZE, wanted)
     path, _, query = write_question([layer], offers=False).partition("?")
 

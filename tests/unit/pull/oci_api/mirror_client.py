@@ -18,6 +18,6 @@ from tests.support.serving import Scripted, serving
 async def mirror_of(server: Scripted) -> AsyncGenerator[aiohttp.ClientSession]:
     """A client of a mirror of a registry."""
     async with Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:
-        app = create_registry(upstream, Metrics().face("client"), lists=upstream)
+        app = create_registry(upstream, Metrics().listener("client"), lists=upstream)
         async with serving(app) as base, aiohttp.ClientSession(base) as session:
             yield session

@@ -48,7 +48,7 @@ def descriptors() -> Generator[None]:
 @pytest.mark.slow
 @pytest.mark.usefixtures("descriptors")
 async def test_a_hanging_registry_blocks_neither_health_probes_nor_local_images() -> None:
-    app = create_registry(Node(), Journal().face("client", Metrics("").face("client")))
+    app = create_registry(Node(), Journal().listener("client", Metrics("").listener("client")))
     app.routes.append(Route("/livez", lambda _: PlainTextResponse("ok")))
     writers = []
     async with serving(app) as url, aiohttp.ClientSession(url) as session:

@@ -67,14 +67,14 @@ async def test_a_timeout_of_all_sources_is_a_503_so_that_the_runtime_falls_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(registry_module, "ANSWER_S_MAX", 0.2)
-    app = create_registry(Source(None), Metrics().face("client"))
+    app = create_registry(Source(None), Metrics().listener("client"))
     async with serving(app) as base, aiohttp.ClientSession() as session, session.get(url(base)) as response:
         assert response.status == 503
         assert (await response.json())["errors"][0]["code"] == "UNAVAILABLE"
 
 
 async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
-    app = create_registry(Source(None), Metrics().face("client"), lag_s=lambda: registry_module.ANSWER_S_MAX - 0.1)
+    app = create_registry(Source(None), Metrics().listener("client"), lag_s=lambda: registry_module.ANSWER_S_MAX - 0.1)
     async with serving(app) as base, aiohttp.ClientSession() as session, session.get(url(base)) as response:
         assert "within 0 s" in await response.text()
 
@@ -82,7 +82,7 @@ async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
 @pytest.mark.slow
 async def test_lag_does_not_shorten_the_time_for_a_tag(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry_module, "ANSWER_S_MAX", 0.6)
-    app = create_registry(Source(None), Metrics().face("client"), lag_s=lambda: 0.5)
+    app = create_registry(Source(None), Metrics().listener("client"), lag_s=lambda: 0.5)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(f"{base}/v2/app/manifests/v1?ns=registry.test") as response:
             assert "within 1 s" in await response.text()
@@ -138,7 +138,7 @@ async def test_a_list_with_invalid_utf8_in_its_headers_is_relayed() -> None:
 async def test_a_body_that_breaks_off_ends_with_fin_and_never_with_a_reset() -> None:
     metrics = Metrics()
     body = Body(breaks=True)
-    async with serving(create_registry(Source(body), metrics.face("client"))) as base:
+    async with serving(create_registry(Source(body), metrics.listener("client"))) as base:
         reader, writer = await asyncio.open_connection("127.0.0.1", int(base.rpartition(":")[2]))
         writer.write(f"GET {url(base).removeprefix(base)} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
         head = await reader.readuntil(b"\r\n\r\n")
@@ -153,7 +153,7 @@ async def test_a_body_that_breaks_off_ends_with_fin_and_never_with_a_reset() -> 
 
 async def test_a_client_that_leaves_ends_the_transfer() -> None:
     body = Body(breaks=False)
-    async with serving(create_registry(Source(body, None), Metrics().face("client"))) as base:
+    async with serving(create_registry(Source(body, None), Metrics().listener("client"))) as base:
         reader, writer = await asyncio.open_connection("127.0.0.1", int(base.rpartition(":")[2]))
         writer.write(f"GET {url(base).removeprefix(base)} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
         await reader.readuntil(b"\r\n\r\n")
@@ -165,7 +165,7 @@ async def test_a_client_that_leaves_ends_the_transfer() -> None:
 
 async def test_a_holder_may_have_any_name() -> None:
     body = Body(breaks=True)
-    app = create_registry(Source(body, None, "nod ett, \u0159\u2603"), Metrics().face("client"))
+    app = create_registry(Source(body, None, "nod ett, \u0159\u2603"), Metrics().listener("client"))
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(url(base)) as response:
             assert response.status == 200
@@ -174,7 +174,7 @@ async def test_a_holder_may_have_any_name() -> None:
 
 
 async def test_an_object_of_unknown_size_is_sent_without_a_length() -> None:
-    app = create_registry(Source(Body(breaks=True), None), Metrics().face("client"))
+    app = create_registry(Source(Body(breaks=True), None), Metrics().listener("client"))
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.head(url(base)) as head:
             assert "Content-Length" not in head.headers

@@ -1,6 +1,6 @@
 """Runs only the agent's client listener as a process, for benchmarks to measure.
 
-    python -m tests.benchmark.face PORT LAYOUT [PEER_URL]
+    python -m tests.benchmark.listener PORT LAYOUT [PEER_URL]
 
 It serves from the image layout in LAYOUT. With a peer's URL it relays everything from that peer and stores nothing.
 """
@@ -74,7 +74,7 @@ class Nothing:
 async def main(port: int, layout: Path, *peers_urls: str) -> None:
     """Serve until the process is ended."""
     metrics = Metrics()
-    face = metrics.face("client")
+    listener = metrics.listener("client")
     index = Listed([Holder(Target(url, "1"), url, "") for url in peers_urls])
     store: Store = Nothing() if peers_urls else OciLayout(layout, 10**12)
     ranking = PeerRanking("", random.Random(), time.monotonic)
@@ -92,7 +92,7 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
             relayed=nobody_says,
             check=admit_all,
         )
-        app = create_registry(pull, face, [Middleware(LoopbackMiddleware, observer=face)])
+        app = create_registry(pull, listener, [Middleware(LoopbackMiddleware, observer=listener)])
         server = HttpServer(app, "127.0.0.1", port, 1)
         server.bind()
         gc.freeze()  # as an agent does
