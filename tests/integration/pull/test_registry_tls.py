@@ -17,11 +17,11 @@ from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Registries
-from mirror.upstream.source import Upstream
 from tests.lab.process import Process
 from tests.lab.requirements import require
 from tests.support.ports import free_port
 from tests.support.serving import HOST
+from tests.support.upstreams import upstream_of
 
 REGISTRY = "registry.test"
 LAYER = random.Random(1).randbytes(9_000_001)
@@ -89,8 +89,8 @@ async def nginx(directory, keys, certificate="server", settings=""):
         await process.stop()
 
 
-def upstream_of(hosts_toml, keys):
-    return Upstream(Registries({}, {REGISTRY: read_hosts(REGISTRY, hosts_toml, keys, own_port=1)}))
+def with_hosts_toml(hosts_toml, keys):
+    return upstream_of(Registries({}, {REGISTRY: read_hosts(REGISTRY, hosts_toml, keys, own_port=1)}))
 
 
 async def pull(upstream, pause_s=0.0):
@@ -113,9 +113,9 @@ def seen(directory):
 def test_a_root_an_intermediate_or_the_certificate_itself_can_be_the_ca(tmp_path, keys, shown, ca):
     async def main():
         async with nginx(tmp_path, keys, shown) as address:
-            async with upstream_of(f'server = "https://{address}"\nca = "{ca}.crt"', keys) as upstream:
+            async with with_hosts_toml(f'server = "https://{address}"\nca = "{ca}.crt"', keys) as upstream:
                 assert await pull(upstream)
-            async with upstream_of(f'server = "https://{address}"\nca = "stranger.crt"', keys) as upstream:
+            async with with_hosts_toml(f'server = "https://{address}"\nca = "stranger.crt"', keys) as upstream:
                 with pytest.raises(UnavailableError, match="not trusted"):
                     await pull(upstream)
 
@@ -127,7 +127,7 @@ def test_a_slow_reader_gets_the_end_of_a_layer_whether_or_not_the_server_closes(
     async def main():
         async with (
             nginx(tmp_path, keys, settings=f"keepalive_timeout {keepalive_s};") as address,
-            upstream_of(f'server = "https://{address}"\nca = "root.crt"', keys) as upstream,
+            with_hosts_toml(f'server = "https://{address}"\nca = "root.crt"', keys) as upstream,
         ):
             assert [await pull(upstream, pause_s=0.002) for _ in range(8)] == [True] * 8
 
@@ -141,7 +141,7 @@ def test_an_http_host_with_tls_settings_is_tried_with_tls_first(tmp_path, keys, 
     async def main():
         async with (
             nginx(tmp_path, keys, certificate) as address,
-            upstream_of(f'server = "http://{address}"\n{setting}', keys) as upstream,
+            with_hosts_toml(f'server = "http://{address}"\n{setting}', keys) as upstream,
         ):
             assert [await pull(upstream) for _ in range(2)] == [True] * 2
 
@@ -154,7 +154,7 @@ def test_an_untrusted_certificate_is_no_reason_to_send_the_password_in_the_clear
     async def main():
         async with (
             nginx(tmp_path, keys) as address,
-            upstream_of(f'server = "http://{address}"\nca = "stranger.crt"', keys) as upstream,
+            with_hosts_toml(f'server = "http://{address}"\nca = "stranger.crt"', keys) as upstream,
         ):
             with pytest.raises(UnavailableError, match="not trusted"):
                 await pull(upstream)
@@ -171,7 +171,7 @@ def test_registry_and_token_server_get_the_client_certificate_that_they_accept(t
     async def main():
         async with (
             nginx(tmp_path, keys, settings=settings) as address,
-            upstream_of(f'server = "https://{address}"\nca = "root.crt"\nclient = {pairs}', keys) as upstream,
+            with_hosts_toml(f'server = "https://{address}"\nca = "root.crt"\nclient = {pairs}', keys) as upstream,
         ):
             assert await upstream.token(REGISTRY, Challenge(f"https://{address}/token"), None) == "right"
             assert await pull(upstream)

@@ -14,8 +14,8 @@ from mirror.core.oci import OCI_INDEX, Descriptor, Digest, Kind, Repository
 from mirror.pull.policy import Policy
 from mirror.pull.private_images import PrivateImages
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
 from tests.support.simulated_time import run
+from tests.support.upstreams import upstream_of
 
 DIGEST = Digest.of(b"manifest")
 ANONYMOUS_JWT = "Bearer e30.eyJzdWIiOiIifQ.signature"  # its claims are {"sub":""}
@@ -50,7 +50,7 @@ async def test_a_repository_is_private_only_if_an_anonymous_client_is_denied(
     async with RawTestServer(registry) as server:
         url = f"http://127.0.0.1:{server.port}"
         caches = (Endpoint(f"{url}/cache"),) * (endpoints - 1)
-        async with Upstream(Registries({"registry.test": (*caches, Endpoint(url))})) as upstream:
+        async with upstream_of(Registries({"registry.test": (*caches, Endpoint(url))})) as upstream:
             images = PrivateImages(SimpleNamespace(resolve=resolve), upstream, Policy)
             repository = Repository("registry.test", "team/app")
             await images.resolve(Request(repository, Kind.MANIFEST, DIGEST, authorization=authorization))

@@ -9,6 +9,7 @@ from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
 from tests.support.serving import Heard, Script, answering
+from tests.support.upstreams import upstream_of
 
 REGISTRY = "registry.test"
 REPOSITORY = Repository(REGISTRY, "team/app")
@@ -41,4 +42,4 @@ def behind(cache: str, registry: str, *, is_protected: bool = False) -> Upstream
     registries = Registries({})
     taken = ExistingHosts((Endpoint(cache, lets_log_in=True),), Endpoint(registry))
     registries.replace({}, {REGISTRY: taken}, lambda _: is_protected)
-    return Upstream(registries)
+    return upstream_of(registries)

@@ -10,6 +10,7 @@ from mirror.core.content.source import Request
 from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.source import Upstream
+from tests.support.upstreams import upstream_of
 
 REGISTRY = "registry.test"
 REPOSITORY = Repository(REGISTRY, "lib/app")
@@ -26,5 +27,7 @@ def wanted(reference: Digest | Tag = DIGEST, **fields: object) -> Request:
 
 @asynccontextmanager
 async def upstream_at(url: str, ca_file: Path | None = None) -> AsyncGenerator[Upstream]:
-    async with Upstream(Registries({REGISTRY: (Endpoint(url, ca_files=(ca_file,) if ca_file else ()),)})) as upstream:
+    async with upstream_of(
+        Registries({REGISTRY: (Endpoint(url, ca_files=(ca_file,) if ca_file else ()),)})
+    ) as upstream:
         yield upstream

@@ -21,7 +21,13 @@ on_both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["
 
 @asynccontextmanager
 async def client_of(*urls, proxy=""):
-    client = Client(AddressGuard(lambda: [*urls, proxy or urls[0]]), Proxies(proxy, proxy), connect_s=5, silence_s=5)
+    client = Client(
+        AddressGuard(lambda: [*urls, proxy or urls[0]]),
+        Proxies(proxy, proxy),
+        connect_s=5,
+        silence_s=5,
+        dial_s=lambda _url: 0.0,
+    )
     try:
         yield client
     finally:

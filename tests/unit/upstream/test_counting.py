@@ -9,8 +9,8 @@ from mirror.core.content.trace import StepKind
 from mirror.core.errors import SourceError
 from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
+from tests.support.upstreams import upstream_of
 
 DATA = b"a blob"
 DIGEST = Digest.of(DATA)
@@ -29,7 +29,7 @@ REPOSITORY = Repository("registry.test", "lib/app")
 async def test_a_refusal_is_noted_for_every_kind_of_request(status: str, noted: StepKind) -> None:
     async with (
         scripted(answering(status, ["Content-Length: 0"])) as server,
-        Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,
+        upstream_of(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,
     ):
         for ask in (upstream.resolve, upstream.authorize, upstream.open):
             request = Request(REPOSITORY, Kind.MANIFEST, Tag("v1"))
@@ -42,9 +42,9 @@ async def test_bytes_are_counted_once() -> None:
     fetched: list[tuple[str, int]] = []
     async with (
         scripted(answering("200 OK", [f"Content-Length: {len(DATA)}"], DATA)) as server,
-        Upstream(
+        upstream_of(
             Registries({"registry.test": (Endpoint(server.url),)}),
-            lambda registry, size: fetched.append((registry, size)),
+            fetched=lambda registry, size: fetched.append((registry, size)),
         ) as upstream,
     ):
         request = Request(REPOSITORY, Kind.BLOB, DIGEST)

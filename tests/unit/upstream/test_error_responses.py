@@ -13,8 +13,8 @@ from mirror.p2p.coordination.leases import PATIENCE_S
 from mirror.upstream.endpoints import Endpoint, Registries
 from mirror.upstream.error_responses import RETRY_QUOTA_S, RETRY_S, RETRY_S_MAX, OutageError, read_retry_s
 from mirror.upstream.health import IN_VAIN_S
-from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
+from tests.support.upstreams import upstream_of
 
 DATE = "Fri, 18 Dec 2026 12:00:00 GMT"
 
@@ -61,7 +61,7 @@ async def test_each_error_status_has_its_class_and_its_backoff(
     status: str, headers: list[str], failure: type[UnavailableError], seconds: float
 ) -> None:
     async with scripted(answering(status, ["Content-Length: 0", *headers])) as server:
-        async with Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:
+        async with upstream_of(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:
             with pytest.raises(UnavailableError) as raised:
                 await upstream.open(Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(b"x")))
     assert (type(raised.value), raised.value.retry_s) == (failure, seconds)

@@ -57,7 +57,12 @@ def pull(monkeypatch):
     """Pulls 2 GB, and returns the seconds and the most memory that was reserved."""
 
     async def scene(latency_s=0.1, disk_rate=800e6, cpu_rate=1000e6, limit_mib=512, layers=1):
-        downloads, clock, held, stored_at = Downloads(None, int), asyncio.get_running_loop().time, [0], 0
+        downloads, clock, held, stored_at = (
+            Downloads(None, int, lambda _: None),
+            asyncio.get_running_loop().time,
+            [0],
+            0,
+        )
         monkeypatch.setattr(ranges, "read_usage", lambda: Usage(0, 0, downloads.received_bytes / cpu_rate))
         monkeypatch.setattr(ranges, "read_headroom_bytes", lambda: limit_mib * MIB - IDLE_BYTES - held[-1])
 

@@ -20,9 +20,9 @@ from mirror.core.errors import UnavailableError
 from mirror.core.oci import ByteRange, Digest, Kind, Repository
 from mirror.upstream import ranges
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
 from tests.support.ranged_registry import RangedRegistry, Reply
 from tests.support.simulated_time import run
+from tests.support.upstreams import upstream_of
 
 BLOB = random.Random(1).randbytes(48_000_000)
 DIGEST = Digest.of(BLOB)
@@ -42,10 +42,10 @@ def smaller_blobs(monkeypatch):
 
 
 @asynccontextmanager
-async def upstream_of(registry, *, as_mirror=False, **options):
+async def downloading_from(registry, *, as_mirror=False, **options):
     async with registry.running():
         endpoints = (Endpoint(registry.url), Endpoint(f"{registry.url}/unused"))[: 1 + as_mirror]
-        async with Upstream(
+        async with upstream_of(
             Registries({NAME: endpoints, "store.test": (Endpoint(registry.store_url),)}), **options
         ) as upstream:
             yield upstream
@@ -74,7 +74,7 @@ async def read(upstream, *, token=None, part=None, resumes=False, reader_rate=No
 
 def download(registry, *, times=1, upstream=None, **options):
     async def scene():
-        async with upstream_of(registry, **(upstream or {})) as source:
+        async with downloading_from(registry, **(upstream or {})) as source:
             return max([await read(source, token=registry.token, **options) for _ in range(times)])
 
     return run(scene())
@@ -164,7 +164,7 @@ def test_a_full_link_goes_back_to_one_stream_for_each_layer(layers):
     registry = RangedRegistry(BLOB, 2 * RATE * layers, one_link=True)
 
     async def scene():
-        async with upstream_of(registry) as upstream:
+        async with downloading_from(registry) as upstream:
             return max(await asyncio.gather(*(read(upstream) for _ in range(layers))))
 
     assert run(scene()) < 1.02 * ONE_STREAM_S / 2
@@ -192,7 +192,7 @@ def test_layers_share_the_memory(monkeypatch):
     monkeypatch.setattr(ranges, "MEMORY_BYTES", 12 * 2**20)
 
     async def scene():
-        async with upstream_of(RangedRegistry(BLOB, RATE)) as upstream:
+        async with downloading_from(RangedRegistry(BLOB, RATE)) as upstream:
             return await asyncio.gather(*(read(upstream) for _ in range(3)))
 
     assert max(run(scene())) < ONE_STREAM_S / 2
@@ -204,7 +204,7 @@ def test_a_server_without_usable_ranges_keeps_its_first_stream_and_is_not_asked_
     registry = RangedRegistry(BLOB, RATE, change=on_ranges(fault))
 
     async def scene():
-        async with upstream_of(registry) as upstream:
+        async with downloading_from(registry) as upstream:
             await read(upstream)
             assert registry.parts.count(None) == 1
             assert registry.sent < 1.1 * len(BLOB)
@@ -379,7 +379,7 @@ def test_a_token_that_is_about_to_expire_is_used_for_one_stream_unless_the_url_o
 @pytest.mark.parametrize("after_s", [0.3, 0.6, 0.9, 2.0])
 def test_a_cancelled_download_leaves_no_memory_task_or_response(after_s):
     async def scene():
-        async with upstream_of(registry := RangedRegistry(BLOB, RATE)) as upstream:
+        async with downloading_from(registry := RangedRegistry(BLOB, RATE)) as upstream:
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(read(upstream), after_s)
             await asyncio.sleep(0.2)

@@ -18,6 +18,7 @@ from mirror.core.oci import OCI_MANIFEST, ByteRange, Digest, Kind, Tag
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.source import Upstream
 from tests.support.serving import Heard, Script, answering, scripted
+from tests.support.upstreams import upstream_of
 from tests.unit.upstream.scripted_layer import LAYER, REGISTRY, REPOSITORY, behind, blob, by_method, giving, read
 from tests.waiting import HANG_S
 
@@ -37,7 +38,7 @@ PAGE = giving(HTML, "Content-Type: text/html")
 def at(*urls: str) -> Upstream:
     """The registry at the last of these URLs, behind caches at the others; all may be redirected to."""
     others = {f"other{place}.test": (Endpoint(url),) for place, url in enumerate(urls)}
-    return Upstream(Registries({REGISTRY: tuple(Endpoint(url) for url in urls), **others}))
+    return upstream_of(Registries({REGISTRY: tuple(Endpoint(url) for url in urls), **others}))
 
 
 # Manifests
@@ -221,7 +222,7 @@ async def test_a_client_can_log_in_at_a_cache_that_replaces_the_registry() -> No
 
     async with scripted(guarded) as cache:
         taken = {"_default": ExistingHosts((Endpoint(cache.url),), replaces_registry=True)}
-        async with Upstream(Registries({}, taken)) as upstream:
+        async with upstream_of(Registries({}, taken)) as upstream:
             with pytest.raises(RefusedError) as refusal:
                 await upstream.open(blob(LAYER))
             assert ("WWW-Authenticate", 'Basic realm="cache"') in refusal.value.headers

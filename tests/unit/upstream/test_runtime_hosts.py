@@ -18,8 +18,8 @@ from mirror.core.errors import NotFoundError
 from mirror.core.oci import Repository
 from mirror.upstream import late_caches
 from mirror.upstream.endpoints import Registries
-from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
+from tests.support.upstreams import upstream_of
 from tests.unit.upstream.scripted_layer import LAYER, REGISTRY, behind, blob, giving, read
 
 PORT = 29990
@@ -38,7 +38,7 @@ async def test_a_cache_is_passed_only_if_the_runtimes_certificate_would_not_help
             REGISTRY, f'server = "{registry.url}"\n[host."{cache.url}"]\nclient = "gone"', tmp_path, PORT
         )
         hosts = replace(hosts, mirrors=(replace(hosts.mirrors[0], tls_first=False),))
-        async with Upstream(Registries({}, {REGISTRY: hosts})) as upstream:
+        async with upstream_of(Registries({}, {REGISTRY: hosts})) as upstream:
             [result] = await asyncio.gather(read(upstream, blob(LAYER)), return_exceptions=True)
             assert bool(upstream.bypasses.describe()) != goes_on
     assert (type(result), bool(registry.heard)) == (bytes if goes_on else NotFoundError, goes_on)
@@ -100,7 +100,7 @@ async def test_a_replaced_directory_is_read_again_unless_a_mount_still_shows_the
     os.close(old)
     assert read_existing_hosts(root, PORT)[REGISTRY].mirrors[0].url == "https://cache.test"
     assert stale.problem(REGISTRY)
-    async with Upstream(stale) as upstream:
+    async with upstream_of(stale) as upstream:
         with pytest.raises(NotFoundError, match="was replaced"):
             await upstream.open(blob(LAYER))
 

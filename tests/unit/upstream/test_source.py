@@ -25,9 +25,10 @@ from mirror.upstream import source as upstream_module
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.error_responses import REDIRECTED_HEADER, REFUSAL_BYTES_MAX, InconclusiveError, OutageError
-from mirror.upstream.source import HASHED_BYTES_MAX, Upstream
+from mirror.upstream.source import HASHED_BYTES_MAX
 from tests.support.ports import free_port
 from tests.support.serving import HOST, Heard, Script, answering, scripted
+from tests.support.upstreams import upstream_of
 from tests.unit.upstream.scripted_registry import BLOB, DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
 from tests.waiting import HANG_S
 
@@ -316,7 +317,7 @@ async def test_credentials_do_not_follow_a_redirect_to_another_host() -> None:
         async with scripted(redirect) as server:
             # Both are configured, because a redirect may lead to no other loopback address.
             registries = Registries({REGISTRY: (Endpoint(server.url),), "storage.test": (Endpoint(storage.url),)})
-            async with Upstream(registries) as upstream:
+            async with upstream_of(registries) as upstream:
                 content = await upstream.open(wanted(authorization="Basic secret"))
                 assert await read_all(content.body, 1000) == BLOB
             assert server.heard[0].headers["authorization"] == "Basic secret"
@@ -330,7 +331,7 @@ async def test_headers_that_an_operator_configured_go_to_no_other_host() -> None
         async with scripted(redirect) as server:
             configured = Endpoint(server.url, headers=(("X-Api-Key", "secret"), ("Authorization", "Basic secret")))
             registries = Registries({REGISTRY: (configured,), "storage.test": (Endpoint(storage.url),)})
-            async with Upstream(registries) as upstream:
+            async with upstream_of(registries) as upstream:
                 content = await upstream.open(wanted(range=ByteRange.starting_at(0)))
                 await content.body.aclose()
             assert server.heard[0].headers["x-api-key"] == "secret"
@@ -396,7 +397,7 @@ async def test_tls_is_verified_against_the_configured_ca(tmp_path: Path) -> None
         async with upstream_at(url) as upstream:
             with pytest.raises(UnavailableError, match=r"(?i)certificate"):
                 await upstream.open(wanted())
-        async with Upstream(Registries({REGISTRY: (Endpoint(url, skip_verify=True),)})) as upstream:
+        async with upstream_of(Registries({REGISTRY: (Endpoint(url, skip_verify=True),)})) as upstream:
             content = await upstream.open(wanted())
             assert await read_all(content.body, 1000) == BLOB
 
@@ -420,7 +421,7 @@ async def test_a_client_certificate_is_sent_and_is_reloaded_with_the_settings(tm
     async with tls_server(context) as url:
         endpoint = Endpoint(url, ca_files=(ca_file,), client_certificates=((certificate, key),))
         registries = Registries({REGISTRY: (endpoint,)})
-        async with Upstream(registries) as upstream:
+        async with upstream_of(registries) as upstream:
             with pytest.raises(UnavailableError):
                 await upstream.open(wanted())
             issue(authority)
@@ -471,7 +472,7 @@ async def test_other_mirrors_are_asked_before_the_registry_and_get_no_credential
     answer = answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)
     async with scripted(answer) as mirror, scripted(answer) as registry:
         endpoints = (Endpoint(mirror.url), Endpoint(registry.url))
-        async with Upstream(Registries({REGISTRY: endpoints})) as upstream:
+        async with upstream_of(Registries({REGISTRY: endpoints})) as upstream:
             content = await upstream.open(wanted(authorization="Bearer token"))
             assert await read_all(content.body, 1000) == BLOB
     assert [heard.path for heard in mirror.heard] == [f"/v2/lib/app/blobs/{DIGEST}?ns={REGISTRY}"]
@@ -484,7 +485,7 @@ async def test_the_registry_is_asked_after_a_mirrors_refusal(status: str) -> Non
     good = answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)
     async with scripted(answering(status, ["Content-Length: 0"])) as mirror, scripted(good) as registry:
         endpoints = (Endpoint(f"http://{HOST}:{free_port()}"), Endpoint(mirror.url), Endpoint(registry.url))
-        async with Upstream(Registries({REGISTRY: endpoints})) as upstream:
+        async with upstream_of(Registries({REGISTRY: endpoints})) as upstream:
             content = await upstream.open(wanted(authorization="Bearer token"))
             assert await read_all(content.body, 1000) == BLOB
     assert registry.heard[0].headers["authorization"] == "Bearer token"
@@ -499,7 +500,7 @@ async def test_a_mirror_that_is_silent_is_not_waited_for(monkeypatch: pytest.Mon
     good = answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)
     async with scripted(silent) as mirror, scripted(good) as registry:
         endpoints = (Endpoint(mirror.url), Endpoint(registry.url))
-        async with Upstream(Registries({REGISTRY: endpoints})) as upstream:
+        async with upstream_of(Registries({REGISTRY: endpoints})) as upstream:
             content = await upstream.open(wanted())
             assert await read_all(content.body, 1000) == BLOB
 
@@ -508,7 +509,7 @@ async def test_a_mirror_that_resolves_no_tags_is_asked_only_for_digests() -> Non
     answer = answering("200 OK", [f"Docker-Content-Digest: {DIGEST}", TYPE, f"Content-Length: {len(MANIFEST)}"])
     async with scripted(answer) as mirror, scripted(answer) as registry:
         endpoints = (Endpoint(mirror.url, resolves=False), Endpoint(registry.url))
-        async with Upstream(Registries({REGISTRY: endpoints})) as upstream:
+        async with upstream_of(Registries({REGISTRY: endpoints})) as upstream:
             await upstream.resolve(wanted(Tag("v1")))
             await upstream.resolve(wanted(DIGEST, kind=Kind.MANIFEST))
     assert [heard.path.partition("?")[0].rpartition("/")[2] for heard in registry.heard] == ["v1"]
@@ -519,7 +520,7 @@ async def test_only_the_registry_itself_authorizes_a_client() -> None:
     yes = answering("200 OK", [f"Docker-Content-Digest: {DIGEST}", TYPE, "Content-Length: 1"], b"x")
     no = answering("401 Unauthorized", ["WWW-Authenticate: Bearer", "Content-Length: 0"])
     async with scripted(yes) as mirror, scripted(no) as registry:
-        async with Upstream(Registries({REGISTRY: (Endpoint(mirror.url), Endpoint(registry.url))})) as upstream:
+        async with upstream_of(Registries({REGISTRY: (Endpoint(mirror.url), Endpoint(registry.url))})) as upstream:
             for request in (wanted(Tag("v1")), wanted()):
                 with pytest.raises(RefusedError):
                     await upstream.authorize(request)
@@ -539,7 +540,7 @@ async def test_a_blob_is_authorized_by_its_first_byte_because_storage_refuses_he
         redirect = answering("307 Temporary Redirect", [f"Location: {storage.url}/x", "Content-Length: 0"])
         async with scripted(redirect) as registry:
             registries = Registries({REGISTRY: (Endpoint(registry.url),), "storage.test": (Endpoint(storage.url),)})
-            async with Upstream(registries) as upstream:
+            async with upstream_of(registries) as upstream:
                 assert (await upstream.authorize(wanted())).digest == DIGEST
     assert storage.heard[0].headers["range"] == "bytes=0-0"
 
@@ -577,7 +578,7 @@ async def test_a_registry_with_tls_may_not_name_a_token_server_without_tls() -> 
 async def test_an_endpoints_configured_headers_are_sent() -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as server:
         endpoint = Endpoint(f"{server.url}/proxy", override_path=True, headers=(("X-Key", "1"),))
-        async with Upstream(Registries({REGISTRY: (endpoint,)})) as upstream:
+        async with upstream_of(Registries({REGISTRY: (endpoint,)})) as upstream:
             await read_all((await upstream.open(wanted())).body, 1000)
     assert server.heard[0].path == f"/proxy/lib/app/blobs/{DIGEST}"
     assert server.heard[0].headers["x-key"] == "1"
@@ -587,7 +588,7 @@ async def test_an_endpoints_configured_headers_are_sent() -> None:
 async def test_configured_headers_keep_all_their_values_and_the_clients_take_precedence() -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as server:
         headers = (("X-Key", "1"), ("X-Key", "2"), ("authorization", "Basic own"), ("accept", "a/b"))
-        async with Upstream(Registries({REGISTRY: (Endpoint(server.url, headers=headers),)})) as upstream:
+        async with upstream_of(Registries({REGISTRY: (Endpoint(server.url, headers=headers),)})) as upstream:
             for authorization in (None, "Bearer client"):
                 await read_all((await upstream.open(wanted(authorization=authorization))).body, 1000)
     assert [heard.headers.getall("authorization") for heard in server.heard] == [["Basic own"], ["Bearer client"]]
@@ -601,7 +602,7 @@ async def test_a_protected_registry_is_asked_with_no_credentials_but_the_clients
         itself = Endpoint(server.url, headers=(("X-Key", "1"), ("authorization", "Basic own")))
         registries = Registries({})
         registries.replace({}, {REGISTRY: ExistingHosts(itself=itself)}, lambda name: name == REGISTRY)
-        async with Upstream(registries) as upstream:
+        async with upstream_of(registries) as upstream:
             for authorization in (None, "Bearer client"):
                 await upstream.authorize(wanted(authorization=authorization))
                 await upstream.greet(REGISTRY, authorization)
@@ -649,7 +650,7 @@ async def test_a_refusal_after_a_redirect_names_the_host_that_sent_it() -> None:
     async with scripted(answering("401 No", ["WWW-Authenticate: Basic", "Content-Length: 0"])) as other:
         async with scripted(answering("307 There", [f"Location: {other.url}/x", "Content-Length: 0"])) as server:
             registries = Registries({REGISTRY: (Endpoint(server.url),), "other.test": (Endpoint(other.url),)})
-            async with Upstream(registries) as upstream:
+            async with upstream_of(registries) as upstream:
                 for repository, named in ((REPOSITORY, other.url), (Repository("other.test", "app"), None)):
                     with pytest.raises(RefusedError) as refusal:
                         await upstream.open(Request(repository, Kind.BLOB, DIGEST))

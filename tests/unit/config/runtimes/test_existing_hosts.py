@@ -13,8 +13,8 @@ from mirror.core.content.source import Request
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Kind, Repository, parse_reference
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
-from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
+from tests.support.upstreams import upstream_of
 
 PORT = 29990
 CACHE = "https://cache.corp"
@@ -203,7 +203,7 @@ async def test_a_registry_is_asked_for_what_its_capabilities_allow(
     request = Request(Repository("registry.corp", "lib/app"), Kind.MANIFEST, parse_reference(reference))
     async with scripted(answering("404 No", ["Content-Length: 0"])) as server:
         taken = read(text.replace("URL", server.url), directory, name)
-        async with Upstream(Registries({}, {name: taken})) as upstream:
+        async with upstream_of(Registries({}, {name: taken})) as upstream:
             with pytest.raises(RefusedError if asked else UnavailableError, match="404" if asked else "not contacted"):
                 await upstream.resolve(request)
         assert bool(server.heard) == asked

@@ -18,9 +18,9 @@ from mirror.core.options import SettingsError
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
 from tests.support.ports import free_port
 from tests.support.serving import Heard, Script, answering, scripted, serving
+from tests.support.upstreams import upstream_of
 
 REGISTRY = "registry.test"
 CHALLENGE = 'Bearer realm="https://auth.test/token",service="registry"'
@@ -132,7 +132,7 @@ async def test_a_registry_is_asked_for_its_challenge_with_the_clients_own_header
     answer: Script, challenge: str | None
 ) -> None:
     async with scripted(answer) as server:
-        async with Upstream(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
+        async with upstream_of(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
             found = None
             try:
                 await upstream.greet(REGISTRY, "Bearer x")
@@ -151,5 +151,5 @@ async def test_an_unresponsive_registry_causes_no_challenge(
     monkeypatch.setattr(upstream_module, "GREETING_S_MAX", 0.1)
     async with scripted(silent) as server:
         for url in (server.url, f"http://127.0.0.1:{free_port()}"):
-            async with Upstream(Registries({REGISTRY: (Endpoint(url),)})) as upstream:
+            async with upstream_of(Registries({REGISTRY: (Endpoint(url),)})) as upstream:
                 await upstream.greet(REGISTRY, None)

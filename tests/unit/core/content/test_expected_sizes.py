@@ -25,8 +25,8 @@ from mirror.core.oci import (
     Repository,
 )
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
 from tests.support.serving import answering, scripted
+from tests.support.upstreams import upstream_of
 
 LAYER, CONFIG = Digest.of(b"layer"), Digest.of(b"config")
 SIZE = 20_000_000
@@ -124,7 +124,7 @@ async def test_the_number_of_remembered_sizes_is_limited(monkeypatch: pytest.Mon
 async def test_a_registry_that_reports_another_size_is_not_read(length: int) -> None:
     head = [f"Content-Length: {length}"]
     async with scripted(answering("200 OK", head, b"x" * 100)) as server:
-        async with Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:
+        async with upstream_of(Registries({"registry.test": (Endpoint(server.url),)})) as upstream:
             request = Request(REPOSITORY, Kind.BLOB, LAYER, size=SIZE)
             with pytest.raises(UnavailableError, match=f"{length} bytes"):
                 await upstream.open(request)

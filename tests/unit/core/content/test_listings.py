@@ -17,8 +17,8 @@ from mirror.core.oci import Digest, Repository
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
 from tests.support.serving import Script, Scripted, answering, scripted, serving
+from tests.support.upstreams import upstream_of
 
 REGISTRY = "registry.test"
 SUBJECT = Digest.of(b"subject")
@@ -27,7 +27,7 @@ TAGS = b'{"name": "lib/app", "tags": ["v1", "v2"]}'
 
 async def ask(server: Scripted, path: str, **headers: str) -> tuple[int, Mapping[str, str], bytes]:
     """Send a GET to a mirror of `server`, and return the response."""
-    async with Upstream(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
+    async with upstream_of(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
         app = create_registry(upstream, Metrics().listener("client"), lists=upstream)
         async with serving(app) as base, aiohttp.ClientSession() as session:
             async with session.get(f"{base}{path}", headers=headers) as response:
@@ -160,6 +160,6 @@ def test_any_link_can_be_read(link: str) -> None:
 
 async def test_a_refusal_names_its_status() -> None:
     async with scripted(answering("403 Forbidden", ["Content-Length: 0"])) as server:
-        async with Upstream(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
+        async with upstream_of(Registries({REGISTRY: (Endpoint(server.url),)})) as upstream:
             with pytest.raises(RefusedError, match="403"):
                 await upstream.list(ListingRequest(Repository(REGISTRY, "lib/app")))

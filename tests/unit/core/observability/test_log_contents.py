@@ -21,8 +21,8 @@ from mirror.p2p.cluster.members import Target
 from mirror.p2p.peers.mac import KEY_LABEL, PeerMac
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream.endpoints import Endpoint, Registries
-from mirror.upstream.source import Upstream
 from tests.support.serving import Heard, answering, scripted, serving
+from tests.support.upstreams import upstream_of
 
 HOSTILE = ["a\nERROR forged", "a\r\nforged", "\x1b[2Jcleared", "a\x00b", "a\u2028b", "\u202egnp.exe", "\x9bc1"]
 
@@ -96,7 +96,7 @@ async def test_a_clients_credentials_are_in_no_log_and_no_answer(caplog: pytest.
     upstream_says = answering(status, ["Content-Length: 1", "Location: http://127.0.0.1:9/"], b"x")
     async with scripted(upstream_says) as server:
         registries = Registries({"registry.test": (Endpoint(server.url),)})
-        async with Upstream(registries) as upstream:
+        async with upstream_of(registries) as upstream:
             app = create_registry(upstream, Metrics().listener("client"), lists=upstream)
             async with serving(app) as url, aiohttp.ClientSession(url) as session:
                 for path in (f"blobs/{digest}", "manifests/v1", "tags/list"):
@@ -122,7 +122,7 @@ async def test_a_signed_url_is_reported_without_its_signature(caplog: pytest.Log
     metrics = Metrics()
     async with (
         scripted(redirect) as server,
-        Upstream(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,
+        upstream_of(Registries({"registry.test": (Endpoint(server.url),)})) as upstream,
     ):
         async with (
             serving(create_registry(upstream, metrics.listener("client"))) as url,

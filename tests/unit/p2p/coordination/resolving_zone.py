@@ -53,7 +53,14 @@ class Zone(FakeCluster):
         self.is_known = False
 
     def tags(self, name: str) -> SharedTags:
-        return SharedTags(self.registry, self.claims_of(name), random.Random(name), lambda _: self.is_known)
+        return SharedTags(
+            self.registry,
+            self.claims_of(name),
+            random.Random(name),
+            lambda _: self.is_known,
+            lambda *_: True,
+            adopt=lambda _: None,
+        )
 
     async def ask(self, name: str, request: Request = V1) -> tuple[Descriptor | SourceError, float]:
         """A member's answer, and how long it took."""

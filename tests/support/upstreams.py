@@ -1,0 +1,18 @@
+"""The real registry client, for tests that need none of the agent around it."""
+
+from mirror.upstream.endpoints import Registries
+from mirror.upstream.source import Upstream
+
+
+def upstream_of(registries: Registries, **changes) -> Upstream:
+    """An `Upstream` as in an agent with default settings and no peers. `changes` replace single arguments."""
+    arguments = {
+        "fetched": lambda _registry, _size: None,
+        "connections_max": None,
+        "peer_bytes": lambda: 0,
+        "ranges_rule": lambda _registry: None,
+        "find_login": None,
+        "find_registry_login": None,
+        "keeps_refused": lambda _registry: False,
+    }
+    return Upstream(registries, **arguments | changes)
