@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
 
+from gossip.addresses import host_port
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -72,8 +74,7 @@ class SeedProblem:
     detail: str
 
     def __str__(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{host}:{self.port} {self.detail}"
+        return f"{host_port(self.host, self.port)} {self.detail}"
 
 
 class JoinError(GossipError):

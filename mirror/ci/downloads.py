@@ -30,12 +30,14 @@ from mirror.core.content.resuming import resuming
 from mirror.core.content.source import ObservedBody
 from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
 from mirror.core.errors import NotFoundError, OverQuotaError, UnavailableError
-from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.expiring_cache import expiring_cache
 from mirror.core.oci import Kind
 from mirror.p2p.transfers.single_flight import SharedSource
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Hashable
+
+    from cachetools import TTLCache
 
     from mirror.ci.tokens import AuthenticatedRegistries
     from mirror.core.content.source import Body, Content, Request, Source
@@ -94,7 +96,7 @@ class Downloads:
         self._registry_turns = FairSemaphore(REGISTRY_DOWNLOADS_MAX, REGISTRY_DOWNLOADS_PER_CLIENT_MAX)
         self._uncached = _PassThrough(registries, peers, self._member_turns)
         self._starting: SingleFlight[tuple[Request, Content]] = SingleFlight()
-        self._no_space: ExpiringCache[bool] = ExpiringCache(NO_SPACE_S)
+        self._no_space: TTLCache[Hashable, bool] = expiring_cache(NO_SPACE_S)
         self._finishing = BackgroundTasks()
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -182,7 +184,7 @@ class Downloads:
         fits = is_complete or self._transfers.run_ahead(request)
         await content.body.aclose()
         if not fits:
-            self._no_space.put(request.digest, True)
+            self._no_space[request.digest] = True
             self._transfers.end_unread(request.repository.registry, [request.digest])
         return request, content
 

@@ -28,12 +28,14 @@ from mirror.core.content.manifest import descriptors, listed
 from mirror.core.content.platforms import best_first
 from mirror.core.content.source import MemoryBody, read_all
 from mirror.core.errors import OverQuotaError, SourceError, UnavailableError
-from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.expiring_cache import expiring_cache
 from mirror.core.oci import MANIFEST_BYTES_MAX, Kind
 from mirror.upstream.error_responses import is_caused_by
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Hashable, Iterable
+
+    from cachetools import TTLCache
 
     from mirror.core.content.manifest import Described
     from mirror.core.content.source import Content, Request, Source
@@ -61,7 +63,7 @@ class WholeIndexes:
     def __init__(self, source: Source, platforms: Callable[[], Iterable[str]]) -> None:
         self._source = source
         self._platforms = platforms
-        self._missed: ExpiringCache[bool] = ExpiringCache(MISSED_S)
+        self._missed: TTLCache[Hashable, bool] = expiring_cache(MISSED_S)
         self._fetching: SingleFlight[None] = SingleFlight()
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -76,7 +78,7 @@ class WholeIndexes:
             content = await self._source.open(request)
         except SourceError as error:
             if is_caused_by(error, OverQuotaError):
-                self._missed.put((request.repository, request.reference), True)
+                self._missed[request.repository, request.reference] = True
             raise
         data = await read_all(content.body, MANIFEST_BYTES_MAX)
         if any(each.kind is Kind.MANIFEST for each in listed(data)):

@@ -27,12 +27,14 @@ from typing import TYPE_CHECKING, Final
 from mirror.ci.single_flight import SingleFlight
 from mirror.ci.tokens import Tokens
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
-from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.expiring_cache import expiring_cache
 from mirror.core.oci import Digest, Kind
 from mirror.upstream.error_responses import is_caused_by
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Hashable, Iterator
+
+    from cachetools import TTLCache
 
     from mirror.ci.proofs import Proofs
     from mirror.core.content.source import Content, Request, Source
@@ -83,7 +85,7 @@ class PublicSource:
         )
         self._proving: SingleFlight[None] = SingleFlight()
         self._describing: SingleFlight[Descriptor] = SingleFlight()
-        self._blobs: ExpiringCache[Descriptor] = ExpiringCache(AVAILABLE_S)
+        self._blobs: TTLCache[Hashable, Descriptor] = expiring_cache(AVAILABLE_S)
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe a public object. Raises `NotFoundError` or `UnavailableError`."""
@@ -147,7 +149,7 @@ class PublicSource:
         # Only blobs are cached. A registry at its rate limit answers a HEAD for a manifest but refuses the GET, so a
         # manifest's descriptor does not show that the manifest is available.
         if request.kind is Kind.BLOB:
-            self._blobs.put(_key(request), descriptor)
+            self._blobs[_key(request)] = descriptor
 
 
 def _key(request: Request) -> tuple[Repository, Kind, Digest]:

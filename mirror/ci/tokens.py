@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from mirror.ci.single_flight import SingleFlight
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
-from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.expiring_cache import expiring_cache
 from mirror.upstream.accounts import Accounts, is_wrong_password
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import REDIRECTED_HEADER, OutageError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Hashable
+
+    from cachetools import TTLCache
 
     from mirror.core.content.source import Content, Request, Source
     from mirror.core.oci import Descriptor, Repository
@@ -45,7 +47,7 @@ class Tokens:
 
     def __init__(self, fetch: Callable[[Repository, Challenge, bool], Awaitable[str]]) -> None:
         self._fetch = fetch
-        self._headers: ExpiringCache[str] = ExpiringCache(TOKEN_S_MAX)
+        self._headers: TTLCache[Hashable, str] = expiring_cache(TOKEN_S_MAX)
         self._fetching: SingleFlight[None] = SingleFlight()
 
     async def ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
@@ -66,7 +68,7 @@ class Tokens:
         return await ask(replace(request, authorization=self._headers.get(repository)))
 
     async def _renew(self, repository: Repository, challenge: Challenge, from_registry: bool) -> None:
-        self._headers.put(repository, f"Bearer {await self._fetch(repository, challenge, from_registry)}")
+        self._headers[repository] = f"Bearer {await self._fetch(repository, challenge, from_registry)}"
 
 
 class AuthenticatedRegistries:
@@ -96,7 +98,7 @@ class AuthenticatedRegistries:
         self._find_login = find_login
         self._choose_login = choose_login or (lambda repository, _challenge: find_login(repository))
         self._accounts = accounts or Accounts()
-        self._advised: ExpiringCache[bool] = ExpiringCache(LOGIN_PAUSE_S)  # by registry
+        self._advised: TTLCache[Hashable, bool] = expiring_cache(LOGIN_PAUSE_S)  # by registry
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object in the registry, with the agent's token if the object is confirmed as public."""
@@ -130,7 +132,7 @@ class AuthenticatedRegistries:
         if not from_registry or (self._is_paused(registry, login) if login else self._advised.get(registry)):
             raise RefusedError(401)
         if login is None:
-            self._advised.put(registry, True)
+            self._advised[registry] = True
             advice = "downloads of %s with tokens from %s are anonymous. To log in, add that cache to job_auth_file"
             log.info(advice, registry, challenge.realm)
             raise RefusedError(401)

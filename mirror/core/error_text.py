@@ -11,6 +11,8 @@ import re
 import socket
 from typing import Any, Final
 
+from mirror.core.addresses import host_port
+
 _CONNECTION: Final = {
     errno.ECONNREFUSED: "the connection{to} was refused",
     errno.ECONNRESET: "the connection{to} was reset",
@@ -34,8 +36,7 @@ def describe_error(error: BaseException, *, with_file: bool = True) -> str:
     host = getattr(error, "host", None)
     port = getattr(error, "port", None)
     # `to` is inserted into messages: " to host:port", or "" if the exception names no server.
-    bracketed = f"[{host}]" if ":" in str(host) else host
-    to = f" to {bracketed}:{port}" if host and port else ""
+    to = f" to {host_port(str(host), port)}" if host and port else ""
     if type(error).__name__ == _DISCONNECTED:
         return "the connection was closed without an answer"
     cause = getattr(error, "certificate_error", None) or getattr(error, "os_error", None) or error

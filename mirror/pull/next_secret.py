@@ -13,11 +13,13 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.expiring_cache import expiring_cache
 from mirror.pull.outages.waiting import loop_time
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Hashable
+
+    from cachetools import TTLCache
 
 SAME_PULL_S: Final = 5.0
 """How long token requests count as part of the pull that failed. It is less than the kubelet's shortest backoff."""
@@ -32,12 +34,12 @@ class NextSecret:
     """In both methods, `wanted` identifies a token server and the requested scopes."""
 
     def __init__(self) -> None:
-        self._accepted_at: ExpiringCache[float] = ExpiringCache(RETRIES_S)  # by `wanted`
-        self._failed_at: ExpiringCache[float] = ExpiringCache(RETRIES_S)  # by `login`
+        self._accepted_at: TTLCache[Hashable, float] = expiring_cache(RETRIES_S)  # by `wanted`
+        self._failed_at: TTLCache[Hashable, float] = expiring_cache(RETRIES_S)  # by `login`
 
     def accepted(self, wanted: str) -> None:
         """Record that a password got a token."""
-        self._accepted_at.put(wanted, loop_time())
+        self._accepted_at[wanted] = loop_time()
 
     async def must_fail(self, wanted: str, login: str, works: Callable[[], Awaitable[bool]]) -> bool:
         """Whether the client gets a password's refusal. `login` identifies `wanted` together with that password.
@@ -49,5 +51,5 @@ class NextSecret:
             return loop_time() - failed_at < SAME_PULL_S
         if not await works():
             return False
-        self._failed_at.put(login, loop_time())
+        self._failed_at[login] = loop_time()
         return True

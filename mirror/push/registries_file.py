@@ -13,11 +13,12 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.line_files import write_lines
 from mirror.core.oci import InvalidReferenceError, parse_registry
 from mirror.core.threads import in_thread
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+    from collections.abc import Container
     from pathlib import Path
 
     from mirror.push.catalog import Catalog
@@ -63,7 +64,7 @@ async def keep_registries(file: Path, catalog: Catalog, accepted: Container[str]
             wanted = {each for each in known if each in accepted}
         if wanted != written:
             try:
-                await in_thread(_write, file, wanted)
+                await in_thread(write_lines, file, sorted(wanted))
             except OSError as error:
                 if not has_warned:
                     log.warning("%s: %s; the runtime may fall back for %s", file, error, ", ".join(wanted - written))
@@ -72,9 +73,3 @@ async def keep_registries(file: Path, catalog: Catalog, accepted: Container[str]
                 written = wanted
                 has_warned = False
         await asyncio.sleep(CHECK_S)
-
-
-def _write(file: Path, names: Iterable[str]) -> None:
-    new = file.with_name(f"{file.name}.new")
-    new.write_text("".join(f"{name}\n" for name in sorted(names)))
-    new.replace(file)

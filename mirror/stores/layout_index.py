@@ -9,7 +9,7 @@ format of `org.opencontainers.image.ref.name`. The agent writes the full name, `
 
 from __future__ import annotations
 
-from codecs import BOM_UTF8
+import json
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -61,9 +61,9 @@ class LayoutIndex:
     def parse(cls, data: bytes) -> LayoutIndex:
         """Parse index.json. Raises `BrokenIndexError` unless it is an object with a list of descriptors."""
         try:
-            document = orjson.loads(data.removeprefix(BOM_UTF8))
-            orjson.dumps(document)  # orjson reads deeper nesting than it writes
-        except (orjson.JSONDecodeError, orjson.JSONEncodeError) as error:
+            document = json.loads(data)
+            orjson.dumps(document)  # `encode` must be able to write it, however deeply it is nested
+        except (ValueError, RecursionError, orjson.JSONEncodeError) as error:
             raise BrokenIndexError(f"it is not JSON: {error}") from None
         if not isinstance(document, dict) or not isinstance(document.get("manifests"), list):
             raise BrokenIndexError("it is not an object with a list named manifests")

@@ -14,6 +14,8 @@ from base64 import b64encode
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urljoin, urlsplit
 
+from mirror.core.addresses import host_port
+
 _PORTS: Final = {"http": 80, "https": 443}
 _URL: Final = re.compile(r"(https?://[^/?#]+)([^#]*)", re.IGNORECASE)
 _HOST: Final = re.compile(r"[a-z0-9._:%-]+")
@@ -30,7 +32,7 @@ class Origin(NamedTuple):
     @property
     def address(self) -> str:
         """`host:port`."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return host_port(self.host, self.port)
 
     @property
     def authority(self) -> str:

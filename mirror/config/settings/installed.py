@@ -8,6 +8,7 @@ from typing import Final
 
 from mirror.config.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, read_variable
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
+from mirror.core.addresses import host_port
 
 SETTINGS_FILE: Final = Path("/etc/skvaller/skvaller.toml")
 SECRET_FILE: Final = Path("/etc/skvaller/secret")
@@ -38,4 +39,4 @@ def configured(name: str) -> str:
 
 def url_of(address: str, port: object) -> str:
     """The URL of an agent with this client address and port."""
-    return f"http://{f'[{address}]' if ':' in address else address}:{port}"
+    return f"http://{host_port(address, port)}"

@@ -18,6 +18,7 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import orjson
+from cachetools import FIFOCache
 
 from mirror.core.errors import without_credentials
 
@@ -186,7 +187,7 @@ class RateLimit(logging.Filter):
     def __init__(self, clock: Callable[[], float]) -> None:
         super().__init__()
         self._clock = clock
-        self._kinds: dict[tuple[str, str], _Kind] = {}
+        self._kinds: FIFOCache[tuple[str, str], _Kind] = FIFOCache(KINDS_MAX)
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether the record is written."""
@@ -196,9 +197,6 @@ class RateLimit(logging.Filter):
         now = self._clock()
         kind = self._kinds.get(key)
         if kind is None or now - kind.since >= WINDOW_S:
-            self._kinds.pop(key, None)
-            if len(self._kinds) >= KINDS_MAX:
-                del self._kinds[next(iter(self._kinds))]
             if kind is not None and (left_out := kind.count - WARNINGS_MAX) > 0:
                 record.msg = f"{record.msg} ({left_out} more like this were left out)"
             kind = self._kinds[key] = _Kind(now)

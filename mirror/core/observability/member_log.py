@@ -13,6 +13,7 @@ from cachetools import FIFOCache
 
 from gossip import Failed, Joined, Left, MemberEvent, Status
 from gossip.network.join_diagnosis import is_loopback, loopback_problem
+from mirror.core.observability.text import first_names
 from mirror.core.ticks import to_tick
 
 if TYPE_CHECKING:
@@ -81,6 +82,5 @@ def _loopback_warning(me: Member, member: Member) -> str:
 
 
 def _members_are(names: Collection[str]) -> str:
-    listed = ", ".join(sorted(names)[:NAMED_MAX])
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return f"member {listed} is" if len(names) == 1 else f"members {listed}{more} are"
+    listed = first_names(sorted(names), NAMED_MAX)
+    return f"member {listed} is" if len(names) == 1 else f"members {listed} are"

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
+
+from rich.filesize import decimal
 
 from mirror.core.content.trace import Step, StepKind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB")
 _ROUTINE_STEPS: Final = frozenset(
     str(Step(what, source))
     for what, source in (
@@ -23,11 +25,14 @@ _ROUTINE_STEPS: Final = frozenset(
 
 def size_text(size: float) -> str:
     """A number of bytes with a decimal unit: 31.4 MB."""
-    for unit in _UNITS:
-        if size < 1000 or unit == _UNITS[-1]:
-            return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    raise AssertionError
+    return re.sub("bytes?", "B", decimal(round(size)))  # as on the agent's page
+
+
+def first_names(names: Sequence[str], names_max: int) -> str:
+    """The first names, and the number of the others: "a, b and 3 more"."""
+    first = ", ".join(names[:names_max])
+    more = len(names) - names_max
+    return f"{first} and {more:,} more" if more > 0 else first
 
 
 def short_reference(reference: str) -> str:

@@ -12,6 +12,8 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.addresses import host_port
+from mirror.core.line_files import write_lines
 from mirror.core.threads import in_thread
 
 if TYPE_CHECKING:
@@ -59,13 +61,13 @@ class KnownMembers:
         They are outdated if at most half of a full sample is left. For example, a large cluster has a sample of 16,
         which is replaced once 8 or fewer of its addresses belong to members.
         """
-        addresses = [address for each in members if _is_address(address := _address(each))]
+        addresses = [address for each in members if _is_address(address := host_port(each.address, each.router_port))]
         wanted = min(KEPT_MAX, len(addresses))
         if self._file is None or not addresses or 2 * len(set(addresses).intersection(self._kept)) > wanted:
             return
         self._kept = self._rng.sample(addresses, wanted)
         try:
-            await in_thread(_write, self._file, self._kept)
+            await in_thread(write_lines, self._file, self._kept)
         except OSError as error:
             log.warning("%s: %s; an agent that restarts while its seeds are down stays alone", self._file, error)
             self._file = None
@@ -77,11 +79,6 @@ class KnownMembers:
             await asyncio.sleep(UPDATE_INTERVAL_S)
 
 
-def _address(member: Member) -> str:
-    host = f"[{member.address}]" if ":" in member.address else member.address
-    return f"{host}:{member.router_port}"
-
-
 def _is_address(text: str) -> bool:
     host, _, port = text.rpartition(":")
     try:
@@ -89,9 +86,3 @@ def _is_address(text: str) -> bool:
     except ValueError:
         return False
     return port.isascii() and port.isdecimal() and 0 < int(port) <= PORT_MAX
-
-
-def _write(file: Path, addresses: Sequence[str]) -> None:
-    new = file.with_name(f"{file.name}.new")
-    new.write_text("".join(f"{address}\n" for address in addresses))
-    new.replace(file)

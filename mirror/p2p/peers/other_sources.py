@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
-from mirror.core.expiring_cache import ExpiringCache
+from mirror.core.expiring_cache import expiring_cache
 from mirror.core.oci import Kind
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import CutOffError, is_caused_by
 from mirror.upstream.source import FIRST_BYTE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container
+    from collections.abc import Awaitable, Callable, Container, Hashable
+
+    from cachetools import TTLCache
 
     from mirror.core.content.source import Request, Source
     from mirror.p2p.peers.source import Peers
@@ -44,7 +46,7 @@ class OtherSources:
     pushed: Container[str]
     is_down: Callable[[str], bool]
     try_token: Callable[[str, Challenge], Awaitable[object]]
-    _refused: ExpiringCache[bool] = field(default_factory=lambda: ExpiringCache(REFUSED_S, 64), repr=False)
+    _refused: TTLCache[Hashable, bool] = field(default_factory=lambda: expiring_cache(REFUSED_S, 64), repr=False)
 
     async def can_serve(self, request: Request) -> bool:
         """Whether the client can get the object without the peers in `request.left_out`."""
@@ -65,7 +67,7 @@ class OtherSources:
         except SourceError as error:
             is_dead_end = await self.is_dead_end(request, error)
             if is_dead_end and request.authorization and isinstance(error, RefusedError) and error.status == 401:
-                self._refused.put(login, True)
+                self._refused[login] = True
             return not is_dead_end
         except OSError:
             return False

@@ -19,6 +19,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+from cachetools import FIFOCache
+
 if TYPE_CHECKING:
     import random
     from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -85,7 +87,7 @@ class Contacts:
         self._me = me
         self._rng = rng
         self._names: list[str] = []
-        self._offers: dict[str, tuple[float, Mapping[Hashable, int]]] = {}
+        self._offers: FIFOCache[str, tuple[float, Mapping[Hashable, int]]] = FIFOCache(CONTACTS_MAX)
 
     def hear(self, names: Iterable[str]) -> None:
         """Add these members. Once the list is full, each new member replaces a random one."""
@@ -101,12 +103,10 @@ class Contacts:
         """Record a member's offer. `had` maps each blob to a bit mask of the pieces that the member has."""
         self._offers.pop(name, None)
         self._offers[name] = now, had
-        if len(self._offers) > CONTACTS_MAX:
-            del self._offers[next(iter(self._offers))]
 
     def accept(self, wanted: Iterable[tuple[Hashable, Wanted]], now: float) -> str | None:
         """Remove the newest valid offer that includes a wanted piece, and return the member that made it, or None."""
-        for name, (at, had) in reversed(self._offers.items()):
+        for name, (at, had) in reversed(list(self._offers.items())):
             if now - at <= OFFER_S and any(had.get(key, 0) & lacked.bits << lacked.first for key, lacked in wanted):
                 del self._offers[name]
                 return name

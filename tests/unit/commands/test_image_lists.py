@@ -35,7 +35,7 @@ def piped(monkeypatch):
 
 @pytest.mark.parametrize("text", LISTS)
 def test_comments_counts_quotes_and_semicolons_are_no_images(piped, text):
-    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+    for encoding in ("utf-8", "utf-8-sig"):
         assert piped(text.encode(encoding)) == (NAMES, [])
     assert read_names([text]) == (NAMES, [])
     assert list(read_images(text)) == NAMES
@@ -47,6 +47,16 @@ def test_comments_counts_quotes_and_semicolons_are_no_images(piped, text):
 def test_a_broken_name_is_reported_and_hides_no_other_on_its_line(piped, broken):
     names, malformed = piped(" ".join([broken, *NAMES]).encode())
     assert (names, len(malformed)) == (NAMES, 1)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_a_list_in_utf_16_is_refused_with_the_remedy(piped, encoding):
+    with pytest.raises(InvalidReferenceError, match="save the list as UTF-8"):
+        piped("\r\n".join(NAMES).encode(encoding))
+
+
+def test_a_comment_in_another_encoding_hides_no_name(piped):
+    assert piped("\n".join(["# för alla noder", *NAMES]).encode("latin-1")) == (NAMES, [])
 
 
 def test_a_number_is_an_image_only_with_a_tag_or_a_path():

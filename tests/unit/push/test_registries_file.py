@@ -7,9 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from mirror.core.line_files import write_lines
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.push.catalog import Catalog, Name, Record
-from mirror.push.registries_file import _write, keep_registries, read_registries, registries_file
+from mirror.push.registries_file import keep_registries, read_registries, registries_file
 from tests.unit.push.agents import agents
 from tests.waiting import until
 
@@ -29,7 +30,7 @@ async def test_a_registry_is_listed_from_its_first_push_until_the_setting_no_lon
 
 @pytest.mark.slow
 async def test_a_full_disk_is_logged_once_and_the_list_follows_when_there_is_free_space(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("mirror.push.registries_file._write", write := Mock(wraps=_write))
+    monkeypatch.setattr("mirror.push.registries_file.write_lines", write := Mock(wraps=write_lines))
     file, catalog = tmp_path / "registries", Catalog()
     file.write_text("old.test\n")
     (full := tmp_path / "registries.new").symlink_to("/dev/full")

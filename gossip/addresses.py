@@ -1,0 +1,8 @@
+"""Writes a host and a port as URLs, seeds and messages need them."""
+
+from __future__ import annotations
+
+
+def host_port(host: str, port: object) -> str:
+    """Return `host:port`, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,11 @@
+"""Writes a host and a port as URLs, seeds and messages need them.
+
+`gossip` has the same function, but importing that package loads ZeroMQ, which most commands do not need.
+"""
+
+from __future__ import annotations
+
+
+def host_port(host: str, port: object) -> str:
+    """Return `host:port`, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
