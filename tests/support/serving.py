@@ -13,6 +13,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.request_limits import RefusalObserver
+from mirror.core.http_server.tls_transport import ONLY_PLAIN, Schemes
 from tests.support.ports import free_port
 
 HOST = "127.0.0.1"
@@ -37,9 +38,11 @@ async def serving(
     grace_s: float = 1,
     observer: RefusalObserver | None = None,
     tls: ssl.SSLContext | None = None,
+    schemes: Schemes = ONLY_PLAIN,
 ) -> AsyncGenerator[str]:
-    """Serve an app as an agent does, and yield its URL."""
-    server = HttpServer(app, HOST, free_port(), grace_s, observer=observer, tls=tls)
+    """Serve an app as an agent does, and yield its URL. With `tls`, the port serves nothing else."""
+    schemes = Schemes.only_tls(tls) if tls else schemes
+    server = HttpServer(app, HOST, free_port(), grace_s, observer=observer, schemes=schemes)
     server.bind()
     task = asyncio.create_task(server.serve())
     try:

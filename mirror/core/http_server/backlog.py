@@ -15,7 +15,6 @@ from mirror.core.background_tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     import socket
-    import ssl
     from collections.abc import Callable
 
 ACCEPTED_MAX: Final = 64
@@ -28,10 +27,9 @@ class Backlog:
     Set `listener` before serving.
     """
 
-    def __init__(self, make_protocol: Callable[..., asyncio.Protocol], tls: ssl.SSLContext | None) -> None:
+    def __init__(self, make_protocol: Callable[..., asyncio.Protocol]) -> None:
         self.listener: socket.socket | None = None
         self._make_protocol = make_protocol
-        self._tls = tls
         self._starting = BackgroundTasks()
 
     def protocol(self, **arguments: Any) -> asyncio.Protocol:
@@ -45,6 +43,6 @@ class Backlog:
 
     async def _start(self, connection: socket.socket, make_protocol: Callable[[], asyncio.Protocol]) -> None:
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(make_protocol, connection, ssl=self._tls)
-        except OSError:  # the client has left, or its TLS handshake failed
+            await asyncio.get_running_loop().connect_accepted_socket(make_protocol, connection)
+        except OSError:  # the client has left
             connection.close()

@@ -14,6 +14,7 @@ from starlette.responses import PlainTextResponse
 
 from mirror.core.http_server.backlog import ACCEPTED_MAX
 from mirror.core.http_server.listener import HttpServer
+from mirror.core.http_server.tls_transport import ONLY_PLAIN, Schemes
 from tests.support.ports import free_port
 from tests.support.serving import HOST
 
@@ -21,8 +22,8 @@ CLIENTS = ACCEPTED_MAX - 4
 
 
 @asynccontextmanager
-async def served(app, tls=None):
-    server = HttpServer(app, HOST, free_port(), 1, tls=tls)
+async def served(app, schemes=ONLY_PLAIN):
+    server = HttpServer(app, HOST, free_port(), 1, schemes=schemes)
     server.bind()
     serving = asyncio.create_task(server.serve())
     try:
@@ -57,7 +58,8 @@ async def test_waiting_tls_clients_are_served_beside_clients_whose_handshake_fai
     authority.issue_cert(HOST).configure_cert(server_tls)
     authority.configure_trust(client_tls)
 
-    async with served(PlainTextResponse("ok"), server_tls) as server, aiohttp.ClientSession() as session:
+    schemes = Schemes.only_tls(server_tls)
+    async with served(PlainTextResponse("ok"), schemes) as server, aiohttp.ClientSession() as session:
 
         async def get() -> str:
             async with session.get(f"https://{HOST}:{server.port}/", ssl=client_tls) as response:

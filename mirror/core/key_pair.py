@@ -1,0 +1,58 @@
+"""Makes the self-signed certificates with which an agent proves who it is, and the listeners' contexts for them.
+
+`ssl` cannot make a key. `cryptography` can, but would stay in memory with a second OpenSSL, so it runs in a child
+process (`mirror.core.new_certificate`).
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+CHILD_S_MAX: Final = 60.0
+"""How long the child process may take. It needs about 0.1 s of CPU, of which a starting node can be very short."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyPair:
+    """A certificate and its private key, in PEM."""
+
+    certificate: str
+    key: str = field(repr=False)
+
+    @classmethod
+    def generate(cls, hosts: Iterable[str] = ()) -> KeyPair:
+        """Make a P-256 key, and a certificate for `hosts` that never expires. Blocks. Raises `OSError`."""
+        # -P keeps the program's directory off the import path, where its neighbours would hide other modules.
+        command = [sys.executable, "-P", str(Path(__file__).with_name("new_certificate.py")), *hosts]
+        try:
+            child = subprocess.run(command, capture_output=True, text=True, check=False, timeout=CHILD_S_MAX)  # noqa: S603
+        except subprocess.TimeoutExpired:
+            raise OSError(f"cannot make a TLS key within {CHILD_S_MAX:g} s") from None
+        certificate, footer, key = child.stdout.partition(f"{ssl.PEM_FOOTER}\n")
+        if child.returncode or not key:
+            cause = child.stderr.strip().rpartition("\n")[2] or f"exit status {child.returncode}"
+            raise OSError(f"cannot make a TLS key: {cause}")
+        return cls(certificate + footer, key)
+
+    def server_context(self) -> ssl.SSLContext:
+        """Return a listener's context, for TLS 1.3. The key reaches no disk.
+
+        Raises `OSError`, also if the key is not that of the certificate.
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.num_tickets = 0  # no client resumes a session
+        with os.fdopen(os.memfd_create("key"), "w") as file:  # `ssl` reads keys only from paths
+            file.write(self.certificate + self.key)
+            file.flush()
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
+        return context

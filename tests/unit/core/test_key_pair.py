@@ -1,0 +1,43 @@
+"""An agent makes its own certificate, in a child process."""
+
+from __future__ import annotations
+
+import ssl
+import subprocess
+import sys
+from datetime import UTC, datetime
+from ipaddress import ip_address
+
+import pytest
+from cryptography import x509
+
+from mirror.core.key_pair import KeyPair
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_certificate_names_its_hosts_is_no_ca_and_is_valid_at_any_date() -> None:
+    pair = KeyPair.generate(["127.0.0.1", "::1", "localhost"])
+    certificate = x509.load_pem_x509_certificate(pair.certificate.encode())
+    [names] = certificate.extensions
+    assert [name.value for name in names.value] == [ip_address("127.0.0.1"), ip_address("::1"), "localhost"]
+    assert certificate.not_valid_before_utc == datetime.fromtimestamp(0, UTC)
+    assert certificate.not_valid_after_utc.year == 9999
+    assert "PRIVATE" not in pair.certificate + repr(pair)
+
+
+def test_a_certificate_with_another_key_gives_no_context() -> None:
+    with pytest.raises(ssl.SSLError, match="KEY_VALUES_MISMATCH"):
+        KeyPair(KeyPair.generate().certificate, KeyPair.generate().key).server_context()
+
+
+def test_the_library_that_makes_keys_stays_out_of_the_process() -> None:
+    program = "import sys, mirror.core.key_pair as k; k.KeyPair.generate().server_context(); print(*sys.modules)"
+    assert "cryptography" not in subprocess.check_output([sys.executable, "-c", program], text=True)
+
+
+def test_a_failure_of_the_child_names_its_cause(tmp_path, monkeypatch) -> None:
+    (tmp_path / "cryptography.py").write_text("raise ImportError('the library is damaged')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with pytest.raises(OSError, match="cannot make a TLS key: ImportError: the library is damaged"):
+        KeyPair.generate()
