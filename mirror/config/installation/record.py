@@ -65,8 +65,7 @@ class Record:
         - Text from someone else: the result is a failure. With `over_changes`, the file is replaced but not recorded,
           so that `skvaller uninstall` keeps it.
 
-        A new file gets `mode`. An existing file keeps its owner, loses the permissions that `mode` lacks, and gains
-        none.
+        A new file gets `mode`. An existing file loses the permissions that `mode` lacks, and gains none.
         """
         data = text.encode() if isinstance(text, str) else text
         return guarded(path, partial(self._write, path, data, mode, over_changes=over_changes))
@@ -116,6 +115,8 @@ class Record:
         if not now & ~mode:
             return Change(path, Action.UNCHANGED)
         if not is_rehearsed():
+            if mode == SECRET_MODE:  # the service lacks the capability to read another user's private file
+                os.chown(path, os.geteuid(), -1)
             path.chmod(now & mode)
         return Change(path, Action.CHANGED, f"mode {now & mode:04o}")
 
@@ -169,10 +170,7 @@ def _load(path: Path) -> tuple[dict[str, list[str]], dict[str, dict[str, Any]]]:
 
 
 def _make_directories(file: Path) -> None:
-    """Create the missing parent directories of a file, readable by all users regardless of root's umask.
-
-    Ordinary users need this access, because their `skvaller` commands read the agent's port from the settings file.
-    """
+    """Create the missing parent directories of a file, readable by all users regardless of root's umask."""
     for directory in reversed([each for each in file.parents if not each.exists()]):
         directory.mkdir(exist_ok=True)
         directory.chmod(0o755)

@@ -201,13 +201,15 @@ async def test_the_password_of_a_seeds_url_is_neither_printed_nor_readable(lab: 
         assert await machine.run(mode) == "600\n", "permissions are never added"
 
 
-async def test_a_providers_variables_make_the_settings_file_private(lab: Lab) -> None:
+async def test_the_settings_file_becomes_private_and_roots_own(lab: Lab) -> None:
     [node] = await lab.add_machines(1)
     async with booted(node) as machine:
         await machine.run("mkdir /tmp/none && mount --bind /tmp/none /run/systemd")
-        for provider, mode in (("/bin/false get", "644\n"), ("KEY=hunter2 /bin/false get", "600\n")):
-            assert "hunter2" not in await machine.run(f"{SKVALLER} install --prefetch-provider '{provider}'")
-            assert await machine.run("stat --format=%a /etc/skvaller/skvaller.toml") == mode
+        file = "/etc/skvaller/skvaller.toml"
+        for flags in ("", "", "--prefetch-provider 'KEY=hunter2 /bin/false get'"):
+            assert "hunter2" not in await machine.run(f"{SKVALLER} install {flags}")
+            assert await machine.run(f"stat --format='%a %U' {file}") == "600 root\n"
+            await machine.run(f"chmod 644 {file} && chown nobody {file}")
 
 
 async def test_without_systemd_install_prints_the_command_that_starts_the_agent(lab: Lab) -> None:

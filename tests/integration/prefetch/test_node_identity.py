@@ -21,6 +21,8 @@ from tests.lab.hosted_registry import LOGIN
 from tests.lab.registry import Login as RegistryLogin
 from tests.support.accounts import accounts
 
+IMAGES = ("--prefetch-provider-images", "registry.test")
+
 
 def require_passwords(registry, scheme: str) -> None:
     """Make the registry ask for the password itself, as ECR does, or make its token server refuse anonymous clients."""
@@ -46,7 +48,7 @@ async def test_a_valid_password_gets_the_current_image_and_none_gets_the_last_kn
     provider = CredentialProvider(lab.directory / "provider", {"registry.test": LOGIN})
     rule = 'config=registries."registry.test".refused = "keep"'
     async with ordinary_cluster(
-        lab, chart_set=(rule,), disk_percent=60, extra=("--prefetch-provider", provider.path)
+        lab, chart_set=(rule,), disk_percent=60, extra=("--prefetch-provider", provider.path, *IMAGES)
     ) as cluster:
         registry, holder, node = cluster.registry, cluster.agents[0], cluster.nodes[1]
         require_passwords(registry, scheme)
@@ -76,7 +78,9 @@ async def test_a_valid_password_gets_the_current_image_and_none_gets_the_last_kn
 async def test_containerd_shows_a_prefetchs_password_to_no_other_mirror_even_if_it_bypasses_the_agent(lab):
     provider = CredentialProvider(lab.directory / "provider", {"registry.test": LOGIN})
     async with (
-        ordinary_cluster(lab, nodes=1, disk_percent=60, extra=("--prefetch-provider", provider.path)) as cluster,
+        ordinary_cluster(
+            lab, nodes=1, disk_percent=60, extra=("--prefetch-provider", provider.path, *IMAGES)
+        ) as cluster,
         accounts(address=lab.gateway) as mirror,
     ):
         registry, (agent,) = cluster.registry, cluster.agents

@@ -27,8 +27,8 @@ class Copier(Images):
 
 class Logins:
     @asynccontextmanager
-    async def open(self, repository, file, setting, *, is_requested):
-        yield file, is_requested
+    async def open(self, repository, file, setting):
+        yield [file]
 
 
 class CopyScene(Scene):
@@ -53,9 +53,9 @@ class CopyScene(Scene):
     ("logins", "is_present", "login"),
     [
         (CopyLogins.NONE, False, None),
-        (CopyLogins.NONE, True, (None, False)),
-        (CopyLogins.NODE, False, (None, False)),
-        (CopyLogins.OPERATOR, False, (AUTH_FILE, True)),
+        (CopyLogins.NONE, True, [None]),
+        (CopyLogins.NODE, False, [None]),
+        (CopyLogins.OPERATOR, False, [AUTH_FILE]),
     ],
 )
 async def test_a_copy_is_only_pinned_and_gets_the_auth_file_only_from_the_operator(tmp_path, logins, is_present, login):

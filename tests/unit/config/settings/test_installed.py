@@ -49,7 +49,7 @@ def test_an_unreadable_file_is_ignored(settings_file: Path, text: bytes) -> None
     assert installed.client_url() == "http://127.0.0.1:29990"
 
 
-def test_the_installed_file_is_world_readable_whatever_the_umask(settings_file: Path, tmp_path: Path) -> None:
+def test_an_installed_file_gets_its_mode_whatever_the_umask(settings_file: Path, tmp_path: Path) -> None:
     before = os.umask(0o077)
     try:
         Record(tmp_path / "state" / "installed.json").write(settings_file, "client_port = 929\n")
