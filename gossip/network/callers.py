@@ -33,9 +33,7 @@ class Callers:
     - `is_member` returns whether an address belongs to a member. A handshake that a member abandons is not reported.
     """
 
-    def __init__(
-        self, port: int, refused: Callable[[str], None], is_member: Callable[[str], bool] = lambda _address: False
-    ) -> None:
+    def __init__(self, port: int, refused: Callable[[str], None], is_member: Callable[[str], bool]) -> None:
         self._is_member = is_member
         self._port = port
         self._refused = refused

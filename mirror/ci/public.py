@@ -25,7 +25,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mirror.ci.single_flight import SingleFlight
-from mirror.ci.tokens import Tokens
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.expiring_cache import expiring_cache
 from mirror.core.oci import Digest, Kind
@@ -37,6 +36,7 @@ if TYPE_CHECKING:
     from cachetools import TTLCache
 
     from mirror.ci.proofs import Proofs
+    from mirror.ci.tokens import Tokens
     from mirror.core.content.source import Content, Request, Source
     from mirror.core.oci import Descriptor, Reference, Repository
     from mirror.pull.tag_resolution import LogIn
@@ -70,7 +70,7 @@ class PublicSource:
         registries: Authorizer,
         proofs: Proofs,
         *,
-        anonymous: Tokens | None = None,
+        anonymous: Tokens,
         allows: Callable[[Repository, Reference], bool],
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -80,9 +80,7 @@ class PublicSource:
         self._proofs = proofs
         self._allows = allows
         self._clock = clock
-        self._anonymous = anonymous or Tokens(
-            lambda repository, challenge, _: registries.token_for_anybody(repository.registry, challenge)
-        )
+        self._anonymous = anonymous
         self._proving: SingleFlight[None] = SingleFlight()
         self._describing: SingleFlight[Descriptor] = SingleFlight()
         self._blobs: TTLCache[Hashable, Descriptor] = expiring_cache(AVAILABLE_S)

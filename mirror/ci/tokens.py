@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from mirror.ci.single_flight import SingleFlight
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
 from mirror.core.expiring_cache import expiring_cache
-from mirror.upstream.accounts import Accounts, is_wrong_password
+from mirror.upstream.accounts import is_wrong_password
 from mirror.upstream.challenge import Challenge
 from mirror.upstream.error_responses import REDIRECTED_HEADER, OutageError
 
@@ -25,8 +25,9 @@ if TYPE_CHECKING:
 
     from cachetools import TTLCache
 
-    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.content.source import Content, Request
     from mirror.core.oci import Descriptor, Repository
+    from mirror.upstream.source import Upstream
 
 T = TypeVar("T")
 
@@ -77,27 +78,15 @@ class AuthenticatedRegistries:
     The token is added in the last step before the registry, so that a download that has waited or resumes still gets a
     valid token.
 
-    - `get_token` fetches a bearer token; it is `mirror.upstream.source.Upstream.token`.
-    - `find_login` returns the account's Basic Authorization header for a repository, or None.
-    - `choose_login` returns the header that may answer a challenge, which can also come from a cache.
-    - `accounts` is the agent's memory of refused passwords.
+    `find_login` returns the account's Basic Authorization header for a repository, or None.
     """
 
-    def __init__(
-        self,
-        upstream: Source,
-        get_token: Callable[[str, Challenge, str | None], Awaitable[str]],
-        find_login: Callable[[Repository], Awaitable[str | None]],
-        choose_login: Callable[[Repository, Challenge], Awaitable[str | None]] | None = None,
-        accounts: Accounts | None = None,
-    ) -> None:
-        self.anonymous = Tokens(lambda repository, challenge, _: get_token(repository.registry, challenge, None))
+    def __init__(self, upstream: Upstream, find_login: Callable[[Repository], Awaitable[str | None]]) -> None:
+        self.anonymous = Tokens(lambda repository, challenge, _: upstream.token(repository.registry, challenge, None))
         self._account = Tokens(self._log_in)
         self._upstream = upstream
-        self._get_token = get_token
         self._find_login = find_login
-        self._choose_login = choose_login or (lambda repository, _challenge: find_login(repository))
-        self._accounts = accounts or Accounts()
+        self._accounts = upstream.accounts
         self._advised: TTLCache[Hashable, bool] = expiring_cache(LOGIN_PAUSE_S)  # by registry
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -127,7 +116,7 @@ class AuthenticatedRegistries:
 
     async def _log_in(self, repository: Repository, challenge: Challenge, from_registry: bool) -> str:
         registry = repository.registry
-        login = await self._choose_login(repository, challenge)
+        login = await self._upstream.tokens.job_agent_login(self._find_login, repository, challenge)
         # A host that the registry redirects to must not get the password.
         if not from_registry or (self._is_paused(registry, login) if login else self._advised.get(registry)):
             raise RefusedError(401)
@@ -137,7 +126,7 @@ class AuthenticatedRegistries:
             log.info(advice, registry, challenge.realm)
             raise RefusedError(401)
         try:
-            token = await self._get_token(registry, challenge, login)
+            token = await self._upstream.token(registry, challenge, login)
         except OutageError:  # an outage says nothing about the password
             raise
         except UnavailableError as error:

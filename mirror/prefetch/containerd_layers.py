@@ -26,7 +26,6 @@ import orjson
 
 from mirror.core.content.manifest import descriptors
 from mirror.core.oci import MANIFEST_BYTES_MAX, Descriptor, check_json_size
-from mirror.prefetch.job_control import JobControl
 from mirror.stores.containerd.client import NewContent
 from mirror.stores.containerd.names import SOURCE_LABEL
 from mirror.stores.containerd.unpacking import Layer
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
 
     from mirror.core.content.manifest import Described
     from mirror.core.oci import Digest, Reference
+    from mirror.prefetch.job_control import JobControl
     from mirror.prefetch.layer_unpacking import LayerUnpacking
     from mirror.prefetch.own_client import Manifest, OwnConnection
     from mirror.stores.containerd.client import Containerd
@@ -96,8 +96,8 @@ async def put_layers(
     name: Reference,
     *,
     snapshotters: Collection[str] | None = None,
-    control: JobControl | None = None,
-    unpacking: LayerUnpacking | None = None,
+    control: JobControl,
+    unpacking: LayerUnpacking | None,
 ) -> StoredImage | None:
     """Fetch the parts of an image that containerd lacks, and keep them under the containerd lease `lease`.
 
@@ -121,7 +121,7 @@ async def put_layers(
     snapshotters = await containerd.snapshotters() if snapshotters is None else snapshotters
     if not snapshotters or not EAGER_SNAPSHOTTERS.issuperset(snapshotters):
         return None
-    writer = _Writer(containerd, namespace, lease, agent, control or JobControl(), awaits_others=bool(unpacking))
+    writer = _Writer(containerd, namespace, lease, agent, control, awaits_others=bool(unpacking))
     manifests = await agent.manifests(name)
     for manifest in manifests:
         await writer.put(manifest.role, manifest.digest, len(manifest.data), partial(_from, manifest.data))

@@ -53,26 +53,29 @@ class UpdateChecker:
     def __init__(self, node: Node, registries: PublicImages) -> None:
         self._node = node
         self._registries = registries
-        self._submitted: asyncio.Queue[tuple[Update, str | None]] = asyncio.Queue()
+        self._submitted: asyncio.Queue[tuple[Update, str | None, Callable[[Update], None]]] = asyncio.Queue()
         self._pending = 0
         self._accepted: FIFOCache[tuple[Repository, Digest], None] = FIFOCache(ACCEPTED_MAX)
 
-    def submit(self, update: Update, authorization: str | None) -> None:
-        """Queue an update for checking. `authorization` is the header of the runtime's request for the new image."""
+    def submit(self, update: Update, authorization: str | None, announce: Callable[[Update], None]) -> None:
+        """Queue an update for checking, and call `announce` with it if it passes.
+
+        `authorization` is the header of the runtime's request for the new image.
+        """
         if self._pending < PENDING_MAX:
             self._pending += 1
-            self._submitted.put_nowait((update, authorization))
+            self._submitted.put_nowait((update, authorization, announce))
 
     def accept(self, image: Use) -> None:
         """Remember that the registry has an image in its repository."""
         key = parse_image_name(image.image)[0], image.digest
         self._accepted[key] = None
 
-    async def run(self, announce: Callable[[Update], None]) -> NoReturn:
-        """Call `announce` with each update that passes, until cancelled."""
+    async def run(self) -> NoReturn:
+        """Check updates until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                tasks.create_task(self._check(*await self._submitted.get(), announce))
+                tasks.create_task(self._check(*await self._submitted.get()))
 
     async def _check(self, update: Update, authorization: str | None, announce: Callable[[Update], None]) -> None:
         new = update.new

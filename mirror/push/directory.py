@@ -16,7 +16,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Tag
 from mirror.push.blobs import UPLOADED_S, Blobs
@@ -28,6 +27,7 @@ from mirror.push.upload import Upload
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
+    from mirror.core.disk import DiskGuard
     from mirror.core.oci import Digest, Kind
     from mirror.push.catalog import Name, Record, State, Usage
     from mirror.push.files import Files
@@ -44,10 +44,10 @@ class Directory:
         bytes_max: int,
         clock: Callable[[], float],
         changed: Callable[[Digest, Kind, bool], None],
-        guard: DiskGuard | None = None,
+        guard: DiskGuard,
     ) -> None:
         self.files = files
-        self.blobs = Blobs(files, bytes_max, clock, changed, guard or DiskGuard())
+        self.blobs = Blobs(files, bytes_max, clock, changed, guard)
         self.reader = Reader(files, self.blobs, clock, self._lose)
         self.records: dict[Name, Record] = {}
         self.broken: dict[Name, Record] = {}

@@ -43,9 +43,7 @@ class Fetcher:
     have them if they have pulled the image.
     """
 
-    def __init__(
-        self, node: Node, reports: Reports, directory: Directory, holders: Source, runtimes: Source | None
-    ) -> None:
+    def __init__(self, node: Node, reports: Reports, directory: Directory, holders: Source, runtimes: Source) -> None:
         self._node = node
         self._reports = reports
         self._directory = directory
@@ -141,7 +139,7 @@ class Fetcher:
     def _is_in_a_runtime(self, digest: Digest) -> bool:
         """Whether some node's store has the object. Gossip's `holders` are not push directories here, but stores."""
         key = content_key(digest)
-        return self._runtimes is not None and (self._node.holds(key) or bool(self._node.holders(key, 1)))
+        return self._node.holds(key) or bool(self._node.holders(key, 1))
 
     async def _fetch(self, request: Request, from_runtimes: bool) -> None:
         """Download a blob unless it is already here. Concurrent calls for the same blob wait for one download.
@@ -153,7 +151,7 @@ class Fetcher:
             await other.wait()
         if digest in self._directory.blobs.sizes:
             return None
-        source = self._runtimes if from_runtimes and self._runtimes and self._is_in_a_runtime(digest) else self._holders
+        source = self._runtimes if from_runtimes and self._is_in_a_runtime(digest) else self._holders
         self._fetching[digest] = asyncio.Event()
         try:
             for _ in range(SOURCES_MAX - 1):

@@ -88,7 +88,7 @@ class Contents:
 class Files:
     """The directory at `path`. File calls run in `threads`, or in the event loop's default executor if that is None."""
 
-    def __init__(self, path: Path, threads: Executor | None = None) -> None:
+    def __init__(self, path: Path, threads: Executor | None) -> None:
         self.path = path
         self.threads = threads
         self.problem = ""

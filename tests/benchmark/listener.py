@@ -18,6 +18,7 @@ import uvloop
 from starlette.middleware import Middleware
 
 from mirror.core.content.source import Content, Request
+from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.observability.metrics import Metrics
@@ -76,7 +77,7 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
     metrics = Metrics()
     listener = metrics.listener("client")
     index = Listed([Holder(Target(url, "1"), url, "") for url in peers_urls])
-    store: Store = Nothing() if peers_urls else OciLayout(layout, 10**12)
+    store: Store = Nothing() if peers_urls else OciLayout(layout, 10**12, guard=DiskGuard())
     ranking = PeerRanking("", random.Random(), time.monotonic)
     async with Peers(index, None, ranking, protection=Protection) as peers:
         quarantine = Quarantine(time.monotonic, lambda: None, metrics.quarantine())

@@ -37,7 +37,7 @@ async def fill(path: Path, images: int, *, signed: bool) -> None:
         record = Record(name, Digest.of(data), sum(sizes.values()), subject, int(time.time()), version=1)
         files.write_record(Stored(record, sizes, [record.digest]), files.record(name))
 
-    with closing(Files(path)) as files, patch("os.fsync", lambda _: None):
+    with closing(Files(path, threads=None)) as files, patch("os.fsync", lambda _: None):
         await files.open()
         for number in range(images):
             config = json.dumps({"os": "linux", "architecture": "amd64", "author": str(number)}).encode()

@@ -77,6 +77,7 @@ class End:
                 refused=lambda _address: self.counts.update(["refused"]),
                 dropped=lambda: self.counts.update(["dropped"]),
                 failed=lambda error: self.events.append(repr(error)),
+                is_member=lambda _address: False,
             ),
             keys,
         )

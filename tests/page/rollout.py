@@ -19,6 +19,7 @@ from starlette.middleware import Middleware
 
 from mirror.commands.demo import scene
 from mirror.commands.demo.scene import REPOSITORY, Agent, running_agents
+from mirror.core.disk import DiskGuard
 from mirror.core.observability.metrics import Metrics
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
@@ -77,7 +78,7 @@ class Rollout:
 async def play(directory: Path) -> Rollout:
     """Let ten agents fetch a layer, and watch them."""
     digest = await asyncio.to_thread(make_layer, directory / "registry", LAYER_BYTES)
-    layout = OciLayout(directory / "registry", sys.maxsize)
+    layout = OciLayout(directory / "registry", sys.maxsize, guard=DiskGuard())
     slow = Middleware(Throttled, pause_s=PIECE_S)
     metrics = Metrics()
     registry = create_registry(layout, metrics.listener("client"), [slow], itself=REPOSITORY.registry)

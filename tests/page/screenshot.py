@@ -12,6 +12,7 @@ from mirror.commands.demo import scene
 from mirror.commands.demo.client import pull
 from mirror.commands.demo.image_builder import build_image
 from mirror.commands.demo.scene import REPOSITORY, running_agents
+from mirror.core.disk import DiskGuard
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import Tag
 from mirror.pull.oci_api.endpoints import create_registry
@@ -35,7 +36,7 @@ async def main(directory):
     for tag, size in ((alone, 40), (shared, 70), (held, 30)):
         build_image(directory / "registry", f"{REPOSITORY}:{tag}", {"amd64": [[("data", os.urandom(size * MB))]]})
     slow = Middleware(Throttled, pause_s=0.2)
-    layout = OciLayout(directory / "registry", sys.maxsize)
+    layout = OciLayout(directory / "registry", sys.maxsize, guard=DiskGuard())
     registry = create_registry(layout, Metrics().listener("client"), [slow], itself=REPOSITORY.registry)
     names = [f"node-{number}" for number in range(1, 7)]
     async with (

@@ -15,6 +15,7 @@ from starlette.middleware import Middleware
 from mirror.commands.demo import scene
 from mirror.commands.demo.client import pull
 from mirror.commands.demo.scene import REPOSITORY, TAG, Agent, DemoRegistry, build_demo_image, prefetch, running_agents
+from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.observability.metrics import Metrics
 from mirror.pull.oci_api.endpoints import create_registry
@@ -171,7 +172,7 @@ async def test_a_herd_of_ten_is_watched_as_a_tree(
 ) -> None:
     monkeypatch.setattr(scene, "START_TIMEOUT_S", 180.0)
     digest = await asyncio.to_thread(make_layer, tmp_path / "registry", LAYER_BYTES)
-    layout = OciLayout(tmp_path / "registry", sys.maxsize)
+    layout = OciLayout(tmp_path / "registry", sys.maxsize, guard=DiskGuard())
     slow = Middleware(Throttled, pause_s=REGISTRY_S)
     registry = create_registry(layout, Metrics().listener("upstream"), [slow], itself=REPOSITORY.registry)
     names = [f"node-{number}" for number in range(AGENTS)]

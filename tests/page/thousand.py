@@ -27,8 +27,10 @@ from mirror.admin.api.views import Views
 from mirror.admin.page import PAGE_PREFIX, create_page
 from mirror.config.settings.settings import load
 from mirror.core.content.source import FirstOf
+from mirror.core.disk import DiskGuard
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
+from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import Digest, Tag, parse_image_name
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
@@ -115,8 +117,10 @@ def simulated_agent(directory: Path, members: int, services: int = 0, running: S
     """The client listener's app of a simulated node, with its page. `running` has the images that containers use."""
     node = simulated_node(members, services)
     settings = load({"name": node.me.name, "zone": ZONES[0], "layout_dir": str(directory)}, {}, None)
-    metrics, journal = Metrics(ZONES[0]), Journal()
-    transfers = Transfers(Spool(directory, 0), OciLayout(directory, 10**6), lambda _digest, _givers, _relays: None)
+    metrics, journal = Metrics(ZONES[0]), Journal(pulls=PullTracker())
+    transfers = Transfers(
+        Spool(directory, 0), OciLayout(directory, 10**6, guard=DiskGuard()), lambda _digest, _givers, _relays: None
+    )
     cluster = Cluster(node)
     views = Views(node, cluster, settings, metrics, journal, transfers, lambda: None, time.monotonic())
 
@@ -128,7 +132,9 @@ def simulated_agent(directory: Path, members: int, services: int = 0, running: S
         "images": Images(node, cluster, FirstOf([]), answer).answer,
         "running": (running or Scene()).coverage.answer,
         "savings": Savings(node, metrics, answer).answer,
-        "prefetch": Prefetching(node, JobQueue(time.monotonic), Rollouts(), lambda: True).answer,
+        "prefetch": Prefetching(
+            node, JobQueue(time.monotonic), Rollouts(), lambda: True, pushed=lambda _image: None
+        ).answer,
     }
     app = create_registry(FirstOf([]), journal.listener("client", metrics.listener("client")))
     app.mount(PREFIX, create_local_api(answers, EventStream(views, lambda: False)))

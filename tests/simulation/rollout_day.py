@@ -27,7 +27,10 @@ from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
 from mirror.p2p.cluster.keys import Use, content_key, group_of
 from mirror.prefetch.following import RolloutFollower
 from mirror.prefetch.jobs import JobQueue
+from mirror.prefetch.public import PublicImages
 from mirror.prefetch.staging import STAGED_S
+from mirror.pull.policy import Policy
+from tests.support.prefetching import AcceptingChecker
 from tests.unit.prefetch.shared_cluster import SharedCluster, SharedNode
 
 if TYPE_CHECKING:
@@ -79,9 +82,10 @@ class Machine:
             self.uses,
             self.wishes,
             repositories=lambda: ["*"],
-            check_rules=lambda *_: None,
+            public=PublicImages(None, Policy, None),
             count=lambda result: day.counted.update([result]),
             clock=lambda: day.now,
+            checker=AcceptingChecker(),
         )
         self.pods: list[Use] = []
         self.staged: dict[str, float] = {}  # the time at which each staged image expires

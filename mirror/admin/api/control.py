@@ -19,7 +19,6 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Protocol
 
-from starlette.responses import Response
 from starlette.routing import Route
 
 from mirror.admin.api.caller import read_caller
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from starlette.requests import Request
+    from starlette.responses import Response
 
     from mirror.core.oci import Repository
 
@@ -76,8 +76,8 @@ def control_routes(
     agents: Agents,
     clock: Callable[[], float],
     *,
-    asked: Callable[[str], None] = lambda _: None,
-    may: Callable[[Request], bool] = lambda _: True,
+    asked: Callable[[str], None],
+    may: Callable[[Request], bool],
 ) -> list[Route]:
     """Create the routes to add to the client listener.
 

@@ -21,7 +21,7 @@ USEFUL_BYTES_MIN = 1_000_000
 """A directory counts as full if this many bytes cannot be written to it, because then not even a small layer fits."""
 
 
-def answer_disks(guard: DiskGuard, settings: Settings, layout_bytes: Callable[[], int] = lambda: 0) -> Answer:
+def answer_disks(guard: DiskGuard, settings: Settings, layout_bytes: Callable[[], int]) -> Answer:
     """Return the handler of `/-/api/disks`.
 
     In its response, `full` lists the full directories. Each entry has the name of the `setting`, the `directory`, and

@@ -22,6 +22,7 @@ from starlette.middleware import Middleware
 
 from mirror.commands.demo.image_builder import build_image
 from mirror.config.settings.settings import ENVIRONMENT_PREFIX
+from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.oci import Repository, Tag
 from mirror.pull.oci_api.endpoints import create_registry
@@ -95,7 +96,7 @@ class DemoRegistry:
     """The upstream registry, run in this process. It counts its requests and the bytes that it sends."""
 
     def __init__(self, layout: Path) -> None:
-        app = create_registry(OciLayout(layout, sys.maxsize), self, [Middleware(_AddNamespace)])
+        app = create_registry(OciLayout(layout, sys.maxsize, guard=DiskGuard()), self, [Middleware(_AddNamespace)])
         self._server = HttpServer(app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S)
         self._serving: asyncio.Task[None] | None = None
         self.requests = 0

@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from rich.console import Console
+
 from mirror.commands.demo.client import PullError, pull
 from mirror.commands.demo.scene import (
     LOADED,
@@ -39,9 +41,9 @@ AHEAD: Final = "node-d"
 """The node that prefetches the image before it is pulled there."""
 
 
-async def run_story(*, once: bool, view: View | None = None) -> int:
+async def run_story(*, once: bool) -> int:
     """Run the demo in a temporary directory, and return the exit code."""
-    view = view or View()
+    view = View(Console(highlight=False, soft_wrap=True))
     with tempfile.TemporaryDirectory(prefix="skvaller-demo-") as name:
         try:
             return await _run_story(Path(name), view, once=once)

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
 from rich.table import Table
@@ -18,6 +17,7 @@ from mirror.commands.demo.scene import REPOSITORY, TAG
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from rich.console import Console
     from rich.progress import TaskID
 
     from mirror.commands.demo import client
@@ -47,8 +47,8 @@ class Claim:
 class View:
     """Prints the demo's output to `console`, which is standard output by default."""
 
-    def __init__(self, console: Console | None = None) -> None:
-        self._console = console or Console(highlight=False, soft_wrap=True)
+    def __init__(self, console: Console) -> None:
+        self._console = console
 
     def say(self, text: str) -> None:
         """Print a line."""

@@ -29,7 +29,6 @@ from cachetools import FIFOCache
 
 from mirror.core.content.trace import Step, StepKind
 from mirror.core.observability.logs import ResponseLogRecord
-from mirror.core.observability.pulls import PullTracker
 from mirror.core.observability.text import route_text, short_reference, size_text, steps_text
 from mirror.core.oci import Tag
 
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
 
     from mirror.core.content.source import Request
     from mirror.core.content.trace import Observer, ResponseRecord
+    from mirror.core.observability.pulls import PullTracker
 
 log = logging.getLogger("mirror.journal")
 
@@ -114,8 +114,8 @@ class Entry:
 class Journal:
     """The recent responses, and those in progress. `pulls` groups those to clients into image pulls."""
 
-    def __init__(self, pulls: PullTracker | None = None) -> None:
-        self.pulls = pulls or PullTracker()
+    def __init__(self, pulls: PullTracker) -> None:
+        self.pulls = pulls
         self.pulls.on_failure = self._add_failure
         self._last: FIFOCache[tuple[str, str], Entry] = FIFOCache(ENTRIES_MAX)
         self._recent: deque[Entry] = deque(maxlen=RECENT_MAX)

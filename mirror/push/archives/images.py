@@ -26,7 +26,6 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 from mirror.core.content.image_objects import NESTING_MAX
 from mirror.core.content.platforms import platform_of
-from mirror.core.disk import DiskGuard
 from mirror.core.oci import MANIFEST_BYTES_MAX, OCI_MANIFEST, Digest, Kind, check_json_size
 from mirror.push.archives import limits
 from mirror.push.archives.compression import MAGIC_BYTES, compression_of, decompressed
@@ -37,6 +36,8 @@ from mirror.push.variants import OCI_CONFIG, Variant, subject_of_tag, variants
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+    from mirror.core.disk import DiskGuard
 
 NAME: Final = "io.containerd.image.name"
 """The annotation in `index.json` with an image's full name."""
@@ -103,7 +104,7 @@ def read_archive(
     *,
     wanted: Callable[[str], bool] | None = None,
     bytes_max: int = limits.UNPACKED_BYTES_MAX,
-    guard: DiskGuard | None = None,
+    guard: DiskGuard,
 ) -> Iterator[list[Image]]:
     """Yield the images in a directory, a file or a stream. Their blobs can be read until the context ends.
 
@@ -120,7 +121,7 @@ def read_archive(
             files = _Directory(source)
         else:
             stream = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
-            files = Tar(stack, stream, bytes_max, guard or DiskGuard())
+            files = Tar(stack, stream, bytes_max, guard)
         try:
             images = _Reader(files, wanted).images()
         except (

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from mirror.core.disk import DiskGuard
 from mirror.core.oci import Digest
 from mirror.stores import ContentAdded, ContentRemoved
 from mirror.stores.containerd import ContainerdSettings, ContainerdStore, connection, discards, pin_lease, pin_space
@@ -37,7 +38,9 @@ def _free_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 @asynccontextmanager
 async def running(node: Node, pin_bytes_max: int, *namespaces: str) -> AsyncIterator[set[Digest]]:
     """Run a store on a node's containerd, and yield the set of content that it reports, kept up to date."""
-    store = ContainerdStore(ContainerdSettings(node.socket, namespaces or ("k8s.io",), pin_bytes_max=pin_bytes_max))
+    store = ContainerdStore(
+        ContainerdSettings(node.socket, namespaces or ("k8s.io",), pin_bytes_max=pin_bytes_max), guard=DiskGuard()
+    )
     told: set[Digest] = set()
     started = asyncio.Event()
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from mirror.core.content.source import Request, read_all
+from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
@@ -88,7 +89,7 @@ class Watcher:
 async def watching(node: Node, *namespaces: str) -> AsyncIterator[Watcher]:
     """A store on a node's containerd, watched in the background. If containerd runs, the listing has arrived."""
     settings = ContainerdSettings(node.socket, namespaces or ("k8s.io",), reconcile_interval_s=NEVER_S)
-    watcher = Watcher(ContainerdStore(settings))
+    watcher = Watcher(ContainerdStore(settings, guard=DiskGuard()))
     async with asyncio.TaskGroup() as tasks:
         following = tasks.create_task(watcher.follow())
         if node.containerd.running:
@@ -297,7 +298,7 @@ async def test_notes_can_be_written_as_soon_as_an_object_is_reported(lab: Lab) -
     registry = await lab.add_registry()
     image = await registry.publish("lib/app:v1", layer_bytes=[1_000] * 20)
     (node,) = await lab.add_nodes(1)
-    store = ContainerdStore(ContainerdSettings(node.socket, ("unused", "k8s.io")))
+    store = ContainerdStore(ContainerdSettings(node.socket, ("unused", "k8s.io")), guard=DiskGuard())
     async with asyncio.timeout(60), aclosing(store.watch()) as batches, asyncio.TaskGroup() as tasks:
         await anext(batches)
         tasks.create_task(node.pull(image.name, via="ctr"))

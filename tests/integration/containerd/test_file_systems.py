@@ -45,7 +45,7 @@ async def nearly_all_free_bytes(disk):
 @pytest.mark.parametrize("writer", ["store", "spool", "push"])
 async def test_the_agents_files_take_only_their_size_while_they_grow_on_xfs(lab, writer):
     disk, guard = await empty_disk(lab, "xfs"), DiskGuard(0)
-    free, files = Disk.of(disk).free.bytes, Files(disk / "push")
+    free, files = Disk.of(disk).free.bytes, Files(disk / "push", threads=None)
     await files.open()
     file = {
         "store": await OciLayout(disk / "layout", 10**9, guard=guard).ingest(asked(BLOB), 40 * MIB),
@@ -66,7 +66,7 @@ async def test_the_agents_files_take_only_their_size_while_they_grow_on_xfs(lab,
 async def test_a_full_store_keeps_the_layer_for_which_it_has_deleted_another(lab, file_system):
     disk, blobs = await empty_disk(lab, file_system), [os.urandom(4 * MIB) for _ in range(3)]
     for blob in blobs[:2]:
-        assert await keep(OciLayout(disk / "layout", 10**9), blob)
+        assert await keep(OciLayout(disk / "layout", 10**9, guard=DiskGuard()), blob)
     store = OciLayout(disk / "layout", 10**9, guard=DiskGuard(await nearly_all_free_bytes(disk)))
     assert await keep(store, blobs[2])
     assert len(blobs_on_disk(disk / "layout")) == 2
@@ -74,7 +74,7 @@ async def test_a_full_store_keeps_the_layer_for_which_it_has_deleted_another(lab
 
 async def test_a_push_gets_the_space_of_the_abandoned_upload_that_it_has_deleted_on_btrfs(lab):
     disk, blob, now = await empty_disk(lab, "btrfs"), os.urandom(8 * MIB), 0.0
-    await (files := Files(disk)).open()
+    await (files := Files(disk, threads=None)).open()
     blobs = Blobs(files, 10**9, lambda: now, lambda *_: None, DiskGuard(await nearly_all_free_bytes(disk) - len(blob)))
     await (upload := Upload(files, blobs, "sha256")).append(chunks(blob))
     await upload.commit(Digest.of(blob))

@@ -345,7 +345,7 @@ async def test_enabling_hosts_files_has_an_effect_or_fails_and_names_the_file(
     text = f"version = 2\nimports = {json.dumps([f'{tmp_path}/{each}' for each in imports])}\n"
     file.write_text(text)
     later.write_text(f'version = 2\n[{OLDER}.registry]\nconfig_path = "/other"\n')
-    changes = enable(file, load(file, containerd()), containerd(), Path("/wanted"))
+    changes = enable(file, load(file, containerd()), containerd(), Path("/wanted"), objection=lambda: "")
     assert ("/wanted" in await run("containerd", "--config", file, "config", "dump")) != overridden
     assert [f"{later} overrides it" in change.detail for change in changes if change.failed] == [True] * overridden
     if overridden:
@@ -365,7 +365,9 @@ async def test_containerd_keeps_its_other_settings_when_it_is_made_to_read_hosts
 
     before = await dumped()
     assert "SystemdCgroup" in str(before)
-    changes = enable(file, load(file, containerd()), containerd(), Path("/etc/containerd/certs.d"))
+    changes = enable(
+        file, load(file, containerd()), containerd(), Path("/etc/containerd/certs.d"), objection=lambda: ""
+    )
     assert not any(change.failed for change in changes)
     after = await dumped()
     table = "io.containerd.cri.v1.images" if containerd() >= (2, 0) else "io.containerd.grpc.v1.cri"

@@ -73,6 +73,7 @@ class Ends:
             refused=lambda _address: None,
             dropped=lambda: None,
             failed=lambda _error: None,
+            is_member=lambda _address: False,
         )
         self.server, self.client = Transport(nothing, keys), Transport(nothing, keys)
         self.ports = free_ports(4)

@@ -49,7 +49,9 @@ def test_enabling_sets_config_path_and_nothing_else_for_any_two_versions(tmp_pat
         usable += 1
         original, model = tree(root), effective(load(file, release), release)
         assert before[0] == ("" if model.is_default else ":".join(map(str, model.config_path))), root
-        assert not any(change.failed for change in enable(file, load(file, release), release, CERTS)), root
+        assert not any(
+            change.failed for change in enable(file, load(file, release), release, CERTS, objection=lambda: "")
+        ), root
         assert dump(file) == (str(CERTS), before[1]), root
         disable(file)
         assert tree(root) == original

@@ -210,7 +210,9 @@ async def test_ctr_finds_an_image_prefetched_into_its_namespace_and_its_containe
     assert len(await snapshots(node, namespace="default")) == 2
     await node.ctr("containers", "create", image.name, "one", "/app", containerd_namespace="default")
     reports = asyncio.Queue()
-    watching = asyncio.create_task(ImagesInUse(node.socket, reports.put_nowait, lambda _here: None, "default").run())
+    watching = asyncio.create_task(
+        ImagesInUse(node.socket, reports.put_nowait, lambda _here: None, "default", finished=lambda _uses: None).run()
+    )
     try:
         (use,) = await asyncio.wait_for(reports.get(), WITHIN_S)
     finally:

@@ -25,7 +25,7 @@ async def test_each_tag_is_reported_with_its_own_index_until_it_moves_to_another
 
     async def reported():
         seen = []
-        watching = asyncio.create_task(ImagesInUse(node.socket, seen.append, print).run())
+        watching = asyncio.create_task(ImagesInUse(node.socket, seen.append, print, finished=lambda _uses: None).run())
         try:
             return (await until(lambda: seen))[0]
         finally:

@@ -81,7 +81,7 @@ def level(guard):
 
 
 async def doctor(guard, settings):
-    facts = replace(WELL, thresholds=(await answer_disks(guard, settings)({}))["thresholds"])
+    facts = replace(WELL, thresholds=(await answer_disks(guard, settings, layout_bytes=lambda: 0)({}))["thresholds"])
     return "\n".join(finding_lines([each for each in diagnose(facts) if each.check == "thresholds"]))
 
 

@@ -49,7 +49,17 @@ def test_a_corrected_password_is_tried(tmp_path):
 async def test_the_prefetches_of_a_failed_run_end_with_a_reason():
     rollouts, members = Rollouts(), [Mock(attributes={PLATFORM: ""})]
     for ask in (lambda *_: asyncio.Event().wait(), AsyncMock(side_effect=PlantedError)):
-        rollouts.start(Rollout(ask, ["a.test/app:1"], members, at_once=1, timeout_s=600))
+        rollouts.start(
+            Rollout(
+                ask,
+                ["a.test/app:1"],
+                members,
+                at_once=1,
+                timeout_s=600,
+                pushed=lambda _image: None,
+                alive=lambda: {each.name for each in members},
+            )
+        )
     with pytest.raises(ExceptionGroup):
         await rollouts.run()
     assert [(each["ended"], each["nodes"][0]["reason"]) for each in rollouts.view()] == [(True, INTERRUPTED)] * 2

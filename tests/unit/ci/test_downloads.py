@@ -15,6 +15,7 @@ from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.oci import ByteRange, Digest
 from mirror.p2p.transfers.single_flight import SharedSource, Transfers
 from mirror.p2p.transfers.spool import Spool
+from mirror.upstream.accounts import Accounts
 from tests.support.fakes import BLOB, DATA, FakePeer, FakeRegistry, FakeStore
 from tests.waiting import until
 
@@ -24,7 +25,9 @@ BLOBS = [DOCKERS.by_digest(Digest.of(b"%d" % number)) for number in range(DOWNLO
 
 @asynccontextmanager
 async def downloads_from(peer, directory, spool_bytes=10**9, *, is_remote=True, registry=None, login=None):
-    registries = AuthenticatedRegistries(registry or FakeRegistry(), None, lambda _: asyncio.sleep(0, login))
+    registry = registry or FakeRegistry()
+    registry.accounts = Accounts()
+    registries = AuthenticatedRegistries(registry, lambda _: asyncio.sleep(0, login))
     async with Transfers(Spool(directory, spool_bytes), FakeStore(), lambda *_: None) as transfers:
         pull = SharedSource(transfers, peer, peer)
         yield Downloads(pull, FakeStore(), transfers, lambda _: is_remote, peers=peer, registries=registries)

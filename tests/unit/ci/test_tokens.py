@@ -9,6 +9,7 @@ import pytest
 
 from mirror.ci.tokens import AuthenticatedRegistries
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
+from mirror.upstream.accounts import Accounts
 from mirror.upstream.error_responses import REDIRECTED_HEADER
 from tests.support.fakes import BLOB
 
@@ -19,20 +20,24 @@ class Hub:
     """It answers a request with the name of the account that made it."""
 
     def __init__(self, login: str = "paid") -> None:
-        self.login, self.logins, self.accounts, self.failures = login, [], {}, {}
+        self.login, self.logins, self.owners, self.failures = login, [], {}, {}
         self.challenge = (("WWW-Authenticate", 'Bearer realm="https://auth.test/token"'),)
-        self.source = AuthenticatedRegistries(self, self.token, lambda _: asyncio.sleep(0, self.login))
+        self.accounts, self.tokens = Accounts(), self
+        self.source = AuthenticatedRegistries(self, lambda _: asyncio.sleep(0, self.login))
+
+    async def job_agent_login(self, find_login, repository, _challenge):
+        return await find_login(repository)
 
     async def token(self, _registry, _challenge, login):
         self.logins.append(login)
         await asyncio.sleep(0)
         if login == "wrong":
             raise UnavailableError("the token server answered 401")
-        self.accounts[f"Bearer {len(self.logins)}"] = login or "anonymous"
+        self.owners[f"Bearer {len(self.logins)}"] = login or "anonymous"
         return str(len(self.logins))
 
     async def open(self, request):
-        if (account := self.accounts.get(request.authorization)) is None:
+        if (account := self.owners.get(request.authorization)) is None:
             raise RefusedError(401, self.challenge)
         if account in self.failures:
             raise self.failures[account]
@@ -44,7 +49,7 @@ async def test_jobs_share_a_token_also_when_it_has_expired() -> None:
     for count in (1, 2):
         assert set(await asyncio.gather(*(hub.source.open(CONFIRMED) for _ in range(40)))) == {"paid"}
         assert hub.logins == ["paid"] * count
-        hub.accounts.clear()
+        hub.owners.clear()
 
 
 async def test_other_requests_never_get_the_accounts_token() -> None:

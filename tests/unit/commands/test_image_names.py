@@ -14,13 +14,16 @@ from starlette.routing import Mount
 from gossip import Config, Node
 from mirror.admin.api.control import control_routes
 from mirror.admin.api.explain import Explainer
+from mirror.admin.api.known_objects import KnownObjects
 from mirror.admin.api.routes import PREFIX, answer_explain, create_local_api
 from mirror.admin.api.views import Views
 from mirror.config.settings.settings import load
 from mirror.core.content.source import Content, Request
+from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
+from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import Descriptor, Digest
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import group_of
@@ -31,6 +34,7 @@ from mirror.pull.policy import Policy
 from mirror.stores.oci_layout import OciLayout
 from tests.support.peer_object import DIGEST
 from tests.support.serving import serving
+from tests.unit.admin.api.explained_image import plain_registries
 from tests.unit.admin.api.views import hold, run
 
 
@@ -55,15 +59,35 @@ async def ask(
     node = Node(Config(name="node-a"), group_of=group_of)
     for name in held:
         hold(node, name.rpartition(":")[2], repository=name.rpartition(":")[0])
-    cluster, journal, registry = Cluster(node), Journal(), FailingSource(capsys, error)
+    cluster, journal, registry = Cluster(node), Journal(pulls=PullTracker()), FailingSource(capsys, error)
     nowhere = FailingSource(capsys, NotFoundError("not here"))
     settings = load({"name": "node-a", "layout_dir": str(tmp_path)}, {}, None)
-    transfers = Transfers(Spool(tmp_path, 0), OciLayout(tmp_path, 1000), lambda _digest, _givers, _relays: None)
+    transfers = Transfers(
+        Spool(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()), lambda _digest, _givers, _relays: None
+    )
     views = Views(node, cluster, settings, Metrics(""), journal, transfers, lambda: None, 0)
     ranking = PeerRanking("", random.Random(1), time.monotonic)
-    explainer = Explainer(nowhere, nowhere, nowhere, registry, cluster, cluster, ranking, journal, Policy)
-    answers = views.answers() | {"explain": answer_explain(explainer)}
-    controls = control_routes(views, cluster.cluster_tags, lambda: 1.0)  # type: ignore[arg-type]
+    explainer = Explainer(
+        nowhere,
+        nowhere,
+        nowhere,
+        registry,
+        cluster,
+        cluster,
+        ranking,
+        journal,
+        Policy,
+        closed=dict,
+        knowledge=cluster.cluster_tags,
+        copies=cluster.count_copies,
+        is_pushed=lambda _registry: False,
+        registries=plain_registries(),
+        is_recalled=lambda _digest: False,
+    )
+    answers = views.answers() | {"explain": answer_explain(explainer, KnownObjects(node, journal, transfers))}
+    controls = control_routes(
+        views, cluster.cluster_tags, lambda: 1.0, asked=lambda _who: None, may=lambda _request: True
+    )  # type: ignore[arg-type]
     app = Starlette(routes=[*controls, Mount(PREFIX, create_local_api(answers))])
     async with serving(app) as url, asyncio.timeout(20):
         _, out, err = await run(*words, "--agent", url, capsys=capsys)

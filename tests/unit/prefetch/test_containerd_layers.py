@@ -10,6 +10,7 @@ import pytest
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, Tag, parse_image_name
 from mirror.prefetch.containerd_layers import chain_ids, put_layers
+from mirror.prefetch.job_control import JobControl
 from mirror.prefetch.own_client import Manifest
 
 LAYERS = [b"%d" % number * 100 for number in range(5)]
@@ -76,7 +77,7 @@ class Client:
 
 
 async def put(containerd, client):
-    await put_layers(containerd, "k8s.io", "lease", client, Tag("v1"))
+    await put_layers(containerd, "k8s.io", "lease", client, Tag("v1"), control=JobControl(), unpacking=None)
 
 
 def refs(layers):

@@ -24,6 +24,7 @@ from mirror.prefetch.following import RolloutFollower
 from mirror.prefetch.jobs import JobQueue
 from mirror.prefetch.leaders import Leaders
 from tests.simulation.rollout_day import image
+from tests.support.prefetching import AcceptingChecker
 from tests.unit.prefetch.shared_cluster import SharedCluster
 
 
@@ -36,9 +37,10 @@ class Machine:
             self.uses,
             self.wishes,
             repositories=lambda: read_repositories(patterns),
-            check_rules=self.check_rules,
+            public=self,
             count=self.counted.append,
             clock=clock,
+            checker=AcceptingChecker(),
         )
         self.runs(*running)
 

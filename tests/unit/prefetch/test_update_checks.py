@@ -30,7 +30,7 @@ async def node(monkeypatch):
             raise node.refusal
 
     node.vetting = UpdateChecker(node.member, SimpleNamespace(check_exists=check_exists))
-    running = asyncio.create_task(node.vetting.run(node.announced.append))
+    running = asyncio.create_task(node.vetting.run())
     yield node
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
@@ -38,7 +38,7 @@ async def node(monkeypatch):
 
 async def test_a_pull_is_announced_only_when_the_runtime_has_stored_its_manifest(node):
     update = Update(OLD.digest, BY_TAG, confirmed=False)
-    node.vetting.submit(update, None)
+    node.vetting.submit(update, None, announce=node.announced.append)
     await asyncio.sleep(0.05)
     assert not node.announced
     node.member.add(content_key(BY_TAG.digest))
@@ -50,7 +50,7 @@ async def test_an_image_that_a_verifier_rejects_is_never_announced(node, monkeyp
     monkeypatch.setattr(vetting, "CHECK_S_MAX", 0.01)
     with caplog.at_level("INFO"):
         for _ in range(3 * vetting.PENDING_MAX):
-            node.vetting.submit(Update(OLD.digest, BY_TAG, confirmed=False), None)
+            node.vetting.submit(Update(OLD.digest, BY_TAG, confirmed=False), None, announce=node.announced.append)
         await until(lambda: caplog.text.count("starts no rollout") == vetting.PENDING_MAX)
     assert not node.announced
 
@@ -61,11 +61,11 @@ async def test_a_digest_is_announced_only_if_the_registry_has_it_in_that_reposit
     update = Update(OLD.digest, BY_DIGEST, confirmed)
     node.member.add(content_key(BY_DIGEST.digest))
     node.refusal = refusal
-    node.vetting.submit(update, "Bearer of the pod")
+    node.vetting.submit(update, "Bearer of the pod", announce=node.announced.append)
     assert await until(lambda: node.asked) == ["Bearer of the pod"]
     assert not node.announced
     node.refusal = None
-    node.vetting.submit(update, "Bearer of the pod")
+    node.vetting.submit(update, "Bearer of the pod", announce=node.announced.append)
     assert await until(lambda: node.announced) == [update]
 
 
@@ -74,5 +74,5 @@ async def test_a_private_digest_that_another_node_announced_needs_no_credentials
     node.vetting.accept(BY_DIGEST)
     elsewhere = Use(f"registry.test/other@{BY_DIGEST.digest}", BY_DIGEST.digest)
     for each in (elsewhere, BY_DIGEST):
-        node.vetting.submit(Update(OLD.digest, each, confirmed=True), None)
+        node.vetting.submit(Update(OLD.digest, each, confirmed=True), None, announce=node.announced.append)
     assert [each.new for each in await until(lambda: node.announced)] == [BY_DIGEST]

@@ -11,9 +11,12 @@ from pathlib import Path
 from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest
+from mirror.prefetch.credentials import find_login
 from mirror.prefetch.jobs import JobQueue
+from mirror.prefetch.login_files import LoginFiles
 from mirror.prefetch.pods import PodPulls
 from mirror.prefetch.worker import Worker, WorkerDependencies
+from mirror.upstream.endpoints import Registries
 from tests.waiting import until
 
 IMAGE = "registry.test/lib/app:v1"
@@ -85,6 +88,14 @@ class Counted:
         self.pauses += 1
 
 
+class FileLogins:
+    """Stands in for `JobLogins`, and yields the file's login in place of a ticket."""
+
+    @asynccontextmanager
+    async def open(self, repository, file, setting):
+        yield find_login(file, repository, setting)
+
+
 class Scene:
     def __init__(self, tmp_path):
         self.wishes = JobQueue(time.monotonic)
@@ -92,7 +103,7 @@ class Scene:
         self.staged = Staged(tmp_path)
         self.registry_away = self.protected = False
         self.asked = 0
-        self.pods = PodPulls(time.monotonic, quiet_s=0.3)
+        self.pods = PodPulls(time.monotonic, quiet_s=0.3, is_here=lambda *_: True)
         self.limits = Limits()
         self.counted = Counted()
         self.arrived = None
@@ -102,7 +113,8 @@ class Scene:
         self.guard = DiskGuard(kubelet=False)
 
     objects = ()
-    open_copier = logins = None
+    open_copier = None
+    logins = FileLogins()
 
     def end_unread(self, registry, digests):
         self.ended_unread.append(registry)
@@ -117,7 +129,7 @@ class Scene:
     async def open_stager(self):
         return self.staged
 
-    async def check_public(self, *_):
+    async def check(self, *_):
         self.asked += 1
         if self.registry_away:
             await asyncio.Event().wait()
@@ -130,19 +142,20 @@ class Scene:
     @asynccontextmanager
     async def working(self):
         dependencies = WorkerDependencies(
-            self.pods,
-            self,
-            lambda: self.limits,
-            self.check_public,
-            lambda: self.mirroring,
-            self.counted,
-            self.end_unread,
-            self.open_stager,
-            self.check_rules,
-            self.guard,
-            "skvaller.internal/app:dev".__eq__,
+            pods=self.pods,
+            arrivals=self,
+            limits=lambda: self.limits,
+            public=self,
+            mirroring=lambda: self.mirroring,
+            observer=self.counted,
+            end_unread=self.end_unread,
+            open_stager=self.open_stager,
+            guard=self.guard,
+            is_pushed="skvaller.internal/app:dev".__eq__,
+            open_restorer=None,
             logins=self.logins,
             open_copier=self.open_copier,
+            login_files=LoginFiles(lambda: self.limits, Registries({})),
         )
         task = asyncio.create_task(Worker(self.wishes, self.open, dependencies).run())
         try:

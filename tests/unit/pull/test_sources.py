@@ -18,6 +18,7 @@ from mirror.core.content.chunks import read_piece
 from mirror.core.content.resuming import RESUMES_MAX
 from mirror.core.content.source import Content, Request, read_all
 from mirror.core.content.trace import RequestTrace, StepKind
+from mirror.core.disk import DiskGuard
 from mirror.core.errors import CorruptError, NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository
@@ -46,7 +47,7 @@ BLOB = Request(REPOSITORY, Kind.BLOB, DIGEST)
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncGenerator[Node]:
     """A node whose store keeps the objects that pass through."""
-    async with node_with(OciLayout(tmp_path, 10**8), tmp_path) as node:
+    async with node_with(OciLayout(tmp_path, 10**8, guard=DiskGuard()), tmp_path) as node:
         yield node
 
 

@@ -8,6 +8,7 @@ import random
 import tarfile
 
 from mirror.core.content.platforms import HERE
+from mirror.core.disk import DiskGuard
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest, manifest_media_type
 from mirror.push.archives import read_archive
 from mirror.push.archives.images import NAME
@@ -53,7 +54,7 @@ def old_format(layers=("a/layer.tar", "b/layer.tar", "c/layer.tar"), top=TOP, li
 
 def read(data: bytes):
     """Each image with the bytes of its blobs."""
-    with read_archive(Pipe(data)) as images:
+    with read_archive(Pipe(data), guard=DiskGuard()) as images:
         return [(image, {blob.open().read() for blob in image.blobs.values()}) for image in images]
 
 

@@ -73,7 +73,7 @@ def test_any_bytes_are_read_or_refused_with_a_message():
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_an_archive_beyond_a_limit_is_refused(make, cause):
-    with pytest.raises(ArchiveError, match=cause), read_archive(io.BytesIO(make())):
+    with pytest.raises(ArchiveError, match=cause), read_archive(io.BytesIO(make()), guard=DiskGuard()):
         pass
 
 
@@ -94,7 +94,7 @@ def test_a_file_that_is_too_large_for_the_temporary_copy_is_refused_before_it_is
 
     for limit, cause in (({"bytes_max": MB}, "unpacks to more than"), ({"guard": NearlyFull()}, "free space.*TMPDIR")):
         stream = Pipe(tar({"layer": bytes(8 * MB)}))
-        with pytest.raises(ArchiveError, match=cause), read_archive(stream, **limit):
+        with pytest.raises(ArchiveError, match=cause), read_archive(stream, **{"guard": DiskGuard()} | limit):
             pass
         assert stream.tell() < 4 * MB
 
@@ -103,7 +103,9 @@ def test_the_temporary_copy_shrinks_as_a_layer_is_sent(monkeypatch):
     copies, create = [], TemporaryCopy.__init__
     monkeypatch.setattr(TemporaryCopy, "__init__", lambda self, *more: copies.append(self) or create(self, *more))
     layer = random.Random(0).randbytes(4 * MB)
-    with read_archive(Pipe(gzip.compress(tar(layout({"app:dev": manifest(layer, BASE)}, layer, BASE)), 1))) as (image,):
+    with read_archive(
+        Pipe(gzip.compress(tar(layout({"app:dev": manifest(layer, BASE)}, layer, BASE)), 1)), guard=DiskGuard()
+    ) as (image,):
         (copy,), (config, large, small) = copies, image.blobs.values()
         with large.open() as file:
             for sent in range(1, 5):

@@ -12,6 +12,7 @@ from contextlib import suppress
 import pytest
 
 from mirror.commands.push_agent import cluster_name
+from mirror.core.disk import DiskGuard
 from mirror.core.oci import OCI_INDEX, Digest
 from mirror.push.archives import ArchiveError, read_archive
 from mirror.push.archives.compression import zstd
@@ -200,7 +201,7 @@ def test_referrers_and_platforms_that_a_layout_lists_are_not_images_of_their_own
 def test_an_incomplete_image_matters_only_if_it_is_wanted():
     vendor = Vendor()
     archive = vendor.archive(("app:v1", vendor.image(BASE)), ("db:v1", vendor.image(TOP)), without=(TOP,))
-    with read_archive(Pipe(archive), wanted="app:v1".__eq__) as images:
+    with read_archive(Pipe(archive), wanted="app:v1".__eq__, guard=DiskGuard()) as images:
         assert [each.names for each in images] == [["app:v1"]]
     with pytest.raises(ArchiveError, match="missing from the archive"):
         read(archive)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from mirror.core.disk import DiskGuard
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.push.catalog import REPLACED_S, Name, Record
 from mirror.push.directory import Directory
@@ -26,11 +27,15 @@ class Node:
     def __init__(self, path):
         self.path = path
         self.now = 0
-        self.directory = Directory(Files(path), 1000, lambda: self.now, lambda *_: None)
+        self.directory = Directory(
+            Files(path, threads=None), 1000, lambda: self.now, lambda *_: None, guard=DiskGuard()
+        )
 
     async def restart(self):
         await self.stop()
-        self.directory = Directory(Files(self.path), 1000, lambda: self.now, lambda *_: None)
+        self.directory = Directory(
+            Files(self.path, threads=None), 1000, lambda: self.now, lambda *_: None, guard=DiskGuard()
+        )
         await self.directory.load()
 
     async def stop(self):

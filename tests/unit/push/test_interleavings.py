@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from mirror.core.content.source import Request
+from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.push import upload as upload_module
@@ -58,7 +59,7 @@ def hold_thread(monkeypatch, owner, method):
 
 @pytest.fixture
 async def directory(tmp_path):
-    directory = Directory(Files(tmp_path), 1000, lambda: 0, lambda *_: None)
+    directory = Directory(Files(tmp_path, threads=None), 1000, lambda: 0, lambda *_: None, guard=DiskGuard())
     await directory.load()
     yield directory
     directory.close()

@@ -33,7 +33,9 @@ REQUEST = Request(NAME.repository, Kind.BLOB, DIGEST)
 
 @asynccontextmanager
 async def opened(path, guard=None):
-    with closing(Directory(Files(path), 10**6, lambda: 0, lambda *_: None, guard)) as directory:
+    with closing(
+        Directory(Files(path, threads=None), 10**6, lambda: 0, lambda *_: None, guard or DiskGuard())
+    ) as directory:
         await directory.load()
         yield directory
 

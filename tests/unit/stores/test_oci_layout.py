@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 from mirror.commands.demo.image_builder import build_image
 from mirror.core.content.source import Request, read_all
+from mirror.core.disk import DiskGuard
 from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository, Tag
 from mirror.stores import ContentAdded, ContentRemoved, TagRemoved, TagSet, layout_watcher
@@ -134,7 +135,7 @@ def files_limited_to(size: int) -> Iterator[None]:
 
 
 async def test_a_stored_object_is_served_by_digest(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert await keep(store, b"a layer")
     digest = Digest.of(b"a layer")
     content = await store.open(asked(digest))
@@ -146,7 +147,7 @@ async def test_a_stored_object_is_served_by_digest(tmp_path: Path) -> None:
 
 
 async def test_an_object_of_many_chunks_is_kept_whole(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 8 * MEBIBYTE)
+    store = OciLayout(tmp_path, 8 * MEBIBYTE, guard=DiskGuard())
     data = os.urandom(2 * MEBIBYTE + 17)
     ingest = await store.ingest(asked(Digest.of(data)), len(data))
     assert ingest is not None
@@ -157,18 +158,18 @@ async def test_an_object_of_many_chunks_is_kept_whole(tmp_path: Path) -> None:
 
 
 async def test_sha512_is_kept_like_sha256(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     digest = Digest.of(b"a layer", "sha512")
     assert await keep(store, b"a layer", digest)
     assert await read(store, asked(digest)) == b"a layer"
 
 
 async def test_a_store_with_a_limit_of_zero_keeps_nothing(tmp_path: Path) -> None:
-    assert await OciLayout(tmp_path, 0).ingest(asked(Digest.of(b"a layer")), 7) is None
+    assert await OciLayout(tmp_path, 0, guard=DiskGuard()).ingest(asked(Digest.of(b"a layer")), 7) is None
 
 
 async def test_an_empty_object_is_kept(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert await keep(store, b"")
     assert await read(store, asked(Digest.of(b""))) == b""
 
@@ -177,14 +178,14 @@ async def test_an_empty_object_is_kept(tmp_path: Path) -> None:
     ("header", "expected"), [("bytes=2-", b"layer"), ("bytes=0-0", b"a"), ("bytes=-2", b"er"), ("bytes=9-", b"")]
 )
 async def test_a_range_request_returns_exactly_its_bytes(tmp_path: Path, header: str, expected: bytes) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, b"a layer")
     request = asked(Digest.of(b"a layer"), part=ByteRange.parse(header))
     assert await read(store, request) == expected
 
 
 async def test_a_manifest_gets_its_media_type_from_its_bytes(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     request = asked(Digest.of(manifest()), Kind.MANIFEST)
     assert (await store.resolve(request)).media_type == OCI_MANIFEST
@@ -192,7 +193,7 @@ async def test_a_manifest_gets_its_media_type_from_its_bytes(tmp_path: Path) -> 
 
 
 async def test_a_blob_is_not_served_as_a_manifest(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, b"a layer")
     request = asked(Digest.of(b"a layer"), Kind.MANIFEST)
     with pytest.raises(NotFoundError):
@@ -203,7 +204,7 @@ async def test_a_blob_is_not_served_as_a_manifest(tmp_path: Path) -> None:
 
 
 async def test_a_missing_digest_or_tag_is_not_found(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     for request in (asked(Digest.of(b"x")), asked(Tag.parse("v1"), Kind.MANIFEST)):
         with pytest.raises(NotFoundError):
             await store.resolve(request)
@@ -212,26 +213,26 @@ async def test_a_missing_digest_or_tag_is_not_found(tmp_path: Path) -> None:
 
 
 async def test_content_and_tags_survive_a_restart(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     await store.remember(tagged, Digest.of(manifest()))
-    assert await read(OciLayout(tmp_path, 1000), tagged) == manifest()
+    assert await read(OciLayout(tmp_path, 1000, guard=DiskGuard()), tagged) == manifest()
 
 
 async def test_notes_survive_a_restart_and_go_with_their_image(tmp_path: Path) -> None:
     image, absent = Digest.of(manifest()), Digest.of(b"absent")
-    store = OciLayout(tmp_path, len(manifest()))
+    store = OciLayout(tmp_path, len(manifest()), guard=DiskGuard())
     await keep(store, manifest())
     assert list(await store.write_notes({image: ["one", "two"], absent: ["three"]})) == [image]
-    assert await OciLayout(tmp_path, 1000).read_notes() == {image: ["one", "two"]}
+    assert await OciLayout(tmp_path, 1000, guard=DiskGuard()).read_notes() == {image: ["one", "two"]}
     await keep(store, b"takes its place")
     await store.write_notes({})
-    assert await OciLayout(tmp_path, 1000).read_notes() == {}
+    assert await OciLayout(tmp_path, 1000, guard=DiskGuard()).read_notes() == {}
 
 
 async def test_notes_are_written_although_another_program_nested_the_index_too_deeply(tmp_path: Path) -> None:
-    image, store = Digest.of(manifest()), OciLayout(tmp_path, 1000)
+    image, store = Digest.of(manifest()), OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     (tmp_path / "index.json").write_bytes(b'{"manifests": [], "other": ' + b"[" * 300 + b"]" * 300 + b"}")
     await store.write_notes({image: ["one"]})
@@ -243,7 +244,7 @@ async def test_notes_are_written_although_another_program_nested_the_index_too_d
 
 async def test_only_the_owner_can_read_a_layout_even_one_from_an_earlier_release(tmp_path: Path) -> None:
     root = tmp_path / "layout"
-    store = OciLayout(root, 1000)
+    store = OciLayout(root, 1000, guard=DiskGuard())
     await keep(store, manifest())
     await store.remember(asked(Tag("v1"), Kind.MANIFEST), Digest.of(manifest()))
     everything = [root, *root.rglob("*")]
@@ -251,20 +252,20 @@ async def test_only_the_owner_can_read_a_layout_even_one_from_an_earlier_release
     assert not [path for path in everything if path.stat().st_mode & 0o077]
     for path in everything:
         path.chmod(0o755 if path.is_dir() else 0o644)
-    store = OciLayout(root, 1000)
+    store = OciLayout(root, 1000, guard=DiskGuard())
     assert not [path for path in everything if path.stat().st_mode & 0o077]
     assert await read(store, asked(Tag("v1"), Kind.MANIFEST)) == manifest()
 
 
 async def test_a_shared_sticky_directory_keeps_its_permissions(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
-    OciLayout(tmp_path, 1000)
+    OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert tmp_path.stat().st_mode & 0o7777 == 0o1777
     assert (tmp_path / "blobs").stat().st_mode & 0o077 == 0
 
 
 async def test_wrong_bytes_are_not_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     with pytest.raises(CorruptError):
         await keep(store, b"wrong", Digest.of(b"right"))
     assert blobs_on_disk(tmp_path) == set()
@@ -274,7 +275,7 @@ async def test_wrong_bytes_are_not_kept(tmp_path: Path, caplog: pytest.LogCaptur
 
 
 async def test_an_aborted_ingest_leaves_nothing(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     request = asked(Digest.of(b"abc"))
     ingest = await store.ingest(request, 3)
     assert ingest is not None
@@ -287,7 +288,7 @@ async def test_an_aborted_ingest_leaves_nothing(tmp_path: Path) -> None:
 
 
 async def test_abort_after_commit_does_nothing(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     ingest = await store.ingest(asked(Digest.of(b"abc")), 3)
     assert ingest is not None
     await ingest.write([b"abc"])
@@ -297,7 +298,7 @@ async def test_abort_after_commit_does_nothing(tmp_path: Path) -> None:
 
 
 async def test_the_same_digest_is_ingested_once_at_a_time(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     request = asked(Digest.of(b"abc"))
     first = await store.ingest(request, 3)
     assert first is not None
@@ -308,7 +309,7 @@ async def test_the_same_digest_is_ingested_once_at_a_time(tmp_path: Path) -> Non
 
 
 async def test_ingests_beyond_the_limit_are_declined(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     begun = [await store.ingest(asked(Digest.of(bytes([number]))), 1) for number in range(INGESTS_MAX)]
     assert None not in begun
     assert await store.ingest(asked(Digest.of(b"one more")), 8) is None
@@ -322,7 +323,7 @@ async def test_ingests_beyond_the_limit_are_declined(tmp_path: Path) -> None:
 async def test_a_full_disk_ends_the_ingest_quietly_and_loses_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = OciLayout(tmp_path, 8 * MEBIBYTE)
+    store = OciLayout(tmp_path, 8 * MEBIBYTE, guard=DiskGuard())
     await keep(store, b"before")
     large = bytes(3 * MEBIBYTE)
     with files_limited_to(MEBIBYTE):
@@ -334,7 +335,7 @@ async def test_a_full_disk_ends_the_ingest_quietly_and_loses_nothing(
 
 
 async def test_a_commit_whose_caller_is_cancelled_is_finished(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     ingest = await store.ingest(asked(Digest.of(b"abc")), 3)
     assert ingest is not None
     await ingest.write([b"abc"])
@@ -350,18 +351,18 @@ async def test_a_commit_whose_caller_is_cancelled_is_finished(tmp_path: Path) ->
 
 
 async def test_partial_files_from_a_crash_are_removed_at_startup(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 2 * MEBIBYTE)
+    store = OciLayout(tmp_path, 2 * MEBIBYTE, guard=DiskGuard())
     ingest = await store.ingest(asked(Digest.of(b"abc")), 3)
     assert ingest is not None
     await ingest.write([bytes(MEBIBYTE)])
     assert len(unfinished(tmp_path)) == 1
-    OciLayout(tmp_path, 1000)
+    OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert unfinished(tmp_path) == []
     await ingest.abort()
 
 
 async def test_a_cancelled_open_leaks_no_file_descriptor(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, b"abc")
     descriptor, _ = await cancel_in_thread(store.open(asked(Digest.of(b"abc"))), type(store._files), "open")
     await until(lambda: not Path(f"/proc/self/fd/{descriptor}").exists())
@@ -371,7 +372,7 @@ async def test_a_cancelled_open_leaks_no_file_descriptor(tmp_path: Path) -> None
 
 
 async def test_the_least_recently_used_blob_is_evicted_first(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 10)
+    store = OciLayout(tmp_path, 10, guard=DiskGuard())
     for data in (b"aaaa", b"bbbb"):
         await keep(store, data)
     await read(store, asked(Digest.of(b"aaaa")))
@@ -381,18 +382,18 @@ async def test_the_least_recently_used_blob_is_evicted_first(tmp_path: Path) -> 
 
 
 async def test_the_order_of_use_survives_a_restart(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 10)
+    store = OciLayout(tmp_path, 10, guard=DiskGuard())
     for data in (b"aaaa", b"bbbb"):
         await keep(store, data)
         await asyncio.sleep(0.02)  # coarser than the clock of any file system
     await read(store, asked(Digest.of(b"aaaa")))
-    store = OciLayout(tmp_path, 10)
+    store = OciLayout(tmp_path, 10, guard=DiskGuard())
     await keep(store, b"cccc")
     assert blobs_on_disk(tmp_path) == {Digest.of(b"aaaa"), Digest.of(b"cccc")}
 
 
 async def test_an_object_larger_than_the_limit_is_never_kept(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 10)
+    store = OciLayout(tmp_path, 10, guard=DiskGuard())
     await keep(store, b"small")
     large = Digest.of(b"much too large")
     assert await store.ingest(asked(large), 14) is None
@@ -405,17 +406,17 @@ async def test_an_object_larger_than_the_limit_is_never_kept(tmp_path: Path) -> 
 
 
 async def test_a_lowered_limit_is_enforced_at_startup(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 100)
+    store = OciLayout(tmp_path, 100, guard=DiskGuard())
     for data in (b"aaaa", b"bbbb", b"12345678"):
         await keep(store, data)
         await asyncio.sleep(0.02)
-    store = OciLayout(tmp_path, 5)
+    store = OciLayout(tmp_path, 5, guard=DiskGuard())
     store.check()
     assert blobs_on_disk(tmp_path) == {Digest.of(b"bbbb")}
 
 
 async def test_an_open_blob_stays_readable_after_its_eviction(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 10)
+    store = OciLayout(tmp_path, 10, guard=DiskGuard())
     await keep(store, b"aaaaaaaa")
     content = await store.open(asked(Digest.of(b"aaaaaaaa")))
     await keep(store, b"bbbbbbbb")
@@ -424,7 +425,7 @@ async def test_an_open_blob_stays_readable_after_its_eviction(tmp_path: Path) ->
 
 
 async def test_a_tag_is_removed_with_its_manifest(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, len(manifest()))
+    store = OciLayout(tmp_path, len(manifest()), guard=DiskGuard())
     await keep(store, manifest())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     await store.remember(tagged, Digest.of(manifest()))
@@ -441,7 +442,7 @@ async def test_a_tag_is_removed_with_its_manifest(tmp_path: Path) -> None:
 
 
 async def test_a_remembered_tag_is_written_to_the_index_under_its_full_name(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     await store.remember(tagged, Digest.of(manifest()))
@@ -451,7 +452,7 @@ async def test_a_remembered_tag_is_written_to_the_index_under_its_full_name(tmp_
 
 
 async def test_a_tag_may_be_remembered_before_its_manifest_comes(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     await store.remember(tagged, Digest.of(manifest()))
     with pytest.raises(NotFoundError):
@@ -461,7 +462,7 @@ async def test_a_tag_may_be_remembered_before_its_manifest_comes(tmp_path: Path)
 
 
 async def test_a_moved_tag_resolves_to_the_new_manifest(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     for text in ("old", "new"):
         await keep(store, manifest(text))
@@ -471,7 +472,7 @@ async def test_a_moved_tag_resolves_to_the_new_manifest(tmp_path: Path) -> None:
 
 
 async def test_a_tag_that_moved_back_stays_when_the_other_manifest_arrives(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     await keep(store, manifest("good"))
     for text in ("good", "rolled back", "good"):
@@ -485,7 +486,7 @@ async def test_an_unchanged_tag_is_rewritten_only_after_the_refresh_interval(
 ) -> None:
     now = int(time.time())
     monkeypatch.setattr(time, "time", lambda: now)
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     written = []
@@ -497,7 +498,7 @@ async def test_an_unchanged_tag_is_rewritten_only_after_the_refresh_interval(
 
 
 async def test_tags_whose_manifests_never_come_are_bounded(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     for number in range(AWAITED_TAGS_MAX + 5):
         await store.remember(asked(Tag.parse(f"v{number}"), Kind.MANIFEST), Digest.of(b"never"))
     store.check()
@@ -509,7 +510,7 @@ async def test_tags_whose_manifests_never_come_are_bounded(tmp_path: Path) -> No
 async def test_an_image_that_another_program_built_is_served(tmp_path: Path) -> None:
     name = f"{REPOSITORY}:v1"
     described = build_image(tmp_path, name, {"amd64": [[("etc/motd", b"hello")]]})
-    store = OciLayout(tmp_path, 1 << 20)
+    store = OciLayout(tmp_path, 1 << 20, guard=DiskGuard())
     data = await read(store, asked(Tag.parse("v1"), Kind.MANIFEST))
     assert Digest.of(data) == described.digest
     for layer in json.loads(data)["layers"]:
@@ -538,12 +539,12 @@ async def test_names_from_other_programs_are_served_only_if_they_are_full_names(
     tmp_path: Path, annotations: object, found: bool
 ) -> None:
     digest = Digest.of(manifest())
-    OciLayout(tmp_path, 1000)
+    OciLayout(tmp_path, 1000, guard=DiskGuard())
     path_of(tmp_path, digest).write_bytes(manifest())
     entry = {"mediaType": OCI_MANIFEST, "digest": str(digest), "size": 1, "annotations": annotations}
     index = {"schemaVersion": 2, "manifests": [entry], "extra": "kept"}
     (tmp_path / "index.json").write_text(json.dumps(index))
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert json.loads((tmp_path / "index.json").read_bytes()) == index, "nothing of theirs is touched"
     tagged = asked(Tag.parse("v1"), Kind.MANIFEST)
     if found:
@@ -557,7 +558,7 @@ async def test_adding_a_tag_preserves_the_index_fields_of_other_programs(tmp_pat
     theirs = {"mediaType": OCI_MANIFEST, "digest": "sha256:" + "0" * 64, "size": 1, "platform": {"os": "linux"}}
     index = {"schemaVersion": 2, "annotations": {"by": "hand"}, "manifests": [theirs]}
     (tmp_path / "index.json").write_text(json.dumps(index))
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
     written = json.loads((tmp_path / "index.json").read_bytes())
@@ -569,14 +570,14 @@ async def test_adding_a_tag_preserves_the_index_fields_of_other_programs(tmp_pat
 async def test_a_layout_with_byte_order_marks_is_accepted(tmp_path: Path) -> None:
     for name, text in (("oci-layout", '{"imageLayoutVersion": "1.0.0"}'), ("index.json", '{"manifests": []}')):
         (tmp_path / name).write_text(text, encoding="utf-8-sig")
-    OciLayout(tmp_path, 10**9)
+    OciLayout(tmp_path, 10**9, guard=DiskGuard())
     assert not list(tmp_path.glob("index.json.broken-*"))
 
 
 @pytest.mark.parametrize("broken", [b"", b"{", b"[]", b'{"manifests": 1}', b'{"manifests": [1]}', b"\xff"])
 async def test_a_broken_index_is_set_aside_and_not_lost(tmp_path: Path, broken: bytes) -> None:
     (tmp_path / "index.json").write_bytes(broken)
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert [path.read_bytes() for path in tmp_path.glob("index.json.broken-*")] == [broken]
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
@@ -587,12 +588,12 @@ async def test_a_broken_index_is_set_aside_and_not_lost(tmp_path: Path, broken: 
 def test_a_layout_of_another_version_is_refused(tmp_path: Path, marker: bytes) -> None:
     (tmp_path / "oci-layout").write_bytes(marker)
     with pytest.raises(LayoutError, match="layout"):
-        OciLayout(tmp_path, 1000)
+        OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert (tmp_path / "oci-layout").read_bytes() == marker
 
 
 async def test_a_full_disk_does_not_prevent_reading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
     (tmp_path / "oci-layout").write_bytes(b"")  # the result of writing it to a full disk
@@ -603,27 +604,27 @@ async def test_a_full_disk_does_not_prevent_reading(tmp_path: Path, monkeypatch:
 
     with monkeypatch.context() as patch:
         patch.setattr(Path, "write_bytes", full)
-        again = OciLayout(tmp_path, 1000)
+        again = OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert (await again.resolve(asked(Tag.parse("v1"), Kind.MANIFEST))).digest == Digest.of(manifest())
-    OciLayout(tmp_path, 1000)
+    OciLayout(tmp_path, 1000, guard=DiskGuard())
     assert b"imageLayoutVersion" in (tmp_path / "oci-layout").read_bytes()
 
 
 def test_a_directory_that_cannot_be_made_is_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(LayoutError, match="cannot be used"):
-        OciLayout(tmp_path / "file" / "layout", 1000)
+        OciLayout(tmp_path / "file" / "layout", 1000, guard=DiskGuard())
 
 
 async def test_foreign_files_among_the_blobs_are_ignored_with_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    OciLayout(tmp_path, 1000)
+    OciLayout(tmp_path, 1000, guard=DiskGuard())
     directory = tmp_path / "blobs" / "sha256"
     (directory / "README").write_text("mine")
     (directory / ("a" * 64)).symlink_to("/etc/passwd")
     (directory / ("b" * 64)).mkdir()
-    assert await known(OciLayout(tmp_path, 1000)) == set()
+    assert await known(OciLayout(tmp_path, 1000, guard=DiskGuard())) == set()
     assert caplog.text.count("is not a blob") >= 3
     assert (directory / "README").read_text() == "mine"
 
@@ -631,7 +632,7 @@ async def test_foreign_files_among_the_blobs_are_ignored_with_a_warning(
 async def test_files_that_a_power_failure_may_have_damaged_are_hashed_at_startup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     before_boot = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) - 1000
     for number, data in enumerate((b"long on the disk", b"good", b"spoilt")):
         await keep(store, data)
@@ -640,7 +641,10 @@ async def test_files_that_a_power_failure_may_have_damaged_are_hashed_at_startup
     spoilt = path_of(tmp_path, Digest.of(b"spoilt"))
     spoilt.write_bytes(b"\0" * 6)
     os.utime(spoilt, (before_boot, before_boot))
-    assert await known(OciLayout(tmp_path, 1000)) == {Digest.of(b"good"), Digest.of(b"long on the disk")}
+    assert await known(OciLayout(tmp_path, 1000, guard=DiskGuard())) == {
+        Digest.of(b"good"),
+        Digest.of(b"long on the disk"),
+    }
     assert f"{spoilt} does not match its digest" in caplog.text
 
 
@@ -650,7 +654,7 @@ async def test_a_blob_is_served_from_a_disk_that_has_become_read_only(
     def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, b"a layer")
     os.utime(path_of(tmp_path, Digest.of(b"a layer")), (0, time.time()))
     monkeypatch.setattr(os, "utime", refuse)
@@ -658,7 +662,7 @@ async def test_a_blob_is_served_from_a_disk_that_has_become_read_only(
 
 
 async def test_a_file_deleted_behind_the_stores_back_is_detected_when_requested(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
     path_of(tmp_path, Digest.of(manifest())).unlink()
@@ -674,7 +678,7 @@ async def test_a_file_deleted_behind_the_stores_back_is_detected_when_requested(
 
 
 async def test_the_first_batch_is_the_whole_listing(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
     events = store.watch()
@@ -690,7 +694,7 @@ async def test_a_deferred_listing_is_complete_and_includes_objects_added_before_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mirror.stores.oci_layout.STEP_BLOBS", 2)
-    before = OciLayout(tmp_path, 1000)
+    before = OciLayout(tmp_path, 1000, guard=DiskGuard())
     old = [b"%d" % number * 100 for number in range(8)]
     for at, data in enumerate(old, 1):
         await keep(before, data)
@@ -698,7 +702,7 @@ async def test_a_deferred_listing_is_complete_and_includes_objects_added_before_
     await keep(before, manifest())
     await before.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
     limit = 300 + len(manifest()) + 100
-    store = OciLayout(tmp_path, limit, later=True)
+    store = OciLayout(tmp_path, limit, later=True, guard=DiskGuard())
     with pytest.raises(NotFoundError):
         await store.open(asked(Digest.of(old[-1])))
     assert await keep(store, b"x" * 100)
@@ -714,13 +718,13 @@ async def test_a_deferred_listing_is_complete_and_includes_objects_added_before_
 
 
 async def test_an_empty_store_yields_an_empty_first_batch(tmp_path: Path) -> None:
-    events = OciLayout(tmp_path, 1000).watch()
+    events = OciLayout(tmp_path, 1000, guard=DiskGuard()).watch()
     assert await anext(events) == []
     await events.aclose()
 
 
 async def test_blobs_that_another_program_adds_and_removes_are_reported(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1 << 20)
+    store = OciLayout(tmp_path, 1 << 20, guard=DiskGuard())
     async with watching(store) as watcher:
         await watcher.sees(set())
         described = await asyncio.to_thread(
@@ -735,7 +739,7 @@ async def test_blobs_that_another_program_adds_and_removes_are_reported(tmp_path
 async def test_a_corrupt_blob_from_another_program_is_not_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     async with watching(store) as watcher:
         await watcher.sees(set())
         path_of(tmp_path, Digest.of(b"right")).write_bytes(b"wrong")
@@ -745,7 +749,7 @@ async def test_a_corrupt_blob_from_another_program_is_not_reported(
 
 
 async def test_changes_between_the_start_and_the_watch_are_found(tmp_path: Path) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, b"goes")
     path_of(tmp_path, Digest.of(b"goes")).unlink()
     path_of(tmp_path, Digest.of(b"comes")).write_bytes(b"comes")
@@ -761,7 +765,7 @@ async def test_without_inotify_the_directory_is_listed_periodically(
 
     monkeypatch.setattr(layout_watcher, "Inotify", refuse)
     monkeypatch.setattr(layout_watcher, "RESCAN_INTERVAL_S", 0.05)
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     async with watching(store) as watcher:
         await watcher.sees(set())
         path_of(tmp_path, Digest.of(b"comes")).write_bytes(b"comes")
@@ -771,7 +775,7 @@ async def test_without_inotify_the_directory_is_listed_periodically(
 async def test_a_broken_index_from_another_program_leaves_the_known_tags_unchanged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = OciLayout(tmp_path, 1000)
+    store = OciLayout(tmp_path, 1000, guard=DiskGuard())
     await keep(store, manifest())
     await store.remember(asked(Tag.parse("v1"), Kind.MANIFEST), Digest.of(manifest()))
     digests = {Digest.of(manifest())}
@@ -825,7 +829,7 @@ def test_the_limit_holds_and_the_reported_content_matches_the_disk(steps: list[t
     logging.disable(logging.WARNING)
 
     async def run(root: Path) -> None:
-        store = OciLayout(root, LIMIT)
+        store = OciLayout(root, LIMIT, guard=DiskGuard())
         pending = list(steps)
         while pending or store is not None:
             async with watching(store) as watcher:
@@ -840,7 +844,7 @@ def test_the_limit_holds_and_the_reported_content_matches_the_disk(steps: list[t
             if not pending:
                 return
             pending.pop(0)
-            store = OciLayout(root, LIMIT)
+            store = OciLayout(root, LIMIT, guard=DiskGuard())
 
     try:
         with tempfile.TemporaryDirectory() as root:
@@ -881,7 +885,7 @@ async def test_a_damaged_file_is_withdrawn_and_reported_again_once_it_is_stored_
 ) -> None:
     data = manifest() if kind is Kind.MANIFEST else b"a layer"
     digest = Digest.of(data)
-    store = OciLayout(tmp_path, 10**6)
+    store = OciLayout(tmp_path, 10**6, guard=DiskGuard())
     await keep(store, data)
     async with watching(store) as watcher:
         await watcher.sees({digest})
@@ -898,15 +902,15 @@ async def test_a_damaged_file_is_withdrawn_and_reported_again_once_it_is_stored_
 
 
 async def test_a_file_truncated_while_the_store_was_stopped_is_ignored_after_a_restart(tmp_path: Path) -> None:
-    await keep(OciLayout(tmp_path, 10**6), b"a layer")
+    await keep(OciLayout(tmp_path, 10**6, guard=DiskGuard()), b"a layer")
     cut_off(path_of(tmp_path, Digest.of(b"a layer")))
-    assert await known(OciLayout(tmp_path, 10**6)) == set()
+    assert await known(OciLayout(tmp_path, 10**6, guard=DiskGuard())) == set()
 
 
 async def test_a_lack_of_descriptors_does_not_mark_a_file_as_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = OciLayout(tmp_path, 10**6)
+    store = OciLayout(tmp_path, 10**6, guard=DiskGuard())
     await keep(store, b"a layer")
 
     def full(*_: object) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from mirror.core.disk import DiskGuard
 from mirror.core.oci import OCI_MANIFEST, Digest, Repository
 from mirror.stores import referring
 from mirror.stores.containerd.content import ContentDirectory
@@ -73,5 +74,5 @@ def test_the_results_and_the_files_read_are_limited(tmp_path: Path, monkeypatch:
 async def test_both_stores_search_their_own_objects(tmp_path: Path) -> None:
     data = artifact({"digest": str(SUBJECT)})
     digest = put(tmp_path, data)
-    assert await OciLayout(tmp_path, 10**6).referring(SUBJECT) == {digest: data}
+    assert await OciLayout(tmp_path, 10**6, guard=DiskGuard()).referring(SUBJECT) == {digest: data}
     assert await ContentDirectory(tmp_path, 60).referring(SUBJECT) == {digest: data}

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from mirror.core.disk import DiskGuard
 from mirror.core.oci import Digest
 from mirror.stores import oci_layout, retries
 from mirror.stores.containerd import damaged_pins
@@ -27,8 +28,8 @@ def test_a_retry_comes_neither_at_once_nor_hours_later(reads, expected):
 
 async def test_the_layout_removes_a_damaged_layer_and_hashes_a_popular_one_once(tmp_path, monkeypatch, caplog):
     for blob in (b"good", b"bad"):
-        assert await keep(oci_layout.OciLayout(tmp_path, 100), blob)
-    store, good, bad = oci_layout.OciLayout(tmp_path, 100), Digest.of(b"good"), Digest.of(b"bad")
+        assert await keep(oci_layout.OciLayout(tmp_path, 100, guard=DiskGuard()), blob)
+    store, good, bad = oci_layout.OciLayout(tmp_path, 100, guard=DiskGuard()), Digest.of(b"good"), Digest.of(b"bad")
     store.blob_file(bad).write_bytes(b"rot")
     monkeypatch.setattr(retries, "RETRY_S_MIN", 1e-9)
     monkeypatch.setattr(oci_layout, "is_intact", hashing := Mock(wraps=oci_layout.is_intact))

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
+from gossip import Config, Node
 from mirror.admin.api.explain import Explainer
+from mirror.admin.api.known_objects import KnownObjects
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.errors import NotFoundError, SourceError
 from mirror.core.observability.journal import Journal
+from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, Repository, Tag
+from mirror.p2p.cluster.index import Cluster
+from mirror.p2p.cluster.keys import group_of
 from mirror.p2p.cluster.members import Holder
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.pull.policy import Policy
+from mirror.upstream.health import RegistryHealth
 from tests.support.manual_clock import Clock
 
 CONFIG = Digest.of(b"config")
@@ -71,6 +79,18 @@ class Index:
         return self.known.get(tag.name)
 
 
+def plain_registries(**replaced) -> SimpleNamespace:
+    """Stands in for `Upstream`: no cache, no anonymous token, no known state, and every repository exists."""
+    parts = {
+        "tokens": SimpleNamespace(try_token=lambda *_: asyncio.sleep(0)),
+        "cache_check": SimpleNamespace(has_cache=lambda _registry: False),
+        "condition": RegistryHealth(Clock()),
+        "shows_repository": lambda *_: asyncio.sleep(0, True),
+        "prober": SimpleNamespace(is_gone=lambda *_: asyncio.sleep(0, False)),
+    }
+    return SimpleNamespace(**parts | replaced)
+
+
 class World:
     """An explainer whose sources and index start empty. Tests fill them."""
 
@@ -82,8 +102,10 @@ class World:
         self.index = Index()
         self.trusted = Index()
         self.ranking = PeerRanking("here", random.Random(1), Clock())
-        self.journal = Journal()
+        self.journal = Journal(pulls=PullTracker())
         self.policy = Policy()
+        node = Node(Config(name="here"), group_of=group_of)
+        cluster = Cluster(node)
         self.explainer = Explainer(
             self.store,
             self.in_flight,
@@ -94,7 +116,14 @@ class World:
             self.ranking,
             self.journal,
             lambda: self.policy,
+            closed=dict,
+            knowledge=cluster.cluster_tags,
+            copies=lambda _digest: 0,
+            is_pushed=lambda _registry: False,
+            registries=plain_registries(),
+            is_recalled=lambda _digest: False,
         )
+        self.known = KnownObjects(node, self.journal, transfers=[])
 
     def hold(self, digest: Digest, *holders: Holder) -> None:
         self.index.holding[digest] = self.trusted.holding[digest] = list(holders)

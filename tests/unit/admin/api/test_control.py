@@ -63,7 +63,11 @@ class Agent:
 @pytest.fixture
 async def agent() -> AsyncGenerator[Agent]:
     agent = Agent()
-    async with serving(Starlette(routes=control_routes(agent, agent.cluster, lambda: NOW))) as agent.url:
+    async with serving(
+        Starlette(
+            routes=control_routes(agent, agent.cluster, lambda: NOW, asked=lambda _who: None, may=lambda _request: True)
+        )
+    ) as agent.url:
         yield agent
 
 
@@ -159,7 +163,7 @@ async def test_cluster_wide_commands_can_require_proof_of_the_secret(
         return proof.check(request.headers.get(HEADER, ""), "node-a", request.method, path, time.time())
 
     agent = Agent()
-    routes = control_routes(agent, agent.cluster, lambda: NOW, may=may)
+    routes = control_routes(agent, agent.cluster, lambda: NOW, may=may, asked=lambda _who: None)
     routes.append(Route("/-/api/node", lambda _: JSONResponse({"name": "node-a"})))
     for name, secret in (("right", "s" * 32), ("wrong", "t" * 32)):
         (tmp_path / name).write_text(secret)

@@ -8,6 +8,7 @@ import re
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -26,7 +27,7 @@ from mirror.p2p.peers.headers import Load
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.support.serving import answering, scripted, serving
-from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, FakeSource, World
+from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, FakeSource, World, plain_registries
 
 REPOSITORY = Repository("registry.test", "lib/app")
 
@@ -252,7 +253,7 @@ async def test_an_untrusted_error_message_cannot_control_the_terminal(capsys: py
 async def asking(world: World) -> AsyncGenerator[aiohttp.ClientSession]:
     """The client listener of an agent whose only source is the registry."""
     app = create_registry(world.upstream, world.journal.listener("client", Metrics().listener("client")))
-    app.mount(PREFIX, create_local_api({"explain": answer_explain(world.explainer)}))
+    app.mount(PREFIX, create_local_api({"explain": answer_explain(world.explainer, world.known)}))
     async with serving(app) as url, aiohttp.ClientSession(url) as session:
         yield session
 
@@ -326,7 +327,8 @@ async def test_one_anonymous_token_explains_a_public_image_and_no_private_one(to
         return token
 
     upstream = WantsToken({ROOT: MANIFEST}, {"v1": ROOT})
-    explaining = replace(World().explainer, upstream=upstream, get_token=get_token).explain(REPOSITORY, Tag("v1"))
+    registries = plain_registries(tokens=SimpleNamespace(try_token=get_token))
+    explaining = replace(World().explainer, upstream=upstream, registries=registries).explain(REPOSITORY, Tag("v1"))
     if token == "good":
         assert [each.digest for each in (await explaining).parts] == [str(ROOT), str(CONFIG), str(LAYER)]
     else:

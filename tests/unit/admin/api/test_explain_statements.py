@@ -14,7 +14,7 @@ from mirror.p2p.cluster.tag_precedence import Origin
 from mirror.pull.policy import Authorize, Deleted, Policy, Refused, RegistryPolicy, Tags
 from mirror.upstream.error_responses import LoginMissingError, OutageError
 from tests.support.pull_history import REPOSITORY, History
-from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, World
+from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, World, plain_registries
 
 
 async def explain(history, failure, *, shows=True, gone=False, recalled=False, **rules):
@@ -39,8 +39,7 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, *
         knowledge=SimpleNamespace(known=lambda *_: known),
         is_recalled=lambda _: recalled,
         copies=lambda _: 1,
-        registries=SimpleNamespace(
-            cache_check=SimpleNamespace(has_cache=lambda _: False),
+        registries=plain_registries(
             condition=history.health,
             shows_repository=shows_repository,
             prober=SimpleNamespace(is_gone=is_gone),
@@ -114,7 +113,7 @@ async def explain_behind_a_cache(history, answers):
     world = World()
     world.index.known["v1"] = ROOT
     world.upstream.resolve = resolve
-    registries = SimpleNamespace(cache_check=SimpleNamespace(has_cache=lambda _: True), condition=history.health)
+    registries = plain_registries(cache_check=SimpleNamespace(has_cache=lambda _: True), condition=history.health)
     explainer = replace(world.explainer, journal=history.journal, registries=registries)
     return await explainer.explain(REPOSITORY, Tag("v1")), asked
 

@@ -15,6 +15,7 @@ from gossip.state.or_set import Snapshot
 from mirror.admin.api.image_sizes import answer_image_sizes, image_size
 from mirror.admin.api.images import TRIES_MAX, Images
 from mirror.core.content.platforms import HERE
+from mirror.core.disk import DiskGuard
 from mirror.core.oci import DOCKER_LIST, OCI_MANIFEST, Digest, Tag, parse_image_name
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
@@ -57,7 +58,7 @@ async def test_the_size_of_an_index_covers_only_the_images_in_the_store(tmp_path
     elsewhere = {"digest": str(Digest.of(b"for another platform")), "size": 500}
     index = put(tmp_path, {"mediaType": DOCKER_LIST, "manifests": [{"digest": str(image), "size": 400}, elsewhere]})
     empty = put(tmp_path, {"mediaType": DOCKER_LIST, "manifests": [elsewhere]})
-    answer = answer_image_sizes(OciLayout(tmp_path, sys.maxsize))
+    answer = answer_image_sizes(OciLayout(tmp_path, sys.maxsize, guard=DiskGuard()))
     asked = [("digest", str(each)) for each in (image, index, empty, Digest.of(b"not here"))]
     assert await answer(QueryParams(asked)) == {"sizes": {str(image): 5010, str(index): 5010}}
 
@@ -72,7 +73,7 @@ async def test_manifests_for_other_platforms_do_not_count(tmp_path: Path) -> Non
     ]
     index = put(tmp_path, {"mediaType": DOCKER_LIST, "manifests": manifests})
     foreign = put(tmp_path, {"mediaType": DOCKER_LIST, "manifests": manifests[:1]})
-    store = OciLayout(tmp_path, sys.maxsize)
+    store = OciLayout(tmp_path, sys.maxsize, guard=DiskGuard())
     assert [await image_size(store, each) for each in (index, foreign)] == [5010, 9]
 
 
@@ -87,7 +88,7 @@ async def test_sizes_come_from_the_store_or_from_members_that_have_the_images(tm
         asked.append(name)
         return {"sizes": {str(there): 77}}
 
-    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize), ask)
+    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize, guard=DiskGuard()), ask)
     for _ in range(2):
         assert await images.answer(QueryParams()) == {
             "images": [
@@ -132,7 +133,7 @@ async def test_requests_for_an_unknown_size_are_limited(tmp_path: Path, answer: 
         asked.append(name)
         return answer
 
-    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize), ask)
+    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize, guard=DiskGuard()), ask)
     for _ in range(3):
         listed = await images.answer(QueryParams())
         assert isinstance(listed, dict)

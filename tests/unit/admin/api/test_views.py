@@ -21,8 +21,10 @@ from mirror.admin.api.routes import PREFIX, create_local_api
 from mirror.admin.api.views import Views
 from mirror.commands.status import status_lines
 from mirror.config.settings.settings import load
+from mirror.core.disk import DiskGuard
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
+from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import content_key, group_of
@@ -63,8 +65,10 @@ async def shown(tmp_path: Path) -> AsyncGenerator[RunningApi]:
     flags = {"name": "node-a", "zone": "z1", "layout_dir": str(tmp_path), "seeds": seeds}
     settings = load(flags, {}, None)
     node = Node(Config(name="node-a", zone="z1"), group_of=group_of)
-    metrics, journal = Metrics("z1"), Journal()
-    transfers = Transfers(Spool(tmp_path, 0), OciLayout(tmp_path, 1000), lambda _digest, _givers, _relays: None)
+    metrics, journal = Metrics("z1"), Journal(pulls=PullTracker())
+    transfers = Transfers(
+        Spool(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()), lambda _digest, _givers, _relays: None
+    )
     views = Views(node, Cluster(node), settings, metrics, journal, transfers, lambda: None, time.monotonic())
     app = create_registry(PeerSource(), journal.listener("client", metrics.listener("client")))
     agent = RunningApi("", node, metrics)

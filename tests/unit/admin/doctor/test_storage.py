@@ -54,7 +54,7 @@ async def test_a_directory_past_the_guards_limit_is_reported_once(monkeypatch: p
     settings = Settings(
         secret_file=Path("/s"), push=True, push_dir=Path("/full"), store="containerd", layout_dir=Path("/a/full")
     )
-    full = (await answer_disks(DiskGuard(kubelet=True), settings)({}))["full"]
+    full = (await answer_disks(DiskGuard(kubelet=True), settings, layout_bytes=lambda: 0)({}))["full"]
     [(level, text)] = complaints(full_directories=full, pushed={"problem": "no space"})
     assert level is Level.WARNING
     assert "/full is short of space: not enough free space" in text

@@ -21,7 +21,7 @@ IMPORTS = 'imports = ["conf.d/*.toml"]\n'
 def test_the_drop_in_stays_until_its_import_is_removed(tmp_path: Path, deleted: str) -> None:
     file = put(tmp_path, "config.toml", "version = 2\n")
     before = tree(tmp_path)
-    enable(file, load(file, VERSION), VERSION, tmp_path / "certs.d")
+    enable(file, load(file, VERSION), VERSION, tmp_path / "certs.d", objection=lambda: "")
     file.write_text(re.sub(deleted, "", file.read_text()))
     assert [change.action for change in disable(file)] == [Action.FAILED, Action.LEFT]
     assert [path for path, _ in load(file, VERSION)] == [file, tmp_path / NAME]
@@ -33,7 +33,7 @@ def test_the_drop_in_stays_until_its_import_is_removed(tmp_path: Path, deleted: 
 def test_a_pattern_or_a_comment_does_not_keep_the_drop_in(tmp_path: Path) -> None:
     file = put(tmp_path, "config.toml", f'version = 2\nimports = ["conf.d/*.toml"]  # such as {NAME}\n')
     before = tree(tmp_path)
-    enable(file, load(file, VERSION), VERSION, tmp_path / "certs.d")
+    enable(file, load(file, VERSION), VERSION, tmp_path / "certs.d", objection=lambda: "")
     assert [change.action for change in disable(file)] == [Action.REMOVED]
     assert tree(tmp_path) == before
 
@@ -59,10 +59,12 @@ def test_a_released_drop_in_keeps_its_version_as_long_as_the_main_file_has_it(
     tmp_path: Path, main: int, gpu: int, version, declared: int | None, table: str
 ) -> None:
     file = as_released(tmp_path, f"version = {main}\n", f"version = {gpu}\n")
-    assert not any(change.failed for change in enable(file, load(file, version), version, CERTS))
+    assert not any(change.failed for change in enable(file, load(file, version), version, CERTS, objection=lambda: ""))
     drop_in = dict(load(file, version))[tmp_path / NAME]
     assert (drop_in.get("version"), [*drop_in["plugins"]]) == (declared, [table])
-    assert {change.action for change in enable(file, load(file, version), version, CERTS)} == {Action.UNCHANGED}
+    assert {change.action for change in enable(file, load(file, version), version, CERTS, objection=lambda: "")} == {
+        Action.UNCHANGED
+    }
     assert [change.action for change in disable(file)] == [Action.REMOVED]
 
 

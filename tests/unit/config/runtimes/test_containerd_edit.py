@@ -28,7 +28,7 @@ TEXTS = {
 
 
 def enabled(file: Path, certs: Path = CERTS) -> set[Action]:
-    changes = enable(file, load(file, VERSION) if file.exists() else [], VERSION, certs)
+    changes = enable(file, load(file, VERSION) if file.exists() else [], VERSION, certs, objection=lambda: "")
     assert not [change for change in changes if change.failed]
     assert effective(load(file, VERSION), VERSION).config_path == (certs,)
     return {change.action for change in changes}

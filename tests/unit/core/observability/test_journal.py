@@ -21,6 +21,7 @@ from mirror.core.observability import journal as journal_module
 from mirror.core.observability.journal import Entry, Journal
 from mirror.core.observability.logs import WARNINGS_MAX, WINDOW_S, JsonFormatter, RateLimit
 from mirror.core.observability.metrics import Metrics
+from mirror.core.observability.pulls import PullTracker
 from mirror.p2p.peers.headers import ID_HEADER, READER_HEADER
 from mirror.pull.oci_api.endpoints import create_registry
 from tests.support.manual_clock import Clock
@@ -46,7 +47,7 @@ class PausedBody:
 
 @asynccontextmanager
 async def journalled(listener: str, body: Body | None = None) -> AsyncGenerator[tuple[Journal, aiohttp.ClientSession]]:
-    journal = Journal()
+    journal = Journal(pulls=PullTracker())
     observer = journal.listener(listener, Metrics().listener(listener))
     source = PeerSource(body, holder="node-c", stale="node-b")
     async with serving(create_registry(source, observer)) as url, aiohttp.ClientSession(url) as session:

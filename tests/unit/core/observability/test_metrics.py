@@ -16,6 +16,7 @@ from mirror.admin.doctor.facts import PROBE_REGISTRY
 from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.content.trace import MISSES, STEPS_MAX, RequestTrace, Step, StepKind
+from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.observability.metrics import REGISTRIES_MAX, Metrics
 from mirror.core.observability.repeats import OWN_CLIENT
@@ -190,7 +191,7 @@ async def test_bytes_are_counted_while_a_large_object_is_being_sent(tmp_path: Pa
     metrics, size = Metrics(), 64 * 1024 * 1024
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
     (tmp_path / "blobs" / "sha256" / DIGEST.hex).write_bytes(bytes(size))  # the client verifies it, not the store
-    source = OciLayout(tmp_path, sys.maxsize)
+    source = OciLayout(tmp_path, sys.maxsize, guard=DiskGuard())
     app = create_registry(source, metrics.listener("client"))
     async with serving(app) as url, aiohttp.ClientSession() as session, session.get(url + path()) as response:
         await response.content.readexactly(size // 4)
@@ -204,7 +205,7 @@ async def test_bytes_are_counted_while_a_large_object_is_being_sent(tmp_path: Pa
 async def test_a_prefetch_and_its_pull_in_ranges_count_once_and_the_next_pull_counts(tmp_path: Path) -> None:
     (tmp_path / "blobs" / "sha256").mkdir(parents=True)
     (tmp_path / "blobs" / "sha256" / DIGEST.hex).write_bytes(DATA)
-    metrics, store = Metrics(), OciLayout(tmp_path, sys.maxsize)
+    metrics, store = Metrics(), OciLayout(tmp_path, sys.maxsize, guard=DiskGuard())
     for headers in ({"User-Agent": OWN_CLIENT}, {"Range": "bytes=0-999"}, {"Range": "bytes=1000-"}):
         await fetch(store, metrics, path(), headers=headers)
         assert metrics.totals().served_bytes == len(DATA)

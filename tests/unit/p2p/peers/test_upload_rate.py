@@ -10,6 +10,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from mirror.core.disk import DiskGuard
 from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import Digest
 from mirror.p2p.peers.upload_rate import ROUND_S, SAVED_S, TURN_BYTES_MAX, TURN_BYTES_MIN, RateLimitedSource, UploadRate
@@ -26,7 +27,7 @@ def store(tmp_path: Path) -> OciLayout:
     blobs = tmp_path / "blobs" / "sha256"
     blobs.mkdir(parents=True)
     (blobs / DIGEST.hex).write_bytes(DATA)
-    return OciLayout(tmp_path, 10 * MEGABYTE)
+    return OciLayout(tmp_path, 10 * MEGABYTE, guard=DiskGuard())
 
 
 def url(base: str) -> str:

@@ -15,6 +15,7 @@ from starlette.routing import Route
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
+from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.pull.oci_api.endpoints import create_registry
 from tests.support.serving import HOST, serving
@@ -48,7 +49,7 @@ def descriptors() -> Generator[None]:
 @pytest.mark.slow
 @pytest.mark.usefixtures("descriptors")
 async def test_a_hanging_registry_blocks_neither_health_probes_nor_local_images() -> None:
-    app = create_registry(Node(), Journal().listener("client", Metrics("").listener("client")))
+    app = create_registry(Node(), Journal(pulls=PullTracker()).listener("client", Metrics("").listener("client")))
     app.routes.append(Route("/livez", lambda _: PlainTextResponse("ok")))
     writers = []
     async with serving(app) as url, aiohttp.ClientSession(url) as session:
