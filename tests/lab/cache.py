@@ -50,6 +50,20 @@ def go_install(programs: Path, *packages: str) -> Path:
     return programs
 
 
+def go_build(work: Path, module: str, version: str, *commands: str) -> Path:
+    """Build the programs `cmd/<command>` of a Go module, without cgo and at low priority. Return their directory.
+
+    The module is required from an empty one. `go install` refuses a module with `replace` or `exclude` lines, and
+    requests the list of all versions, which not every proxy serves.
+    """
+    programs = work / "bin"
+    run("go", "mod", "init", "programs", directory=work)
+    run("go", "mod", "edit", f"-require={module}@{version}", directory=work)
+    build = ("go", "build", "-mod=mod", "-o", f"{programs}/", *(f"{module}/cmd/{each}" for each in commands))
+    run("nice", "-n", "19", *build, directory=work, timeout_s=BUILD_TIMEOUT_S, environment={"CGO_ENABLED": "0"})
+    return programs
+
+
 def installed(*programs: str) -> Path | None:
     """Return the directory on PATH that has the first program, or None unless it has all the others too."""
     first = shutil.which(programs[0])

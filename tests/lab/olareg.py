@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import aiohttp
 
-from tests.lab.cache import cached, run
+from tests.lab.cache import cached, go_build
 from tests.lab.process import Process
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ START_TIMEOUT_S: Final = 20.0
 
 def build() -> Path:
     """Return the path of the olareg program, and build it if it is not cached. Raises `FetchError`."""
-    return cached(f"olareg-{VERSION}", _build) / "olareg"
+    return cached(f"olareg-{VERSION}", lambda work: go_build(work, MODULE, VERSION, "olareg")) / "olareg"
 
 
 @asynccontextmanager
@@ -65,13 +65,3 @@ async def _answers(session: aiohttp.ClientSession, url: str) -> bool:
             return response.ok
     except aiohttp.ClientConnectionError:
         return False
-
-
-def _build(work: Path) -> Path:
-    # `go install` would request the list of all versions to check for deprecations, which not every proxy serves.
-    programs = work / "bin"
-    run("go", "mod", "init", "programs", directory=work)
-    run("go", "mod", "edit", f"-require={MODULE}@{VERSION}", directory=work)
-    command = ("go", "build", "-mod=mod", "-o", f"{programs}/", f"{MODULE}/cmd/olareg")
-    run("nice", "-n", "15", *command, directory=work, timeout_s=600, environment={"CGO_ENABLED": "0"})
-    return programs
