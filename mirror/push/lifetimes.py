@@ -2,7 +2,7 @@
 
 An image stays if at least one of these is true:
 
-1. A container uses it.
+1. A container uses it, or a workload lists it.
 2. It still has its name: the tag or digest under which it was pushed.
 3. It is a referrer (a signature, an SBOM or the like), and its subject is a manifest of an image that stays.
 
@@ -41,7 +41,7 @@ class Image:
     is_named: bool
     """Whether its name still applies: it was not removed, has not expired, and has not moved to another image."""
     is_used: bool = False
-    """Whether a container uses the image."""
+    """Whether a container uses the image, or a workload lists it."""
     is_attached: bool = False
     """Whether the image is a referrer whose subject is or was in the repository."""
 

@@ -95,7 +95,7 @@ async def test_removing_a_digest_deletes_an_image_in_use_with_its_signature(worl
     machine.start_container(DEV, digest)
     await machine.names.remove(Name(APP, digest))
     assert machine.directory.blobs.bytes == 0
-    assert "stays while containers use it" not in world.log.text
+    assert "stays while it is in use" not in world.log.text
 
 
 @scene(1)
@@ -289,3 +289,65 @@ async def test_an_image_that_is_pushed_again_just_after_the_vote_keeps_its_copy(
     await asyncio.sleep(SHORT_S + VOTE_S)
     assert names(machine) == {PROD}
     assert await machine.pull(PROD) == digest
+
+
+# Listed images.
+
+
+def agree_on_the_time(world):
+    for machine in world.running:
+        machine.skew_s = 0
+
+
+def list_everywhere(world, *listed):
+    for machine in world.running:
+        machine.listed = listed
+
+
+@scene(3, expiry_s=SHORT_S)
+async def test_a_listed_image_expires_only_a_while_after_it_has_left_the_list(world):
+    agree_on_the_time(world)
+    machine = world.running[0]
+    await push(machine, DEV)
+    await push(machine, Name(APP, Tag("unlisted")))
+    list_everywhere(world, DEV, Name(APP, await push(machine, PROD)))
+    await asyncio.sleep(3 * SHORT_S)
+    assert names(machine) == {DEV, PROD}
+    list_everywhere(world)
+    await asyncio.sleep(UNUSED_S - VOTE_S)
+    assert names(machine) == {DEV, PROD}
+    await asyncio.sleep(3 * VOTE_S)
+    assert not names(machine)
+
+
+@scene(3)
+async def test_a_listed_digest_stays_signed_when_its_tag_is_moved_or_removed(world):
+    machine = world.running[0]
+    moved, removed = Name(APP, await push(machine, DEV)), Name(APP, await push(machine, PROD))
+    signatures = {await sign(machine, each.reference) for each in (moved, removed)}
+    list_everywhere(world, DEV, moved, removed)
+    await asyncio.sleep(1)
+    await push(machine, DEV)  # the listed tag does not keep this one
+    await push(machine, DEV)
+    await machine.names.remove(PROD)
+    await asyncio.sleep(3 * UNUSED_S + TIMING.orphaned_s)
+    assert names(machine) == {DEV, moved, removed, *signatures}
+    assert await world.running[1].pull(moved) == moved.reference
+    await machine.names.remove(moved)
+    assert moved not in names(machine)
+
+
+@scene(2, expiry_s=SHORT_S)
+async def test_a_node_that_lacks_the_list_lets_no_image_end(world):
+    agree_on_the_time(world)
+    for each in world.running:
+        each.knows_list = False
+    machine = world.running[0]
+    replaced = Name(APP, await push(machine, DEV))
+    await push(machine, DEV)
+    await asyncio.sleep(3 * SHORT_S)
+    assert names(machine) == {DEV, replaced}
+    for each in world.running:
+        each.knows_list = True
+    await asyncio.sleep(VOTE_S)
+    assert not names(machine)
