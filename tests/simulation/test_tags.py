@@ -29,6 +29,27 @@ async def test_a_tag_resolves_to_the_right_image_or_fails(seed, mixed, released,
     assert await play(World(seed, tmp_path, released, mixed=mixed))
 
 
+@pytest.mark.parametrize("skew_s", [75, 3600, 22 * 3600])
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_wrong_clocks_do_not_reorder_answers(seed, skew_s, released, tmp_path):
+    world = World(seed, tmp_path, released, mixed=False)
+    for machine in world.machines:
+        machine.skew_s = world.rng.choice([0, skew_s])
+        machine.start()
+    images = [world.build(*ARCHITECTURES) for _ in range(3)]
+    for _ in range(10):
+        world.up, world.published = True, world.rng.choice(images)
+        puller = world.rng.choice(world.machines)
+        if world.rng.random() < 0.8 or world.holders(world.published):
+            await world.pull(puller, PUBLISHED)
+        else:  # its runtime bypasses the agent
+            puller.store(world.published, PUBLISHED, pulled=True)
+            await world.settle()
+        world.now += world.rng.choice([2, 30, 4000])
+        await restart_in_an_outage(world, *world.rng.sample(world.machines, world.rng.choice([0, 1, 5])))
+        assert {await each.agent.resolve(PUBLISHED) for each in world.machines} == {world.published}
+
+
 async def test_the_released_agents_do_not_satisfy_the_oracle(released, tmp_path):
     world = World(0, tmp_path, released, mixed=False)
     for machine in world.machines:

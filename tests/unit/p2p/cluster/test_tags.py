@@ -90,10 +90,19 @@ def test_tags_verified_elsewhere_are_listed_newest_first_with_a_member(node: Fak
     assert len(cluster_tags(node).verified_elsewhere(1)) == 1
 
 
-@pytest.mark.parametrize("at", [NOW - VERIFIED_S_MAX, NOW + 3600])
+@pytest.mark.parametrize("at", [NOW - VERIFIED_S_MAX, NOW + SKEW_S_MAX + 1])
 def test_an_expired_or_future_verification_is_ignored(node: FakeNode, at: int) -> None:
     node.keys = {verified(NEW, at), stored(OLD, 5)}
     assert cluster_tags(node).known(REPOSITORY, TAG, NOW).last == OLD
+
+
+def test_a_verification_from_a_clock_that_is_hours_ahead_is_the_last_known_but_not_fresh(node: FakeNode) -> None:
+    node.keys = {verified(NEW, NOW + 7200), stored(OLD, 5)}
+    this = cluster_tags(node)
+    known = this.known(REPOSITORY, TAG, NOW)
+    assert (known.last, known.fresh(NOW, 300)) == (NEW, None)
+    this.verified(REPOSITORY, TAG, NEW, NOW, 60)
+    assert len(node.keys) == 2, "pulls do not each publish a key until then"
 
 
 def test_a_recent_verification_by_any_node_is_not_published_again(node: FakeNode) -> None:
