@@ -23,5 +23,6 @@ def released():
         for name, module in modules.items():
             source = run("git", "show", f"53c9dd9:mirror/cluster/{name}.py", directory=Path(__file__).parent)
             patch.setitem(sys.modules, module.__name__, module)
+            source = source.replace("from mirror.oci", "from mirror.core.oci")
             exec(source.replace("from mirror.cluster.keys", "from released_keys"), vars(module))
         yield modules
