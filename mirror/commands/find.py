@@ -27,12 +27,12 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     find.add_argument(
         "what",
         metavar="DIGEST|IMAGE",
-        help="such as nginx:1.27, a part of a name, or sha256:... (its first digits are enough)",
+        help="such as nginx:1.27, a part of a name, or a digest (its first digits are enough)",
     )
 
 
 def find_lines(found: dict[str, Any]) -> Iterator[str]:
-    """Format the result of `mirror.admin.api.views.Views.find`."""
+    """Format the result of `mirror.admin.api.search.Search.answer`."""
     if found["images"]:
         rows = [[printable(each["name"]), each["digest"], str(each["holders"])] for each in found["images"]]
         yield from table_lines(["image", "manifest", "nodes "], rows)
@@ -46,6 +46,9 @@ def find_lines(found: dict[str, Any]) -> Iterator[str]:
             for each in found["holders"]
         ]
         yield from table_lines(["name", "zone", "state"], rows)
+    if copies := found.get("pushed_copies"):
+        yield ""
+        yield f"These nodes keep the pushed copies: {printable(', '.join(copies))}"
     if lacking := found.get("without_layers"):
         yield ""
         yield f"These nodes have the image but not its layers, so they cannot serve it: {printable(', '.join(lacking))}"

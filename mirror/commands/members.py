@@ -40,5 +40,7 @@ def _cells(member: dict[str, Any]) -> list[str]:
     state = member["state"]
     if member.get("drained"):
         state += " (drained)"
+    if not member.get("mirroring", True):
+        state += " (switched off)"
     objects = member.get("objects", member["keys"])
     return [name, state, printable(member["zone"]) or "-", printable(member["address"]), f"{objects:,}"]

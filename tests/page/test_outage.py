@@ -25,7 +25,7 @@ async def test_the_first_view_shows_failed_pulls_coverage_and_grouped_warnings(t
     for tag, status in (("old", 503), ("new", 200), ("old", 503)):
         node.start(tag, f"layer of {tag}")
         node.blob(f"layer of {tag}", status)
-    monkeypatch.setattr("tests.page.thousand.Journal", lambda: node.journal)
+    monkeypatch.setattr("tests.page.thousand.Journal", lambda pulls: node.journal)
     scene.add("a", [*scene.build("registry.test/a:1").running(), *scene.build("registry.test/b:1").running()[:-1]])
     async with serving(simulated_agent(tmp_path, 3, running=scene)) as url, visiting(url) as visit:
         await visit.until("document.querySelector('#tiles .bad')")

@@ -20,9 +20,11 @@ from gossip import Config, Member, Node, Status
 from gossip.state.or_set import Epoch, Snapshot
 from mirror.admin.api.events import EventStream
 from mirror.admin.api.images import Images
+from mirror.admin.api.known_objects import KnownObjects
 from mirror.admin.api.prefetch import Prefetching
 from mirror.admin.api.routes import PREFIX, create_local_api
 from mirror.admin.api.savings import Savings
+from mirror.admin.api.search import Search
 from mirror.admin.api.views import Views
 from mirror.admin.page import PAGE_PREFIX, create_page
 from mirror.config.settings.settings import load
@@ -122,7 +124,10 @@ def simulated_agent(directory: Path, members: int, services: int = 0, running: S
         Spool(directory, 0), OciLayout(directory, 10**6, guard=DiskGuard()), lambda _digest, _givers, _relays: None
     )
     cluster = Cluster(node)
-    views = Views(node, cluster, settings, metrics, journal, transfers, lambda: None, time.monotonic())
+    views = Views(
+        node, cluster, settings, metrics, journal, transfers, lambda: None, time.monotonic(), list, list, dict
+    )
+    coverage = (running or Scene()).coverage
 
     async def nothing_pushed(_query):
         return {"images": []}
@@ -130,7 +135,8 @@ def simulated_agent(directory: Path, members: int, services: int = 0, running: S
     answers = views.answers() | {
         "pushed": nothing_pushed,
         "images": Images(node, cluster, FirstOf([]), answer).answer,
-        "running": (running or Scene()).coverage.answer,
+        "find": Search(node, cluster, KnownObjects(node, journal, transfers), coverage.holders, list).answer,
+        "running": coverage.answer,
         "savings": Savings(node, metrics, answer).answer,
         "prefetch": Prefetching(
             node, JobQueue(time.monotonic), Rollouts(), lambda: True, pushed=lambda _image: None

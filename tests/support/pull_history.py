@@ -55,6 +55,10 @@ class History:
     def blob(self, name, status=200):
         self._answer("GET", Request(REPOSITORY, Kind.BLOB, digest(name)), status)
 
+    def blob_part(self, name, part, sent):
+        """Request the range `part` of a blob, and close the response after `sent` bytes."""
+        self._answer("GET", Request(REPOSITORY, Kind.BLOB, digest(name)), 200, part=part, sent=sent)
+
     def pulls(self):
         return [pull.describe() for pull in self.journal.pulls.latest()]
 
@@ -69,7 +73,7 @@ class History:
         families = {each.name: each for each in self.metrics.registry.collect()}
         return families[f"skvaller_run_{total}"].samples[0].value
 
-    def _answer(self, method, request, status, media_type=OCTET_STREAM, described=None):
+    def _answer(self, method, request, status, media_type=OCTET_STREAM, described=None, part=range(SIZE), sent=SIZE):
         request.user_agent = self.user_agent
         answer = ResponseRecord(self.now, method, request=request, status=status, described=described, duration_s=0.1)
         self.now += 0.1
@@ -77,8 +81,8 @@ class History:
             answer.message = f"the registry answered {status}"
         elif method == "GET":
             descriptor = Descriptor(media_type, request.digest, SIZE)
-            answer.content = Content(descriptor, range(SIZE), MemoryBody(b""), "peer", "node-b")
-            answer.progress, answer.complete = lambda: SIZE, True
+            answer.content = Content(descriptor, part, MemoryBody(b""), "peer", "node-b")
+            answer.progress, answer.complete = lambda: sent, sent == len(part)
         self._observer.answered(answer)
         if answer.content and self.unfinished is not None:
             self.unfinished.append(lambda: self._observer.ended(answer))

@@ -3,7 +3,7 @@
     event: status      every second
     event: members     at the start, and when a member joins, leaves, or changes its state or number of keys
     event: transfers   at the start, while transfers make progress, and once when the last has ended
-    event: pulls       the latest ones at the start, then those that have ended since
+    event: pulls       the latest ones at the start, even if there are none, then those that have ended since
     event: image-pulls at the start, and when a pull begins, makes progress or fails
 
 Each event's data is the JSON of the view of that name (`mirror.admin.api.views`). The format is specified in
@@ -62,8 +62,9 @@ class EventStream:
                     if sent.get(name) != data:
                         sent[name] = data
                         yield _event(name, data)
-                if pulls := self._views.pulls(last_pull_number):
-                    last_pull_number = pulls[0]["number"]
+                pulls = self._views.pulls(last_pull_number)
+                if pulls or last_pull_number < 0:
+                    last_pull_number = pulls[0]["number"] if pulls else 0
                     yield _event("pulls", orjson.dumps(pulls))
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:

@@ -11,7 +11,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from mirror.admin.api.handler import ApiRequestError
-from mirror.p2p.cluster.keys import content_digest, content_prefix
+from mirror.core.oci import Digest
+from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
+from mirror.p2p.cluster.keys import PUSHED_OBJECT, content_digest, content_key, content_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,19 +40,30 @@ class KnownObjects:
         short = _SHORT.fullmatch(text.strip())
         if short is None:
             return text
-        prefix = short["digest"]
+        digest = await self.beginning_with(short["digest"])
+        if digest is None:
+            raise ApiRequestError(404, f"no known digest begins with {short['digest']}")
+        return f"{short['before']}{digest}"
+
+    async def beginning_with(self, prefix: str) -> Digest | None:
+        """Return the known digest that begins with `prefix`, if any. Raises `ApiRequestError` if several do."""
         found = {digest for digest in self._seen() if digest.startswith(prefix)}
-        if not found:
-            keys = await self.node.keys_beginning_with(content_prefix(prefix))
-            found = {digest for key in keys if (digest := str(content_digest(key))).startswith(prefix)}
-        if not found:
-            raise ApiRequestError(404, f"no known digest begins with {prefix}")
+        for kind in () if found else (b"", PUSHED_OBJECT):
+            keys = await self.node.keys_beginning_with(kind + content_prefix(prefix))
+            digests = (str(content_digest(key.removeprefix(kind))) for key in keys)
+            found |= {digest for digest in digests if digest.startswith(prefix)}
         if len(found) > 1:
             examples = ", ".join(sorted(found)[:NAMED_MAX])
             raise ApiRequestError(
                 400, f"{len(found)} digests begin with {prefix}, such as {examples}: give more digits"
             )
-        return short["before"] + found.pop()
+        return Digest.parse(found.pop()) if found else None
+
+    def pushed_copies(self, digest: Digest) -> set[str]:
+        """Return the nodes, including this one, that have an object among their pushed images."""
+        key = PUSHED_OBJECT + content_key(digest)
+        names = {each.name for each in self.node.holders(key, MEMBERS_MAX)}
+        return names | {self.node.me.name} if self.node.holds(key) else names
 
     def last(self, digest: str) -> Entry | None:
         """Return the entry of a running or recent response with this object, which tells its repository and kind."""

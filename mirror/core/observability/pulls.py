@@ -79,6 +79,18 @@ class Outcome(StrEnum):
     FAILED = "failed"
 
 
+class Progress(StrEnum):
+    """How far the downloads of a pull have come, by its name in JSON."""
+
+    LOOKUP = "lookup"
+    """The client has downloaded nothing through the agent."""
+    RUNNING = "running"
+    ABORTED = "aborted"
+    """A download ended early, and the client has not fetched the rest from the agent."""
+    FINISHED = "finished"
+    """All downloads so far are complete. A runtime does not say whether it will request more."""
+
+
 @dataclass(slots=True, eq=False)
 class PullRecord:
     """One attempt of a client to pull an image. All times are monotonic.
@@ -87,6 +99,8 @@ class PullRecord:
     - `is_last_known` means that the tag got its last known image because of an outage.
     - `is_prefetch` means that the client is the agent's own. It counts neither as failed nor as served in an outage.
     - `running` is the number of responses in progress, and `received` has the objects that were sent in full.
+    - `unsent` has the bytes that remain of each object that was sent in parts. `interrupted` has those of the objects
+      for which a response ended early, which is also normal: a client with parallel ranges closes the first one.
     - `manifests` has the image manifests that were sent, and `manifests_saved` counts those from the cluster.
     - `misses` has the misses by tag or digest. `bypassed` is one for a manifest that the runtime then got itself.
     - `counted` is what the pull has added to the counters of `PullTracker`.
@@ -105,6 +119,8 @@ class PullRecord:
     is_prefetch: bool = False
     running: int = 0
     received: set[str] = field(default_factory=set)
+    unsent: dict[str, float] = field(default_factory=dict)
+    interrupted: set[str] = field(default_factory=set)
     manifests: set[str] = field(default_factory=set)
     manifests_saved: int = 0
     bytes: Counter[str] = field(default_factory=Counter)
@@ -135,8 +151,16 @@ class PullRecord:
             "last_known": self.is_last_known,
             "prefetch": self.is_prefetch,
             "outcome": outcome,
+            "progress": self._progress(),
             "reason": _reason(miss) if miss else "",
         }
+
+    def _progress(self) -> Progress:
+        if self.running:
+            return Progress.RUNNING
+        if any(self.unsent[each] > 0 for each in self.interrupted):
+            return Progress.ABORTED
+        return Progress.FINISHED if self.bytes else Progress.LOOKUP
 
 
 class PullTracker:
@@ -198,6 +222,11 @@ class PullTracker:
             pull.bytes[entry.source] += entry.bytes
             if entry.complete and not content.partial and len(pull.received) < IMAGE_OBJECTS_MAX:
                 pull.received.add(entry.digest)
+                pull.interrupted.discard(entry.digest)
+            elif entry.digest in pull.unsent or len(pull.unsent) < IMAGE_OBJECTS_MAX:
+                pull.unsent[entry.digest] = pull.unsent.get(entry.digest, entry.size or math.inf) - entry.bytes
+                if not entry.complete:
+                    pull.interrupted.add(entry.digest)
             if entry.complete and entry.kind == Kind.MANIFEST.value and content.descriptor.media_type not in INDEXES:
                 pull.manifests.add(entry.digest)
                 if entry.source != "upstream":

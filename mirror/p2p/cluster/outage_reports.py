@@ -1,4 +1,4 @@
-"""Shares which registries fail on this node and whether its pulls fail, so that `skvaller status` shows it anywhere.
+"""Shares this node's failing registries, failed pulls and kill switch, so that `skvaller status` shows them anywhere.
 
 Reports are only displayed. No pull depends on another node's report, because that node alone may have the problem.
 """
@@ -26,13 +26,17 @@ FAILED_PULL_S: Final = 600.0
 """How long a node reports a failed pull. The kubelet retries sooner, so the report lasts while a pod is stuck."""
 
 _FAILED_PULLS: Final = OUTAGE_GROUP + b"failed_pulls"
+_SWITCHED_OFF: Final = OUTAGE_GROUP + b"switched_off"
 _REPORTED: Final = frozenset({State.DOWN.value, State.RATE_LIMITED.value})
 
 
 async def publish_outages(
-    node: Node, states: Callable[[], Mapping[str, Status]], has_failed_within: Callable[[float], bool] = lambda _: False
+    node: Node,
+    states: Callable[[], Mapping[str, Status]],
+    has_failed_within: Callable[[float], bool],
+    is_mirroring: Callable[[], bool],
 ) -> None:
-    """Advertise the outages in `states` and recent failed pulls, and withdraw what has ended. Runs until cancelled."""
+    """Advertise what is wrong on this node, and withdraw what has ended. Runs until cancelled."""
     published = set(filter(node.holds, node.keys_in_group(OUTAGE_GROUP)))
     while True:
         reports = sorted(
@@ -41,6 +45,8 @@ async def publish_outages(
         current = {OUTAGE_GROUP + each.encode() for each in reports[:REPORTS_MAX]}
         if has_failed_within(FAILED_PULL_S):
             current.add(_FAILED_PULLS)
+        if not is_mirroring():
+            current.add(_SWITCHED_OFF)
         for key in published - current:
             node.remove(key)
         for key in current - published:
@@ -62,3 +68,18 @@ def outages_elsewhere(node: Node) -> dict[str, dict[str, str]]:
 def failed_pulls_elsewhere(node: Node) -> list[str]:
     """Return the names of the other nodes on which a pull has failed recently."""
     return sorted(each.name for each in node.holders(_FAILED_PULLS, MEMBERS_MAX))
+
+
+def switched_off_nodes(node: Node) -> set[str]:
+    """Return the names of the nodes, including this one, whose own kill switch is set."""
+    return _reporters(node, _SWITCHED_OFF)
+
+
+def outage_reporters(node: Node, registry: str) -> set[str]:
+    """Return the names of the nodes, including this one, that find a registry down or rate limited."""
+    return {name for state in _REPORTED for name in _reporters(node, OUTAGE_GROUP + f"{state} {registry}".encode())}
+
+
+def _reporters(node: Node, key: bytes) -> set[str]:
+    names = {each.name for each in node.holders(key, MEMBERS_MAX)}
+    return names | {node.me.name} if node.holds(key) else names

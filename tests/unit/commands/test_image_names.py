@@ -16,6 +16,7 @@ from mirror.admin.api.control import control_routes
 from mirror.admin.api.explain import Explainer
 from mirror.admin.api.known_objects import KnownObjects
 from mirror.admin.api.routes import PREFIX, answer_explain, create_local_api
+from mirror.admin.api.search import Search
 from mirror.admin.api.views import Views
 from mirror.config.settings.settings import load
 from mirror.core.content.source import Content, Request
@@ -33,6 +34,7 @@ from mirror.p2p.transfers.spool import Spool
 from mirror.pull.policy import Policy
 from mirror.stores.oci_layout import OciLayout
 from tests.support.peer_object import DIGEST
+from tests.support.running_images import Scene
 from tests.support.serving import serving
 from tests.unit.admin.api.explained_image import plain_registries
 from tests.unit.admin.api.views import hold, run
@@ -65,7 +67,7 @@ async def ask(
     transfers = Transfers(
         Spool(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()), lambda _digest, _givers, _relays: None
     )
-    views = Views(node, cluster, settings, Metrics(""), journal, transfers, lambda: None, 0)
+    views = Views(node, cluster, settings, Metrics(""), journal, transfers, lambda: None, 0, list, list, dict)
     ranking = PeerRanking("", random.Random(1), time.monotonic)
     explainer = Explainer(
         nowhere,
@@ -84,7 +86,9 @@ async def ask(
         registries=plain_registries(),
         is_recalled=lambda _digest: False,
     )
-    answers = views.answers() | {"explain": answer_explain(explainer, KnownObjects(node, journal, transfers))}
+    known = KnownObjects(node, journal, transfers)
+    search = Search(node, cluster, known, Scene().coverage.holders, list)
+    answers = views.answers() | {"find": search.answer, "explain": answer_explain(explainer, known)}
     controls = control_routes(
         views, cluster.cluster_tags, lambda: 1.0, asked=lambda _who: None, may=lambda _request: True
     )  # type: ignore[arg-type]

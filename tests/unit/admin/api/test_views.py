@@ -17,7 +17,9 @@ import pytest
 from gossip import Config, Node
 from mirror.admin.api import events as events_module
 from mirror.admin.api.events import EventStream
+from mirror.admin.api.known_objects import KnownObjects
 from mirror.admin.api.routes import PREFIX, create_local_api
+from mirror.admin.api.search import Search
 from mirror.admin.api.views import Views
 from mirror.commands.status import status_lines
 from mirror.config.settings.settings import load
@@ -34,6 +36,7 @@ from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.support.peer_object import DATA, DIGEST, PeerSource
 from tests.support.ports import free_port
+from tests.support.running_images import Scene
 from tests.support.serving import HOST, serving
 from tests.unit.admin.api.views import NGINX, hold, run
 from tests.waiting import HANG_S
@@ -69,10 +72,15 @@ async def shown(tmp_path: Path) -> AsyncGenerator[RunningApi]:
     transfers = Transfers(
         Spool(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()), lambda _digest, _givers, _relays: None
     )
-    views = Views(node, Cluster(node), settings, metrics, journal, transfers, lambda: None, time.monotonic())
+    views = Views(
+        node, Cluster(node), settings, metrics, journal, transfers, lambda: None, time.monotonic(), list, list, dict
+    )
     app = create_registry(PeerSource(), journal.listener("client", metrics.listener("client")))
     agent = RunningApi("", node, metrics)
-    app.mount(PREFIX, create_local_api(views.answers(), EventStream(views, lambda: agent.stopping)))
+    search = Search(node, Cluster(node), KnownObjects(node, journal, transfers), Scene().coverage.holders, list)
+    app.mount(
+        PREFIX, create_local_api(views.answers() | {"find": search.answer}, EventStream(views, lambda: agent.stopping))
+    )
     async with serving(app) as url:
         agent.url = url
         yield agent
@@ -99,7 +107,20 @@ async def test_the_status_counts_containers_whose_image_was_present(tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("what", ["nginx:1.27", f"{NGINX}:1.27", f"{NGINX}@{DIGEST}", str(DIGEST), "nginx:1.2"])
+@pytest.mark.parametrize(
+    "what",
+    [
+        "nginx:1.27",
+        f"{NGINX}:1.27",
+        f"{NGINX}@{DIGEST}",
+        str(DIGEST),
+        "nginx:1.2",
+        "NGINX",
+        str(DIGEST).upper(),
+        DIGEST.hex,
+        DIGEST.hex[:9],
+    ],
+)
 async def test_an_image_is_found_by_its_name_its_digest_or_a_unique_part(tmp_path: Path, what: str) -> None:
     async with shown(tmp_path) as agent:
         hold(agent.node, "1.27")
@@ -146,9 +167,9 @@ async def test_the_feed_starts_with_every_view_and_then_sends_only_changes(
                     names.append(line.split()[1].decode())
                 elif line.startswith(b"data: "):
                     json.loads(line[6:])
-                if names == ["status", "members", "transfers"]:
+                if line.startswith(b"event: pulls") and names.count("pulls") == 1:
                     await agent.pull()
-                if "pulls" in names:
+                if names.count("pulls") == 2:
                     agent.stopping = True
     assert names[:3] == ["status", "members", "transfers"]
     assert names[3:].count("members") == 0, "no member changed"

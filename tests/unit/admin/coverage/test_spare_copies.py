@@ -10,7 +10,7 @@ from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.running_images import check_running_images
 from mirror.commands.await_cover import await_cover
 from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
-from mirror.p2p.cluster.keys import UseFlag, agent_image_key
+from mirror.p2p.cluster.keys import OUTAGE_GROUP, UseFlag, agent_image_key
 from mirror.prefetch.cover.first_copies import FULL_NODES_MAX
 from mirror.pull.policy import Policy, RegistryPolicy
 from tests.support.running_images import AMD, ARM
@@ -56,6 +56,17 @@ async def test_the_first_copies_are_announced_without_advice_to_turn_them_on(sce
     assert "prefetch" not in out
     [(level, text)] = (await doctor(scene)).items()
     assert (level, "--wait" in text) == (Level.HINT, True)
+
+
+@pytest.mark.parametrize(("outage", "is_hindered"), [(b"down r.test", True), (b"down other.test", False)])
+async def test_only_a_first_copy_is_not_being_made_while_its_registry_is_down(scene, outage, is_hindered):
+    scene.list_workloads([APP, JOB])
+    scene.add("witness", [OUTAGE_GROUP + outage])
+    report = await scene.report()
+    assert {row["name"]: row["copying"] for row in report["images"]} == {APP: True, JOB: not is_hindered}
+    assert report["result"] == ("not_covered" if is_hindered else "copying")
+    _, out, _ = await scene.run("images", "--at-risk")
+    assert ("needs r.test, which fails on witness" in out) == is_hindered
 
 
 @pytest.mark.slow

@@ -228,3 +228,23 @@ def test_a_spare_copy_is_no_saving_but_a_prefetch_and_a_pods_pull_beside_it_are(
         node.start(tag, f"layer of {tag}")
         node.blob(f"layer of {tag}")
     assert node.counts() == {"pulls": 1 + pulls, "served_bytes": 2 * SIZE * (1 + pulls)}
+
+
+@pytest.mark.parametrize(
+    ("parts", "progress"),
+    [
+        ([(0, SIZE, SIZE)], "finished"),
+        ([(0, SIZE, 30)], "aborted"),
+        ([(0, SIZE, 30), (30, SIZE, 10)], "aborted"),
+        ([(0, SIZE, 30), (30, SIZE, SIZE - 30)], "finished"),  # resumed
+        ([(0, SIZE, 30), (0, SIZE, SIZE)], "finished"),  # started again
+        ([(50, SIZE, SIZE - 50), (0, SIZE, 50)], "finished"),  # parallel ranges, of which the first is open-ended
+        ([(10, 20, 10)], "finished"),  # a lazy client wants no more
+    ],
+)
+def test_a_pull_is_aborted_only_if_an_interrupted_download_stays_incomplete(parts, progress):
+    node = History(State.UP)
+    node.start("v1", "layer")
+    for start, stop, sent in parts:
+        node.blob_part("layer", range(start, stop), sent)
+    assert [each["progress"] for each in node.pulls()] == [progress]
