@@ -1,4 +1,4 @@
-"""Compares the cost of a rollout in pieces with the chain of a small zone and with the tree of the first release.
+"""Compares the cost of a rollout in pieces with the chain of a small zone.
 
     python -m tests.benchmark.pieces [--mbit N,N,...] [--megabytes N] [--takers N] [--rounds N]
 
@@ -21,7 +21,7 @@ from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_
 from tests.lab import Lab
 from tests.lab.links import limit
 from tests.lab.process import run
-from tests.lifecycle.versions import RELEASED, eager, source
+from tests.lifecycle.versions import eager
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -75,7 +75,7 @@ async def main(options: argparse.Namespace) -> None:
         nodes = await lab.add_machines(1 + options.takers)
         image = await registry.publish("lib/app:v1", [options.megabytes * 1_000_000])
         print(f"{options.takers} nodes get {options.megabytes} MB that one node has")
-        ways = {"release": source(RELEASED, lab.directory), "chain": ROOT, "pieces": eager(lab.directory / "eager")}
+        ways = {"chain": ROOT, "pieces": eager(lab.directory / "eager")}
         for mbit in map(int, options.mbit.split(",")):
             for node in nodes:
                 await limit(node, mbit)

@@ -23,8 +23,7 @@ def names_in(push_dir):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("release", [LAST_RELEASE], ids=lambda commit: commit[:7])
-async def test_no_pull_fails_and_each_pushed_image_outlasts_the_workers(release, lab):
+async def test_no_pull_fails_and_each_pushed_image_outlasts_the_workers(lab):
     registry, nodes = await lab.add_registry("private.test", Login(*LOGIN)), await lab.add_nodes(NODES)
     logins = lab.directory / "logins.json"
     logins.write_text(json.dumps({"auths": {registry.address: {"username": LOGIN[0], "password": LOGIN[1]}}}))
@@ -37,7 +36,7 @@ async def test_no_pull_fails_and_each_pushed_image_outlasts_the_workers(release,
             *(f"--registry-auth-file={logins}", "--disk-free-min=0"),
         )
         seeds = ",".join(f"{each.address}:{ROUTER_PORT}" for each in nodes)
-        agent = Agent(node, seeds, [registry], flags, code_of(release))
+        agent = Agent(node, seeds, [registry], flags, code_of(LAST_RELEASE))
         await agent.start()
         await agent.configure_containerd()
         await limit(node, MBIT)

@@ -34,8 +34,8 @@ tests:
         values: 1x90
       - series: skvaller_mirroring{instance="a"}
         values: 1x90
-      - series: skvaller_reloads_total{instance="a", result="refused"}
-        values: 2x90
+      - series: skvaller_settings_refused{instance="a"}
+        values: 0x90
       - series: skvaller_reloads_total{instance="a", result="done"}
         values: 0x70 1x20
       - series: process_start_time_seconds{instance="a"}
@@ -223,7 +223,7 @@ tests:
         values: 64x90
       - series: skvaller_mirroring{instance="a"}
         values: 0x90
-      - series: skvaller_reloads_total{instance="a", result="refused"}
+      - series: skvaller_settings_refused{instance="a"}
         values: 0x70 1x20
       - {series: 'skvaller_pushed_space_used_ratio{instance="a"}', values: 0.8x120}
       - series: skvaller_pushed_images_under_replicated{instance="a"}
@@ -324,9 +324,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'skvaller_settings_refused{instance="corrected soon"}', values: 0x9 1x2 0x110}
-      - {series: 'skvaller_reloads_total{instance="corrected soon", result="refused"}', values: 0x9 1x110}
       - {series: 'skvaller_settings_refused{instance="corrected late"}', values: 0x9 1x99 0x10}
-      - {series: 'skvaller_reloads_total{instance="corrected late", result="refused"}', values: 0x9 1x110}
     promql_expr_test:
       - expr: sum by (instance) (count_over_time(ALERTS{alertname="SkvallerSettingsRefused", alertstate="firing"}[2h]))
         eval_time: 2h

@@ -42,7 +42,7 @@ class Failure:
 
 
 def play(seed: int, released: Path) -> Failure | None:
-    """Run the scenario of a seed. `released` is the directory with the unpacked earlier release."""
+    """Run the scenario of a seed. `released` is the directory with the unpacked last release."""
     scenario = draw(seed)
     wrong = _broken(scenario, released)
     return _shrink(scenario, wrong, released) if wrong else None

@@ -1,6 +1,6 @@
-"""Runs replicas of an earlier release in the current simulation, like a cluster during a rolling upgrade.
+"""Runs replicas of the last release in the current simulation, like a cluster during a rolling upgrade.
 
-The earlier package is extracted from git and imported next to the current one. The two share no types, so every message
+Its package is extracted from git and imported next to the current one. The two share no types, so every message
 passes through both codecs, as it does between processes.
 """
 
@@ -12,10 +12,11 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, Send, Unlink
+from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, SaveKeys, Send, Unlink
 from gossip.state.or_set import Epoch
 from gossip.wire.codec import decode, encode
 from tests.lab.cache import run
+from tests.lifecycle.versions import V0_15
 
 if TYPE_CHECKING:
     import random
@@ -26,19 +27,18 @@ if TYPE_CHECKING:
     from gossip.wire.messages import Message, Sender
 
 ROOT: Final = Path(__file__).parent.parent.parent
-COMMIT: Final = "44c1c03"
-MODULES: Final = ("codec", "config", "counters", "replica")
+MODULES: Final = ("wire.codec", "config", "counters", "protocol.replica")
 
 
 def unpack(directory: Path) -> None:
-    """Extract the earlier package into an empty directory. Raises `FetchError` if this clone lacks the commit."""
+    """Extract the released package into an empty directory. Raises `FetchError` if this clone lacks the commit."""
     archive = directory / "gossip.tar"
-    run("git", "archive", f"--output={archive}", COMMIT, "gossip", directory=ROOT)
+    run("git", "archive", f"--output={archive}", V0_15, "gossip", directory=ROOT)
     shutil.unpack_archive(archive, directory)
 
 
 class Released:
-    """The modules of the earlier package, imported from the directory that it was unpacked into."""
+    """The modules of the released package, imported from the directory that it was unpacked into."""
 
     def __init__(self, directory: Path) -> None:
         todays = _take_modules()
@@ -60,11 +60,11 @@ def _take_modules() -> dict[str, ModuleType]:
 
 
 class ReleasedReplica:
-    """Adapts a replica of the earlier release to the methods that the current simulation calls."""
+    """Adapts a replica of the last release to the methods that the current simulation calls."""
 
     def __init__(self, released: Released, config: Config, counter: int, rng: random.Random) -> None:
         self.config = config
-        self._codec = released.codec
+        self._encode, self._decode = released.codec.encode, released.codec.decode  # a module has no deep copy
         theirs = released.config.Config(
             config.name, zone=config.zone, publish_port=config.publish_port, router_port=config.router_port
         )
@@ -83,7 +83,7 @@ class ReleasedReplica:
 
     def receive(self, sender: Sender, message: Message, now: float) -> list[Output]:
         cluster = self.config.cluster
-        return self._outputs(self._replica.receive(*self._codec.decode(cluster, encode(cluster, sender, message)), now))
+        return self._outputs(self._replica.receive(*self._decode(cluster, encode(cluster, sender, message)), now))
 
     def start(self, now: float) -> list[Output]:
         return self._outputs(self._replica.start(now))
@@ -108,7 +108,7 @@ class ReleasedReplica:
 
     def _todays(self, sender: Any, message: Any) -> tuple[Sender, Message]:
         cluster = self.config.cluster
-        return decode(cluster, self._codec.encode(cluster, sender, message))
+        return decode(cluster, self._encode(cluster, sender, message))
 
     def _outputs(self, outputs: list[Any]) -> list[Output]:
         return list(map(self._output, outputs))
@@ -128,12 +128,14 @@ class ReleasedReplica:
                 return Unlink(output.name)
             case "SaveEpoch":
                 return SaveEpoch(output.counter)
+            case "SaveKeys":
+                return SaveKeys(output.counter, output.keys)
             case _:
                 return Conflict(output.other)
 
 
 class _ReleasedSet:
-    """Adapts the earlier release's OR-set to the current `Epoch` type."""
+    """Adapts the last release's OR-set to the current `Epoch` type."""
 
     def __init__(self, held: Any) -> None:
         self._held = held

@@ -42,7 +42,7 @@ class Step:
 class Scenario:
     """A cluster and its faults.
 
-    `keys` has each member's initial number of keys, and `released` the members that start on the earlier release.
+    `keys` has each member's initial number of keys, and `released` the members that start on the last release.
     `members_max` overrides the limit of the member list.
     """
 
@@ -95,8 +95,7 @@ class _Draw:
             members_max = 2 * len(self._names) + 6
             self._spot_market(members_max)
         else:
-            possible = [kind for kind in KINDS if not (self._mixed and kind in BEYOND_RELEASED)]
-            kinds = [kind for kind in possible if rng.random() < 0.25] or [rng.choice(possible)]
+            kinds = [kind for kind in KINDS if rng.random() < 0.25] or [rng.choice(KINDS)]
             self._wait(_log_uniform(rng, 0.1, 10))
             for _ in range(rng.randint(1, 3) if self._calm else rng.randint(2, 8)):
                 rng.choice(kinds)(self)
@@ -221,8 +220,6 @@ KINDS: Final[tuple[Callable[[_Draw], None], ...]] = (
     _Draw.replace,
     _Draw.sleep,
 )
-BEYOND_RELEASED: Final = {_Draw.shut, _Draw.revert}
-"""The faults that the earlier release does not survive. It also fails with large sets on slow networks."""
 
 
 def _log_uniform(rng: random.Random, least: float, most: float) -> float:

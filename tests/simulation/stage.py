@@ -55,7 +55,7 @@ KEYS_CHECKED_MAX: Final = 1000
 
 
 class _Cluster(Simulation):
-    """A simulation in which some nodes run the earlier release."""
+    """A simulation in which some nodes run the last release."""
 
     released: Released | None
     old: set[str]

@@ -12,8 +12,8 @@ pytestmark = pytest.mark.usefixtures("_no_pauses")
 
 
 @pytest.fixture
-def world(released, tmp_path):
-    return World(1, tmp_path, released, mixed=False)
+def world(tmp_path):
+    return World(1, tmp_path)
 
 
 async def pull(machine, image=None):
@@ -28,7 +28,7 @@ async def pull(machine, image=None):
 def lose(*machines):
     for machine in machines:
         machine.forget()
-        machine.agent = machine.shadow = None
+        machine.agent = None
 
 
 async def test_a_pull_of_the_unchanged_tag_writes_only_to_the_current_build(world):

@@ -23,16 +23,15 @@ from tests.simulation.tag_world import (
 pytestmark = pytest.mark.usefixtures("_no_pauses")
 
 
-@pytest.mark.parametrize("mixed", [False, True], ids=["alone", "mixed"])
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_a_tag_resolves_to_the_right_image_or_fails(seed, mixed, released, tmp_path):
-    assert await play(World(seed, tmp_path, released, mixed=mixed))
+async def test_a_tag_resolves_to_the_right_image_or_fails(seed, tmp_path):
+    assert await play(World(seed, tmp_path))
 
 
 @pytest.mark.parametrize("skew_s", [75, 3600, 22 * 3600])
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_wrong_clocks_do_not_reorder_answers(seed, skew_s, released, tmp_path):
-    world = World(seed, tmp_path, released, mixed=False)
+async def test_wrong_clocks_do_not_reorder_answers(seed, skew_s, tmp_path):
+    world = World(seed, tmp_path)
     for machine in world.machines:
         machine.skew_s = world.rng.choice([0, skew_s])
         machine.start()
@@ -51,58 +50,17 @@ async def test_wrong_clocks_do_not_reorder_answers(seed, skew_s, released, tmp_p
 
 
 async def test_the_released_agents_do_not_satisfy_the_oracle(released, tmp_path):
-    world = World(0, tmp_path, released, mixed=False)
-    for machine in world.machines:
-        machine.old = True
-        machine.start()
+    world = World(0, tmp_path, released)
     with pytest.raises(AssertionError):
         await play(world)
 
 
-async def test_an_agent_repeats_an_old_agents_answer_to_a_node_that_returns_with_an_outdated_one(released, tmp_path):
-    world, old, returning, bystander = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
-    bystander.start()
-    world.published = world.build(*ARCHITECTURES)
-    await world.pull(old, PUBLISHED)
-    await restart_in_an_outage(world, old)
-    assert not bystander.agent.member.own, "nothing is repeated without a need"
-
-    await restart_in_an_outage(world, returning)
-    assert await returning.agent.resolve(PUBLISHED) == world.published
-    await world.settle()
-    assert not bystander.agent.member.own, "the outdated image now carries the answer"
-    await restart_in_an_outage(world, old, returning, bystander)
-    assert await bystander.agent.resolve(PUBLISHED) == world.published
-
-
-async def test_an_old_agents_forgotten_pull_looks_like_the_import_of_an_old_archive(released, tmp_path):
-    """Two histories need different images but end with the same keys, so no rule can be right in both.
-
-    The rule is the one that is right after the import. Otherwise each start of K3s could bring an old image back.
-    """
-    endings = []
-    for is_import in (True, False):
-        world, old, returning, _ = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
-        answered, other = world.published, world.build(*ARCHITECTURES)
-        if is_import:
-            old.store(other, PUBLISHED, pulled=False)
-        else:
-            world.published = other
-            await world.pull(old, PUBLISHED)
-        await restart_in_an_outage(world, old, returning)
-        assert world.history[-1] == (answered if is_import else other), "the right image"
-        assert await returning.agent.resolve(PUBLISHED) == answered
-        assert await returning.shadow.resolve(PUBLISHED) == other
-        endings.append([sorted(each.agent.member.own) for each in world.running])
-    assert endings[0] == endings[1]
-
-
 @pytest.mark.parametrize("named_elsewhere", [True, False])
-async def test_an_import_over_a_copy_by_digest_is_not_taken_for_a_pull(named_elsewhere, released, tmp_path):
-    world, old, puller, copier = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+async def test_an_import_over_a_copy_by_digest_is_not_taken_for_a_pull(named_elsewhere, tmp_path):
+    world, bystander, puller, copier = await an_answer_is_stored_and_its_node_stops(tmp_path)
     await restart_in_an_outage(world, puller, copier)
     archive = world.build(*ARCHITECTURES)
-    for machine, tag in [(old, PUBLISHED)] * named_elsewhere + [(copier, None), (copier, PUBLISHED)]:
+    for machine, tag in [(bystander, PUBLISHED)] * named_elsewhere + [(copier, None), (copier, PUBLISHED)]:
         # without another name, only the dates distinguish it from a pull
         world.now += 0 if named_elsewhere else 3 * SKEW_S
         machine.store(archive, tag, pulled=tag is None)
@@ -110,11 +68,11 @@ async def test_an_import_over_a_copy_by_digest_is_not_taken_for_a_pull(named_els
     assert await puller.agent.resolve(PUBLISHED) == world.published
 
 
-async def test_an_image_served_by_an_old_agents_name_is_not_taken_for_a_pull(released, tmp_path):
-    world, old, importer, puller = await an_answer_is_stored_and_its_node_stops(released, tmp_path)
+async def test_an_image_served_from_another_nodes_import_is_not_taken_for_a_pull(tmp_path):
+    world, bystander, importer, puller = await an_answer_is_stored_and_its_node_stops(tmp_path)
     await restart_in_an_outage(world, importer, puller)
     first, second = world.build(*ARCHITECTURES), world.build(*ARCHITECTURES)
-    for machine, archive in ((importer, first), (old, second), (importer, first)):
+    for machine, archive in ((importer, first), (bystander, second), (importer, first)):
         world.now += 3 * SKEW_S
         machine.store(archive, LOCAL, pulled=False)
         await world.settle()
@@ -122,22 +80,21 @@ async def test_an_image_served_by_an_old_agents_name_is_not_taken_for_a_pull(rel
         await world.pull(puller, LOCAL)
 
 
-async def an_answer_is_stored_and_its_node_stops(released, blobs):
-    """Return the world, a machine with an old agent, and two stopped updated ones, the first of which has pulled."""
-    world = World(0, blobs, released, mixed=True)
+async def an_answer_is_stored_and_its_node_stops(blobs):
+    """Return the world, a running machine, and two stopped ones, the first of which has pulled."""
+    world = World(0, blobs)
     for machine in world.machines:
         machine.forget()
-        machine.agent = machine.shadow = None
-    old, puller, other = world.machines[:3]
-    old.old, puller.old, other.old = True, False, False
-    old.start()
+        machine.agent = None
+    bystander, puller, other = world.machines[:3]
+    bystander.start()
     puller.start()
     await world.push(puller)
     await world.pull(puller, PUBLISHED)
     puller.forget()
-    puller.agent = puller.shadow = None
+    puller.agent = None
     world.now += 4 * SKEW_S
-    return world, old, puller, other
+    return world, bystander, puller, other
 
 
 async def play(world):

@@ -87,6 +87,7 @@ UNUSED = {
     *(f"skvaller_gossip_{name}_total" for name in ("suspicions", "refutations", "downs")),
     "skvaller_gossip_owners_behind",
     "skvaller_job_agent",  # to select or exclude job agents in your own queries
+    "skvaller_reloads_total",  # the alert uses skvaller_settings_refused, which ends when the file is corrected
 }
 
 

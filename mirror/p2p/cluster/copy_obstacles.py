@@ -25,7 +25,7 @@ ANY_IMAGE: Final = ""
 
 
 class Obstacle(Enum):
-    """Why a node does not make a copy. Agents of 0.8.0 know only the first four, so the others come with `general`."""
+    """Why a node does not make a copy. The last four are special cases of the first four (`general`)."""
 
     NO_SPACE = b"s"
     """The copy does not fit, or the node had to release it. The key names the digest."""

@@ -3,8 +3,7 @@ same repository.
 
 An update's key is `R<1 or 0><algorithm><digest of the old image><use key of the new image>`, where 1 means that the
 update is `confirmed` (see `Update`). A *use key* has an image's digest and name; `mirror.p2p.cluster.keys` defines it
-and explains the notation. All update keys are in one *group*, so that gossip can list them. Agents of earlier releases
-forward these keys without reading them.
+and explains the notation. All update keys are in one *group*, so that gossip can list them.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ If one member protects a registry, all members do. Otherwise a single node witho
 images that it holds. Each member therefore gossips its protecting rules and enforces those of all members. Gossip can
 lag, so each request to a peer also carries the sender's rules, and the peer applies them in addition to its own.
 
-Some members, such as those of an earlier release, do not announce that they enforce other members' rules. Two limits
-apply to such a member:
+Every agent announces that it enforces other members' rules. Two limits apply to a member that does not:
 
 - It is served nothing from a protected registry.
 - While any registry is protected, it is not asked for objects of unprotected registries. A client could request a

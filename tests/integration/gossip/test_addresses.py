@@ -82,7 +82,7 @@ async def test_an_unusual_address_reaches_a_member_on_the_same_machine(address: 
 
 async def test_an_address_that_zeromq_refuses_makes_only_its_member_unreachable() -> None:
     *healthy, typo = configs(3, SECRET)
-    object.__setattr__(typo, "advertise_address", "127.0.0.1 ")  # earlier releases accept it
+    object.__setattr__(typo, "advertise_address", "127.0.0.1 ")  # `Config` would refuse it
     async with cluster(healthy) as (one, two):
         async with Node(typo):
             await until(lambda: one.ranked_last(typo.name) and two.ranked_last(typo.name))

@@ -13,7 +13,7 @@ from tests.integration.pull.rollouts import copies, pull_everywhere
 from tests.lab import Lab, Node
 from tests.lab.node import PullError
 from tests.lab.process import run
-from tests.lifecycle.versions import RELEASED, change, eager, source
+from tests.lifecycle.versions import V0_15, change, eager, source
 from tests.waiting import until
 
 MEGABYTE = 1_000_000
@@ -47,10 +47,11 @@ async def test_a_small_zone_without_chains_exchanges_pieces(lab: Lab) -> None:
 async def test_agents_with_and_without_pieces_share_a_rollout(lab: Lab, tmp_path: Path) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(6)
-    released, today = source(RELEASED, tmp_path), eager(tmp_path / "today")
+    code = eager(tmp_path)
     seeds = ",".join(f"{node.address}:{ROUTER_PORT}" for node in nodes[:3])
     agents = [
-        Agent(node, seeds, [registry], code=released if number % 2 else today) for number, node in enumerate(nodes)
+        Agent(node, seeds, [registry], ("--pieces", "no" if number % 2 else "yes"), code)
+        for number, node in enumerate(nodes)
     ]
     await asyncio.gather(*(agent.start() for agent in agents))
     for agent in agents:
@@ -91,7 +92,7 @@ async def test_no_pull_fails_or_uses_the_registry_while_agents_are_updated_to_us
 ) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(4)
-    older, today = source(RELEASED, tmp_path), eager(tmp_path / "today")
+    older, today = source(V0_15, tmp_path), eager(tmp_path / "today")
     agents = await start_agents(nodes, registry, code=older)
     await slow_down(nodes)
     image = await registry.publish("lib/app:v1", [140 * MEGABYTE])

@@ -3,12 +3,12 @@
 from tests.integration.agents import all_see_image
 from tests.integration.ordinary import CHECKOUT, NO_MIRROR, ordinary_cluster
 from tests.lab.hosted_registry import LOGIN
-from tests.lifecycle.versions import V0_5
 from tests.waiting import until
 
 
 async def test_the_registry_sees_a_download_of_each_held_manifest_and_fewer_requests_than_without_the_mirror(lab):
-    async with ordinary_cluster(lab, nodes=1, side=V0_5) as cluster:  # a holder that reports no pulls
+    async with ordinary_cluster(lab, nodes=0) as cluster:
+        await cluster.add_nodes(chart_set=("config=[registries.'*']\nreport_pulls = false",))  # the holder
         [node], [plain] = await cluster.add_nodes(side=CHECKOUT), await cluster.add_nodes(side=NO_MIRROR)
         registry, holder = cluster.registry, cluster.nodes[0]
         registry.hide("team/private")

@@ -14,7 +14,7 @@ from tests.integration.agents import Agent, add_job_agent, all_met, all_see
 from tests.integration.security.protected import RULE, flags, start
 from tests.integration.security.requests import ask, registry_that_says_yes
 from tests.lab import Image, Lab, Login, Node, Registry
-from tests.lifecycle.versions import RELEASED, source
+from tests.lifecycle.versions import V0_15, source
 from tests.waiting import until
 
 ALICE = Login("alice", "correct horse", scheme="basic")
@@ -110,9 +110,9 @@ async def test_a_private_image_is_shared_although_containerd_leaves_its_registry
 
 @pytest.fixture
 async def careless(lab: Lab, request: pytest.FixtureRequest, tmp_path: Path) -> AsyncGenerator[Careless]:
-    """Three nodes. The second lacks the rule that protects the registry, and may run the first release."""
+    """Three nodes. The second lacks the rule that protects the registry, and may run the last release."""
     store, released = request.param
-    code = source(RELEASED, tmp_path) if released else None
+    code = source(V0_15, tmp_path) if released else None
     registry, image = await private(lab)
     place, evil = f"{registry.name}={registry.url}", f"evil.test=http://{lab.gateway}:7000"
     nodes = await add_nodes(lab, store, 3)
@@ -132,7 +132,12 @@ async def careless(lab: Lab, request: pytest.FixtureRequest, tmp_path: Path) -> 
         yield Careless(store, image, nodes, agents, jobs.node)
 
 
-@pytest.mark.parametrize("careless", [(store, False) for store in STORES], ids=STORES, indirect=True)
+@pytest.mark.parametrize(
+    "careless",
+    [*((store, False) for store in STORES), ("containerd", True)],
+    ids=[*STORES, "last release"],
+    indirect=True,
+)
 async def test_a_rule_that_one_node_lacks_is_kept_by_all(careless: Careless) -> None:
     for holder in careless.nodes[:2]:
         await pull(holder, careless.store, careless.image)
@@ -142,19 +147,6 @@ async def test_a_rule_that_one_node_lacks_is_kept_by_all(careless: Careless) -> 
             assert await got(node, careless.image, "evil.test", "x/y") == set(), place
     log = (careless.nodes[1].directory / "agent.log").read_text()
     assert re.search(r"private\.test: protected here because the rules of n[13](, n[13])? say so", log)
-
-
-@pytest.mark.parametrize("careless", [(store, True) for store in STORES], ids=STORES, indirect=True)
-async def test_an_agent_of_the_first_release_without_the_rule_neither_receives_nor_spreads_a_private_image(
-    careless: Careless,
-) -> None:
-    one, old, three = careless.nodes
-    await pull(one, careless.store, careless.image)
-    assert await got(old, careless.image, "private.test") == set()
-    await pull(old, careless.store, careless.image)
-    for node in (one, three, careless.pod):
-        assert await got(node, careless.image, "private.test") == set()
-        assert await got(node, careless.image, "evil.test", "x/y") == set()
 
 
 async def test_a_careless_start_logs_what_is_exposed_without_revealing_secrets(lab: Lab) -> None:

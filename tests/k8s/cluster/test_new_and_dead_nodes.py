@@ -13,7 +13,7 @@ from tests.k8s.cluster.nodes import PAUSE, publish_runnable
 from tests.k8s.tools import CHART
 from tests.lab.api.cri_pb2 import ListImagesRequest, ListImagesResponse
 from tests.lab.process import run
-from tests.lifecycle.versions import source
+from tests.lifecycle.versions import V0_15, source
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from tests.k8s.cluster.nodes import KubeNode
     from tests.lab import Lab
 
-V0_4: Final = "76fb52f5b0081eb829dc1327ba9bb5b7dfeecccb"
 UNINSTALL_S_MAX: Final = 60
 """With the default hosts.cleanupSeconds of 30."""
 PINNED_FIELD: Final = 8
@@ -75,7 +74,7 @@ async def test_an_upgraded_release_is_uninstalled_despite_a_dead_node_whose_leas
         assert await expires(each) == {"skvaller": False}
     values = {"seeding.service": False, "seeds[0]": f"{alive.node.address}:29993", "containerd.pinBytesMax": "25%"}
     values["image.tag"] = installed_version()  # the registry has only the current agent
-    await cluster.install(source(V0_4, tmp_path) / "k8s" / "chart", **values)
+    await cluster.install(source(V0_15, tmp_path) / "k8s" / "chart", **values)
     await cluster.ready()
     await cluster.helm("upgrade", "skvaller", CHART, "--reuse-values")
     await cluster.rolled_out()

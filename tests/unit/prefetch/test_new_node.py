@@ -62,12 +62,10 @@ def test_established_nodes_of_the_same_zone_and_platform_are_preferred() -> None
 def test_a_new_node_decides_once_the_others_have_advertised_their_images() -> None:
     hearing = StartupWait(100.0)
     assert not hearing.is_over(101, [], [], behind=False)
-    old_agent = member("old", platform="")
-    assert not hearing.is_over(102, [*NODES, old_agent], NODES, behind=True)
-    assert not hearing.is_over(103, [*NODES, old_agent], NODES[1:], behind=False)
-    assert hearing.is_over(103, [*NODES, old_agent], NODES, behind=False), (
-        "an agent of an earlier release is not waited for"
-    )
+    job_agent = member("jobs", platform="")
+    assert not hearing.is_over(102, [*NODES, job_agent], NODES, behind=True)
+    assert not hearing.is_over(103, [*NODES, job_agent], NODES[1:], behind=False)
+    assert hearing.is_over(103, [*NODES, job_agent], NODES, behind=False), "a job agent is not waited for"
     assert hearing.is_over(102 + ADVERTISING_S_MAX, NODES, [], behind=True), "it does not wait for ever"
 
 

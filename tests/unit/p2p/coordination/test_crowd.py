@@ -48,7 +48,7 @@ def test_a_follower_that_failed_is_skipped_on_the_way_to_the_leader() -> None:
 def test_only_members_of_a_crowd_are_referred() -> None:
     desk = crowded()
     assert desk.claim("bob", crowd=True) == Follow("early0", progress=True, referred=True)
-    assert desk.claim("of an earlier release") == Follow("ann")
+    assert desk.claim("outside the crowd") == Follow("ann")
 
 
 def test_no_member_escapes_while_the_leader_makes_progress() -> None:
