@@ -94,7 +94,7 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
             check=admit_all,
         )
         app = create_registry(pull, listener, [Middleware(LoopbackMiddleware, observer=listener)])
-        server = HttpServer(app, "127.0.0.1", port, 1)
+        server = HttpServer(app, "127.0.0.1", port, 1, observer=None)
         server.bind()
         gc.freeze()  # as an agent does
         await server.serve()

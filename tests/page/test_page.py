@@ -370,7 +370,7 @@ async def test_throughput_is_stacked_by_source_for_the_last_minute(tmp_path: Pat
 
 async def test_the_page_reports_a_lost_agent_and_reconnects(tmp_path: Path) -> None:
     app = simulated_agent(tmp_path, 3)
-    first, second = (HttpServer(app, HOST, port, grace_s=1) for port in [free_port()] * 2)
+    first, second = (HttpServer(app, HOST, port, grace_s=1, observer=None) for port in [free_port()] * 2)
     first.bind()
     running = asyncio.create_task(first.serve())
     async with visiting(f"http://{HOST}:{first.port}") as visit:

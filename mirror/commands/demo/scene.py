@@ -97,7 +97,7 @@ class DemoRegistry:
 
     def __init__(self, layout: Path) -> None:
         app = create_registry(OciLayout(layout, sys.maxsize, guard=DiskGuard()), self, [Middleware(_AddNamespace)])
-        self._server = HttpServer(app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S)
+        self._server = HttpServer(app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S, observer=None)
         self._serving: asyncio.Task[None] | None = None
         self.requests = 0
         self.bytes = 0

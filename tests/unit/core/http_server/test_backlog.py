@@ -23,7 +23,7 @@ CLIENTS = ACCEPTED_MAX - 4
 
 @asynccontextmanager
 async def served(app, schemes=ONLY_PLAIN):
-    server = HttpServer(app, HOST, free_port(), 1, schemes=schemes)
+    server = HttpServer(app, HOST, free_port(), 1, schemes=schemes, observer=None)
     server.bind()
     serving = asyncio.create_task(server.serve())
     try:

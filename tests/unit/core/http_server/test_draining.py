@@ -20,7 +20,7 @@ from tests.waiting import HANG_S, until
 
 @asynccontextmanager
 async def client_port(grace_s):
-    server = HttpServer(Response(b"layer"), HOST, free_port(), grace_s, drains=True)
+    server = HttpServer(Response(b"layer"), HOST, free_port(), grace_s, drains=True, observer=None)
     server.bind()
     serving = asyncio.create_task(server.serve())
 

@@ -27,7 +27,7 @@ async def page(_: object) -> PlainTextResponse:
 
 @asynccontextmanager
 async def served() -> AsyncGenerator[str]:
-    server = HttpServer(Starlette(routes=[Route("/", page)]), HOST, free_port(), 1)
+    server = HttpServer(Starlette(routes=[Route("/", page)]), HOST, free_port(), 1, observer=None)
     server.bind()
     serving = asyncio.create_task(server.serve())
     try:
@@ -61,7 +61,7 @@ async def test_an_idle_server_does_not_wake_up(monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_a_server_that_is_stopped_before_it_begins_ends_at_once() -> None:
-    server = HttpServer(Starlette(), HOST, free_port(), 1)
+    server = HttpServer(Starlette(), HOST, free_port(), 1, observer=None)
     server.bind()
     server.stop()
     serving = asyncio.create_task(server.serve())
