@@ -9,7 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mirror.admin.api.client import add_agent_option
+from mirror.admin.api.client import NotOperatorError, add_agent_option
 from mirror.commands import Commands
 from mirror.commands.configure import CONFIG
 from mirror.config.runtimes.podman import REGISTRIES_CONF
@@ -74,9 +74,12 @@ def _settings_file() -> Path:
 
 
 def _examine(places: DoctorPaths, *, as_json: bool) -> int:
-    from mirror.admin.doctor import diagnose, gather
+    from mirror.admin.doctor import Finding, Level, diagnose, gather
 
-    findings = diagnose(asyncio.run(gather(places)))
+    try:
+        findings = diagnose(asyncio.run(gather(places)))
+    except NotOperatorError as error:
+        findings = [Finding("agent", Level.PROBLEM, f"Nothing was checked, because {error}.")]
     if as_json:
         print(json.dumps([asdict(finding) | {"level": finding.level.name.lower()} for finding in findings], indent=2))
     else:

@@ -25,7 +25,7 @@ TOKEN_VARIABLE: Final = "SKVALLER_PUSH_TOKEN"  # noqa: S105 (its name)
 
 
 def add_secret_option(
-    parser: argparse.ArgumentParser, when: str = "if the agents require it (commands_need_secret)"
+    parser: argparse.ArgumentParser, when: str = "for a command that affects all nodes, or a user other than root"
 ) -> None:
     """Declare --secret-file. `when` is the part of the help text that says when the secret is needed."""
     help_text = f"the cluster secret, {when} [default: the secret_file of this machine's agent]"
@@ -60,16 +60,35 @@ def make_proof(agent: str, secret_file: Path | None) -> Callable[[str, str], Map
     The function takes a request's method and path, and returns the headers to add. Raises `AgentError` if `secret_file`
     is passed and cannot be used.
     """
+    secret = _optional_secret(secret_file)
+    if secret is None:
+        return None
+    return lambda method, path: _signed(secret, ask_agent(agent, "node")["name"], method, path)
+
+
+def credentials(secret_file: Path | None, agent: str, method: str, path: str) -> dict[str, str]:
+    """Return the headers that admit a user other than root to the agent whose name is `agent`. They may be none.
+
+    Raises `AgentError` if `secret_file` is passed and cannot be used, or if the push token is malformed.
+    """
+    from mirror.admin.api.command_auth import TOKEN_HEADER
+
+    if secret := _optional_secret(secret_file):
+        return _signed(secret, agent, method, path)
+    token = environment_token()
+    return {TOKEN_HEADER: token} if token else {}
+
+
+def _optional_secret(secret_file: Path | None) -> ClusterSecret | None:
     try:
-        secret = find_secret(secret_file)
+        return find_secret(secret_file)
     except AgentError:
         if secret_file is not None:
             raise
-        secret = None  # usually only root can read the configured file, and the agent may not require a signature
-    if secret is None:
-        return None
+        return None  # usually only root can read the configured file, and the agent may not require a signature
 
+
+def _signed(secret: ClusterSecret, agent: str, method: str, path: str) -> dict[str, str]:
     from mirror.admin.api.command_auth import HEADER, CommandProof
 
-    proof = CommandProof(secret)
-    return lambda method, path: {HEADER: proof.make(ask_agent(agent, "node")["name"], method, path, time.time())}
+    return {HEADER: CommandProof(secret).make(agent, method, path, time.time())}

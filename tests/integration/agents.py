@@ -132,7 +132,8 @@ class Agent:
 
     async def command(self, *arguments: str) -> str:
         """Run a `skvaller` command on the node and return its stdout. Raises `CommandError`."""
-        return await self.node.run(*COMMAND, *arguments, environment={"PYTHONPATH": str(ROOT)})
+        environment = {"PYTHONPATH": str(ROOT), "SKVALLER_SECRET_FILE": str(self.node.directory / "secret")}
+        return await self.node.run(*COMMAND, *arguments, environment=environment)
 
     async def configure_podman(self, registry: str, port: int | None = None) -> None:
         """Run `skvaller configure` so that podman and skopeo use the agent, under a path prefix or at `port`."""

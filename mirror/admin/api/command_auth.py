@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 HEADER: Final = "Skvaller-Proof"
 TOKEN_HEADER: Final = "Skvaller-Push-Token"  # noqa: S105 (its name)
-"""The header that carries the push token, which is accepted instead of a proof when pushed images are prefetched.
+"""The header that carries the push token, which is accepted instead of a proof by the commands for pushed images.
 
 The token needs its own header, because the client listener removes a push token from `Authorization`.
 """

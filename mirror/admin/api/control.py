@@ -5,8 +5,8 @@
     POST /-/invalidate?image=nginx:latest        make all nodes resolve this tag at the registry again
     POST /-/invalidate?image=nginx@sha256:...    recall this image; with a tag before the digest, do both
 
-Any process on the machine can call these routes, and the calling user is logged. If `commands_need_secret` is set, the
-routes that affect all agents require proof that the caller can read the cluster secret
+Only the operator can call these routes (`mirror.admin.api.access`), and the calling user is logged. Unless
+`commands_need_secret` is off, the routes that affect all agents require proof that the caller can read the secret
 (`mirror.admin.api.command_auth`).
 
 Any web page could make a browser send these requests, so a request with an Origin header is refused. An error is
@@ -15,7 +15,6 @@ Any web page could make a browser send these requests, so a request with an Orig
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import TYPE_CHECKING, Protocol
 
@@ -95,7 +94,7 @@ def control_routes(
             everywhere = read_flag(request.query_params.get("everywhere", "false"))
             if everywhere:
                 check(request)
-            who = await asyncio.to_thread(read_caller, request)
+            who = await read_caller(request)
             log.warning("%s switches mirroring %s%s", who, "on" if on else "off", " on all nodes" if everywhere else "")
             if everywhere:
                 agents.switch(on=on, now=clock())
@@ -108,7 +107,7 @@ def control_routes(
         repository, tag, digest = _parse_both(request.query_params.get("image", ""))
         check(request)
         name = str(repository) + (f":{tag}" if tag else "") + (f"@{digest}" if digest else "")
-        log.info("%s invalidates %s", await asyncio.to_thread(read_caller, request), name)
+        log.info("%s invalidates %s", await read_caller(request), name)
         if tag:
             agents.invalidate(repository, tag, clock())
         if digest:

@@ -1,6 +1,6 @@
 """ASGI middleware that requires a token on `page_port`, the listener that serves the live page to other machines.
 
-Every client of that listener needs the token, including a local one. The same page on the client port needs none.
+Every client of that listener needs the token, including a local one. On the client port, only the operator gets in.
 
 A program sends the token as `Authorization: Bearer TOKEN`. A browser passes it once as `/-/?token=TOKEN`, and then gets
 a cookie. Scripts cannot read that cookie, and the browser does not send it with requests from other sites.

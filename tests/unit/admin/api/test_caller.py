@@ -1,15 +1,25 @@
-"""The log names the user who owns the client's socket, or nobody."""
+"""The kernel names the user who owns the client's socket, or nobody."""
 
 from __future__ import annotations
 
 import os
 import socket
+import struct
 from contextlib import contextmanager
 
 import pytest
 from starlette.requests import Request
 
+from mirror.admin.api import caller
 from mirror.admin.api.caller import read_caller
+
+
+@pytest.fixture(autouse=True, params=["sock_diag", "tables"])
+def only_one_way(request, monkeypatch):
+    if request.param == "tables":
+        monkeypatch.setattr(caller, "_NETLINK_SOCK_DIAG", 31)  # no such protocol
+    else:
+        monkeypatch.setattr(caller, "TABLES", ())
 
 
 @contextmanager
@@ -28,18 +38,26 @@ def connection(listens_on="127.0.0.1", connects_to="127.0.0.1"):
 
 
 @pytest.mark.parametrize("addresses", [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("127.0.0.1", "::ffff:127.0.0.1")])
-def test_the_owner_of_the_clients_socket_is_named(addresses):
+async def test_the_owner_of_the_clients_socket_is_named(addresses):
     with connection(*addresses) as (_, scope):
-        assert read_caller(Request(scope)) == f"user {os.getuid()}"
+        assert await read_caller(Request(scope)) == f"user {os.getuid()}"
 
 
 @pytest.mark.parametrize("end", ["client", "server"])
-def test_a_connection_with_the_same_ports_and_another_address_is_not_the_callers(end):
+async def test_a_connection_with_the_same_ports_and_another_address_is_not_the_callers(end):
     with connection() as (_, scope):
-        assert read_caller(Request(scope | {end: ("127.0.0.2", scope[end][1])})) == "an unknown user"
+        assert await read_caller(Request(scope | {end: ("127.0.0.2", scope[end][1])})) == "an unknown user"
 
 
-def test_a_client_that_has_closed_its_socket_is_not_taken_for_root():
+async def test_a_client_that_has_closed_its_socket_is_not_taken_for_root():
     with connection() as (client, scope):
         client.close()
-        assert read_caller(Request(scope)) == "an unknown user"
+        assert await read_caller(Request(scope)) == "an unknown user"
+
+
+async def test_a_listener_on_the_port_of_a_client_that_is_gone_is_not_taken_for_the_caller():
+    with connection() as (client, scope):
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client.close()
+        with socket.create_server(scope["client"]):
+            assert await read_caller(Request(scope)) == "an unknown user"
