@@ -38,8 +38,8 @@ class DiskPolicy:
     guard: DiskGuard
     prefetch_percent_max: Callable[[], int]
     blobs_of_job: Callable[[], Awaitable[Collection[Digest]]]
-    copier: Copier | None = None
-    restorer: Puller | None = None
+    copier: Copier | None
+    restorer: Puller | None
     _making_way: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def check(self, puller: Puller, more_bytes: int = 0, more_inodes: int = 0, disk: Disk | None = None) -> None:

@@ -41,7 +41,7 @@ class LayoutPuller:
         store: Source,
         layout_dir: Path,
         meaning: Callable[[Repository, Reference], Digest | None],
-        before_pull: Callable[[], Awaitable[None]] | None = None,
+        before_pull: Callable[[], Awaitable[None]] | None,
     ) -> None:
         self._before_pull = before_pull
         self._client = client

@@ -154,7 +154,7 @@ class Copier:
         if self._directory.files.problem:
             raise NoSpaceError(self._directory.files.problem)
         with self._directory.blobs.pinned() as pin:
-            objects = await self._fetcher.gather_record(record, pin)
+            objects = await self._fetcher.gather_record(record, pin, admit=None)
             if record.version:
                 copy.is_saving = True  # from here on it is not cancelled: a thread would go on writing
                 await self._directory.save(record, objects)

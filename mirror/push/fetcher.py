@@ -60,7 +60,7 @@ class Fetcher:
         foreign_too: bool = False,
         partial: bool = False,
         from_runtimes: bool = False,
-        admit: Callable[[dict[Digest, int]], None] | None = None,
+        admit: Callable[[dict[Digest, int]], None] | None,
     ) -> dict[Digest, int]:
         """Fetch the missing objects of the image whose top manifest is `root`. Return the sizes of all its objects.
 
@@ -110,7 +110,7 @@ class Fetcher:
         return sizes
 
     async def gather_record(
-        self, record: Record, pin: Callable[[Digest], None], admit: Callable[[dict[Digest, int]], None] | None = None
+        self, record: Record, pin: Callable[[Digest], None], admit: Callable[[dict[Digest, int]], None] | None
     ) -> Collection[Digest]:
         """Fetch the objects of a record or an offer, and return their digests. Raises what `gather` raises.
 

@@ -80,7 +80,7 @@ def closed_on_failure(descriptor: int) -> Iterator[None]:
         raise
 
 
-async def open_in_thread(open_file: Callable[[], T], threads: Executor | None = None) -> T:
+async def open_in_thread(open_file: Callable[[], T], threads: Executor | None) -> T:
     """Call `open_file` in a thread, and return its result: None, or a tuple that starts with a file descriptor.
 
     If the caller is cancelled before the thread finishes, the descriptor is closed. Clients disconnect often, and a

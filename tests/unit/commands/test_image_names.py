@@ -92,7 +92,7 @@ async def ask(
     controls = control_routes(
         views, cluster.cluster_tags, lambda: 1.0, asked=lambda _who: None, may=lambda _request: True
     )  # type: ignore[arg-type]
-    app = Starlette(routes=[*controls, Mount(PREFIX, create_local_api(answers))])
+    app = Starlette(routes=[*controls, Mount(PREFIX, create_local_api(answers, events=None))])
     async with serving(app) as url, asyncio.timeout(20):
         _, out, err = await run(*words, "--agent", url, capsys=capsys)
     return registry.told + nowhere.told, out, err

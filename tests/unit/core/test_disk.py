@@ -68,7 +68,7 @@ def test_a_file_system_that_reports_no_size_has_no_limit(monkeypatch, tmp_path):
 def test_two_writers_cannot_both_have_the_last_space(monkeypatch, tmp_path):
     describe(monkeypatch, size=100 * GB, free=27 * GB)
     guard = DiskGuard(kubelet=True)
-    with guard.reserve(tmp_path / "pushed", 6 * GB):
+    with guard.reserve(tmp_path / "pushed", 6 * GB, written=lambda: 0):
         with pytest.raises(NoSpaceError, match="keeps 17,000 MB, other writes need 6,000 MB"):
             guard.check(tmp_path / "layout", 6 * GB)
     assert guard.available(tmp_path).bytes == 10 * GB

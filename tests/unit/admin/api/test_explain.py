@@ -253,7 +253,7 @@ async def test_an_untrusted_error_message_cannot_control_the_terminal(capsys: py
 async def asking(world: World) -> AsyncGenerator[aiohttp.ClientSession]:
     """The client listener of an agent whose only source is the registry."""
     app = create_registry(world.upstream, world.journal.listener("client", Metrics().listener("client")))
-    app.mount(PREFIX, create_local_api({"explain": answer_explain(world.explainer, world.known)}))
+    app.mount(PREFIX, create_local_api({"explain": answer_explain(world.explainer, world.known)}, events=None))
     async with serving(app) as url, aiohttp.ClientSession(url) as session:
         yield session
 

@@ -18,7 +18,7 @@ async def test_an_unknown_path_lists_the_known_ones_in_the_format_that_programs_
         return Response()
 
     app = Starlette()
-    app.mount(PREFIX, create_local_api({"status": answer, "find": answer}))
+    app.mount(PREFIX, create_local_api({"status": answer, "find": answer}, events=None))
     async with serving(app) as url, aiohttp.ClientSession() as session, session.get(f"{url}{PREFIX}/stats") as response:
         assert response.status == 404
         found = re.search(r"there is (.*?), by GET", await response.text())

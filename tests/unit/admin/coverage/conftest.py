@@ -44,7 +44,7 @@ async def scene(capsys, monkeypatch):
         return await asyncio.to_thread(options.run, options), *capsys.readouterr()
 
     scene.run = run
-    api = create_local_api({"running": running, "prefetch": progress})
+    api = create_local_api({"running": running, "prefetch": progress}, events=None)
     async with serving(Starlette(routes=[Route("/-/prefetch", start, methods=["POST"]), Mount(PREFIX, api)])) as url:
         scene.url = url
         yield scene
