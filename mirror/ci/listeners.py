@@ -74,7 +74,7 @@ def create_mirror_app(
         Middleware(DockerHubMiddleware),
         Middleware(DockerReferrersMiddleware, upstream),
     ]
-    source = WholeIndexes(AllOrNothing(public), platforms)
+    source = WholeIndexes(AllOrNothing(public, None), platforms)
     return create_registry(source, observer, middleware, blob_wait_s=BLOB_WAIT_S_MAX)
 
 

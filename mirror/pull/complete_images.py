@@ -32,11 +32,9 @@ from mirror.core.errors import NotFoundError, SourceError, UnavailableError
 from mirror.core.oci import DOCKER_LIST, MANIFEST_BYTES_MAX, OCI_INDEX, Kind, manifest_media_type
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from mirror.core.content.source import Request, Source
     from mirror.core.oci import Descriptor
-    from mirror.upstream.source import Authorizer
+    from mirror.upstream.source import Upstream
 
 ASKED_AT_ONCE_MAX: Final = 8
 """The maximum number of a manifest's objects that are checked concurrently."""
@@ -48,15 +46,11 @@ _SIGNATURES_TAG: Final = re.compile(r"sha256-[0-9a-f]{64}\.sig")
 class AllOrNothing:
     """A `Source` in front of another one. It checks the requests that have `Request.all_or_nothing` set.
 
-    - `registries` is asked whether the client may have an index. Without it, no index is checked.
-    - `is_down` returns whether a registry has an outage. Such a registry is not asked, because it may still send
-      challenges, which would look like refusals.
+    `registries` is asked whether the client may have an index. A registry that has an outage is not asked, because it
+    may still send challenges, which would look like refusals. It is None for CI jobs, which get only public objects.
     """
 
-    def __init__(
-        self, source: Source, registries: Authorizer | None = None, is_down: Callable[[str], bool] = lambda _: False
-    ) -> None:
-        self._is_down = is_down
+    def __init__(self, source: Source, registries: Upstream | None) -> None:
         self._source = source
         self._registries = registries
 
@@ -81,7 +75,9 @@ class AllOrNothing:
 
     async def _is_refused(self, index: Request, content: Content) -> bool:
         """Whether the registry would refuse an index to this client."""
-        if self._registries is None or content.source == "upstream" or self._is_down(index.repository.registry):
+        if self._registries is None or content.source == "upstream":
+            return False
+        if self._registries.condition.is_down(index.repository.registry):
             return False
         try:
             async with asyncio.timeout(ATTESTED_S_MAX):

@@ -36,14 +36,13 @@ from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import Digest, Tag, parse_image_name
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, group_of, tag_group
-from mirror.p2p.transfers.single_flight import Transfers
-from mirror.p2p.transfers.spool import Spool
 from mirror.prefetch.cluster_wide import Rollouts
 from mirror.prefetch.jobs import JobQueue
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.support.running_images import Scene
 from tests.support.serving import serving
+from tests.support.transfers import spool_in, transfers_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -120,9 +119,7 @@ def simulated_agent(directory: Path, members: int, services: int = 0, running: S
     node = simulated_node(members, services)
     settings = load({"name": node.me.name, "zone": ZONES[0], "layout_dir": str(directory)}, {}, None)
     metrics, journal = Metrics(ZONES[0]), Journal(pulls=PullTracker())
-    transfers = Transfers(
-        Spool(directory, 0), OciLayout(directory, 10**6, guard=DiskGuard()), lambda _digest, _givers, _relays: None
-    )
+    transfers = transfers_of(spool_in(directory, 0), OciLayout(directory, 10**6, guard=DiskGuard()))
     cluster = Cluster(node)
     views = Views(
         node, cluster, settings, metrics, journal, transfers, lambda: None, time.monotonic(), list, list, dict

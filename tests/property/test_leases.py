@@ -53,7 +53,7 @@ class Coordinator(RuleBasedStateMachine):
         super().__init__()
         self.now = self.asked_at = 100.0
         self.gone: set[str] = set()
-        self.leases = Leases(lambda name: name not in self.gone, lambda: False)
+        self.leases = Leases(lambda name: name not in self.gone, lambda: False, lambda: 0.0)
         self.leader: str | None = None  # the member that got the lease last and has not released it
         self.offset = 0  # the leader's last reported position
         self.heard_at = 0.0

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 
 from gossip import UnansweredError
 from mirror.core.content.chunks import Chunk
@@ -14,11 +15,11 @@ from mirror.core.errors import FullError, NotFoundError, NotYetError, SourceErro
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.cluster.rendezvous import LiveMember, Roster
-from mirror.p2p.coordination import Claims, Coordinator, Herd, Pace
+from mirror.p2p.coordination import Claims, Coordinator, Herd
 from mirror.p2p.coordination.messages import Claim, Look, Question, Release, Renewal, read_question
 from mirror.p2p.peers.ranking import Search
 from mirror.p2p.transfers.single_flight import PENDING_S
-from tests.support.herds import Listed
+from tests.support.herds import Listed, pace_of, paths_of
 
 DATA = random.Random(9).randbytes(12_000_000)
 DIGEST = Digest.of(DATA)
@@ -83,6 +84,9 @@ class FakeRegistry:
             only_reader=self.only_reader,
         )
 
+    async def open_after(self, request: Request, error: SourceError) -> None:
+        """No busy holder stands in for this registry."""
+
     def _find(self, request: Request) -> bytes:
         if self.failure:
             raise self.failure
@@ -118,6 +122,9 @@ class FakeStore(FakeRegistry):
     answering_since: float | None = 0.0
 
     async def ingest(self, request: Request, size: int) -> None:
+        return None
+
+    async def remember(self, request: Request, digest: Digest) -> None:
         return None
 
 
@@ -163,6 +170,41 @@ class FakeConnection:
         self.is_closed = True
 
 
+class NoSlowPeers:
+    """What a `Herd` asks of `Peers` besides downloads, in a cluster without slow holders."""
+
+    def __init__(self, is_dead=lambda _name: False, received_bytes=lambda: 0) -> None:
+        self.paths = SimpleNamespace(is_dead=is_dead)
+        self.link = SimpleNamespace(received_bytes=received_bytes)
+
+    async def accept_slow(self, _request, _error) -> Sequence[Holder]:
+        return ()
+
+
+@dataclass
+class NoRelays:
+    """What a `Herd` asks of `Transfers`. The runtime last kept a transfer waiting at `waited`."""
+
+    waited: float = float("-inf")
+
+    def waited_at(self, _request: Request) -> float:
+        return self.waited
+
+    async def replace_relay(self, _request: Request) -> bool:
+        return False
+
+
+class _Anonymous:
+    async def token_for_anybody(self, _registry, _challenge) -> str:
+        return "anonymous"
+
+
+def herd_of(downloader, upstream, index, claims, pace, **changes) -> Herd:
+    """A `Herd` for tests of that class. `changes` replace single arguments."""
+    arguments = {"peers": NoSlowPeers(), "transfers": NoRelays(), "tokens": _Anonymous(), "hands_over": lambda _: True}
+    return Herd(downloader, upstream, index, claims, pace, **arguments | changes)
+
+
 class FakeCluster:
     """Nodes named `<zone>-<number>`, with real `Herd` and `Coordinator` objects on a fake network.
 
@@ -202,19 +244,25 @@ class FakeCluster:
         self.heard: list[tuple[str, str, Question | Look]] = []  # sender, coordinator, question
         self.claimed: list[tuple[float, str]] = []  # when, and which node
         self.places = [LiveMember(name, name.rpartition("-")[0]) for name in names]
-        self.paces = {name: Pace(lambda _object, _position: self.ahead, clock) for name in names}
-        self.coordinators = {
-            name: Coordinator(lambda member: member not in self.gone, self.paces[name], clock) for name in names
-        }
+        self.paces = {name: pace_of(lambda _object, _position: self.ahead, clock) for name in names}
+        self.coordinators = {name: Coordinator(self, self.paces[name], clock) for name in names}
         self.members = [Holder(Target(each.name, "1"), each.name, each.zone) for each in self.places]
+
+    def alive(self, name: str) -> bool:
+        return name not in self.gone
 
     def roster(self, name: str) -> Roster:
         me = next(each for each in self.places if each.name == name)
         return Roster(me, [each for each in self.places if each != me])
 
-    def claims_of(self, name: str, is_closed: Callable[[str], bool] = lambda _: False) -> Claims:
+    def claims_of(self, name: str, is_closed: Callable[[str], bool] = lambda _: False, paths=None) -> Claims:
+        """A node's claims. Without `paths`, it probes nobody."""
         roster = self.roster(name)
-        return Claims(self.node(name), lambda: roster, lambda member: float(is_closed(member)))
+        if paths is None:
+            paths = paths_of()
+            paths.closed_s = lambda member: float(is_closed(member))
+            paths.knock = lambda _names: None
+        return Claims(self.node(name), SimpleNamespace(roster=lambda: roster), paths)
 
     def node(self, name: str) -> _Node:
         return _Node(self, name)
@@ -223,14 +271,9 @@ class FakeCluster:
         self, name: str, *, hands_over: bool = True, out_of_reach: Collection[str] = (), closed: Collection[str] = ()
     ) -> Herd:
         node = self.node(name)
-        return Herd(
-            node,
-            _Uplink(self, name),
-            node,
-            self.claims_of(name, closed.__contains__),
-            hands_over=lambda _: hands_over,
-            out_of_reach=lambda member: member in out_of_reach,
-        )
+        claims = self.claims_of(name, closed.__contains__)
+        peers = NoSlowPeers(is_dead=out_of_reach.__contains__)
+        return herd_of(node, _Uplink(self, name), node, claims, pace_of(), peers=peers, hands_over=lambda _: hands_over)
 
     async def pull(self, name: str, request: Request = REQUEST) -> Content:
         """Open the blob, and serve it to other nodes while it arrives."""
@@ -257,6 +300,9 @@ class _Uplink:
 
     async def resolve(self, request: Request) -> Descriptor:
         return await self.cluster.registry.resolve(request)
+
+    async def open_after(self, request: Request, error: SourceError) -> None:
+        return None
 
     async def open(self, request: Request) -> Content:
         self.cluster.fetched_by.append(self.name)

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mirror.core.oci import Digest
+    from mirror.p2p.cluster.rendezvous import Roster
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,4 +51,44 @@ class Index(Protocol):
 
     def member(self, name: str) -> Holder | None:
         """Return how to reach a member, or None if it is unknown, is hidden or has no peer port."""
+        ...
+
+
+class Members(Protocol):
+    """Says who is in the cluster. `mirror.p2p.cluster.index.Cluster` implements it."""
+
+    def me(self) -> Target:
+        """Return this node's name and epoch."""
+        ...
+
+    def member(self, name: str) -> Holder | None:
+        """Return how to reach a member, or None if it is unknown, is hidden or has no peer port."""
+        ...
+
+    def names(self) -> Sequence[str]:
+        """Return the names of all other visible members."""
+        ...
+
+    def alive(self, name: str) -> bool:
+        """Whether `name` is this node, or a visible member that is not suspected of being down."""
+        ...
+
+    def near(self, name: str) -> bool:
+        """Whether a member is in this node's zone."""
+        ...
+
+    def roster(self) -> Roster:
+        """Return the live members, among which coordinators are chosen."""
+        ...
+
+
+class OwnNode(Protocol):
+    """This node's own state in the cluster. `mirror.app.agent.Agent` implements it."""
+
+    def holds(self, digest: Digest) -> bool:
+        """Whether this node advertises the digest."""
+        ...
+
+    def uses_chains(self) -> bool:
+        """Whether the nodes of this zone pass a new blob along a chain, instead of exchanging pieces."""
         ...

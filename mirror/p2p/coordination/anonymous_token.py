@@ -14,21 +14,18 @@ from mirror.core.errors import RefusedError
 from mirror.upstream.challenge import Challenge
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from mirror.core.content.source import Content, Request, Source
     from mirror.core.oci import Descriptor
-
-    GetToken = Callable[[str, Challenge], Awaitable[str]]
+    from mirror.upstream.source import Authorizer
 
 
 class WithAnonymousToken:
     """Wraps the registry, and answers its challenge with an anonymous token. `authorization` is the last such token."""
 
-    def __init__(self, upstream: Source, get_token: GetToken | None) -> None:
+    def __init__(self, upstream: Source, tokens: Authorizer) -> None:
         self.authorization: str | None = None
         self._upstream = upstream
-        self._get_token = get_token
+        self._tokens = tokens
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object with the client's own credentials."""
@@ -39,7 +36,7 @@ class WithAnonymousToken:
         try:
             return await self._upstream.open(request)
         except RefusedError as refusal:
-            if self._get_token is None or (challenge := Challenge.find(refusal.headers)) is None:
+            if (challenge := Challenge.find(refusal.headers)) is None:
                 raise
-        self.authorization = f"Bearer {await self._get_token(request.repository.registry, challenge)}"
+        self.authorization = f"Bearer {await self._tokens.token_for_anybody(request.repository.registry, challenge)}"
         return await self._upstream.open(replace(request, authorization=self.authorization))

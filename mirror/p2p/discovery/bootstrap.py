@@ -20,7 +20,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.options import LEASE_SEED, PAGE_SEEDS
-from mirror.p2p.discovery.known_members import KnownMembers
 from mirror.p2p.discovery.polling import POLL_INTERVAL_S, SeedError
 
 if TYPE_CHECKING:
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import NoReturn
 
+    from mirror.p2p.discovery.known_members import KnownMembers
     from mirror.p2p.discovery.polling import SeedSource
 
 log = logging.getLogger("mirror.bootstrap")
@@ -60,9 +60,10 @@ class Bootstrap:
         me: str,
         environment: Mapping[str, str],
         account: Path | None = None,
-        met: KnownMembers | None = None,
+        *,
+        met: KnownMembers,
     ) -> None:
-        self.met = met or KnownMembers(None)
+        self.met = met
         """The members from earlier runs, which are extra seeds while this agent is alone."""
         self.fixed = tuple(seed for seed in seeds if not seed.startswith((*PAGE_SEEDS, LEASE_SEED)))
         """The addresses and DNS names, which gossip resolves itself."""

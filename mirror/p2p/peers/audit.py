@@ -19,12 +19,13 @@ from mirror.core.errors import CorruptError, SourceError
 from mirror.core.threads import in_thread_or_here
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
-    from mirror.core.content.source import Content, Request
+    from mirror.core.content.source import Request
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.members import Holder
-    from mirror.p2p.peers.quarantine import Quarantine
+    from mirror.p2p.peers.quarantine import Quarantine, TrustedIndex
+    from mirror.p2p.peers.source import Peers
 
 SUSPECTS_MAX: Final = 3
 """The maximum number of suspects that are audited for one retry. Each audit downloads the blob once more."""
@@ -33,28 +34,19 @@ log = logging.getLogger("mirror.peers.audit")
 
 
 class Audits:
-    """Runs audits in the background, one download at a time, until `aclose`.
+    """Runs audits in the background, one download at a time, until `aclose`."""
 
-    - `suspects` returns the suspect holders of a blob.
-    - `open_at` opens a blob at the given holder, without falling back to another source.
-    """
-
-    def __init__(
-        self,
-        quarantine: Quarantine,
-        suspects: Callable[[Digest], Sequence[Holder]],
-        open_at: Callable[[Holder, Request], Awaitable[Content]],
-    ) -> None:
+    def __init__(self, quarantine: Quarantine, index: TrustedIndex, peers: Peers) -> None:
         self._quarantine = quarantine
-        self._suspects = suspects
-        self._open_at = open_at
+        self._index = index
+        self._peers = peers
         self._running: dict[Digest, asyncio.Task[None]] = {}
         self._downloading = asyncio.Lock()
 
     def start(self, request: Request) -> None:
         """Start auditing the suspect holders of the requested blob, unless an audit of that blob is already running."""
         digest = request.digest
-        if digest in self._running or not (suspects := self._suspects(digest)):
+        if digest in self._running or not (suspects := self._index.suspects(digest)):
             return
         # Request the whole blob, and keep the audit's attempts out of the records of the runtime's request.
         whole = replace(request.in_part(None), missed=set(), trace=RequestTrace())
@@ -82,7 +74,7 @@ class Audits:
                 self._quarantine.clear(request.digest, name)
 
     async def _verify(self, holder: Holder, request: Request) -> None:
-        content = await self._open_at(holder, request)
+        content = await self._peers.open_at(holder, request)
         hasher = request.digest.hasher()
         try:
             if content.source != "peer":

@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import call
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest
@@ -46,18 +46,21 @@ POLL_S: Final = 0.25
 T = TypeVar("T", bound="Content | Descriptor")
 
 
+class RuntimeRoute(Protocol):
+    """The runtime's own way to a registry. `mirror.pull.outages.detection.Outages` implements it."""
+
+    async def can_fall_back(self, repository: Repository, error: UnavailableError, /) -> bool:
+        """Find out whether the runtime would get past this failure of the agent."""
+        ...
+
+
 class BusyHolders:
-    """Wraps the registries, and waits for a busy holder if a registry is unavailable or lacks the object.
+    """Wraps the registries, and waits for a busy holder if a registry is unavailable or lacks the object."""
 
-    `can_fall_back` takes the agent's failure, and finds out whether the runtime would get past it.
-    """
-
-    def __init__(
-        self, upstream: Source, peers: Peers, can_fall_back: Callable[[Repository, UnavailableError], Awaitable[bool]]
-    ) -> None:
+    def __init__(self, upstream: Source, peers: Peers, runtime: RuntimeRoute) -> None:
         self._upstream = upstream
         self._peers = peers
-        self._can_fall_back = can_fall_back
+        self._runtime = runtime
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object at the registry, or else at a busy holder. Raises the registry's error."""
@@ -116,7 +119,7 @@ class BusyHolders:
             await asyncio.sleep(POLL_S)
 
     async def _until_fallback(self, repository: Repository, error: UnavailableError) -> None:
-        if not await self._can_fall_back(repository, error):
+        if not await self._runtime.can_fall_back(repository, error):
             await asyncio.Future()  # another event has to end the wait
 
 

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from mirror.core.content.source import Content, Request, Source
     from mirror.p2p.cluster.members import Holder
+    from mirror.p2p.peers.quarantine import TrustedIndex
 
 SILENT_REGISTRY_S: Final = 5.0
 """How long a registry may be silent before a holder that has returned is asked too.
@@ -38,7 +39,7 @@ class LastResort:
     2. If the registry's failure is a dead end (`mirror.p2p.peers.other_sources`), the slow holders are asked.
     3. If the registry is unavailable, the other holders that are down are probed again. The peers are asked if one is
        up, or if a holder has returned.
-    4. After any failure of the registry, including a refusal or a 404, the holders that `suspects` returns are asked.
+    4. After any failure of the registry, including a refusal or a 404, the holders that `index` suspects are asked.
        They are normally skipped because they may have wrong bytes. Asking them is safe because the caller hashes a blob
        that has suspects (`mirror.p2p.peers.quarantine`).
 
@@ -46,12 +47,10 @@ class LastResort:
     for a client that has yet to send its credentials.
     """
 
-    def __init__(
-        self, upstream: Source, peers: Peers, suspects: Callable[[Digest], Sequence[Holder]] = lambda _digest: ()
-    ) -> None:
+    def __init__(self, upstream: Source, peers: Peers, index: TrustedIndex) -> None:
         self._upstream = upstream
         self._peers = peers
-        self._suspects = suspects
+        self._index = index
 
     async def resolve(self, request: Request) -> Descriptor:
         """Describe an object at the registry, or at a normally skipped peer if the registry fails."""
@@ -105,7 +104,7 @@ class LastResort:
                 with suppress(SourceError):
                     return await ask_peers(request, ())
             if suspects := [
-                each for each in self._suspects(request.digest) if each.target.name not in request.left_out
+                each for each in self._index.suspects(request.digest) if each.target.name not in request.left_out
             ]:
                 with suppress(SourceError):
                     return await ask_peers(request, suspects)

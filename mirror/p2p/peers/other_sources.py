@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
@@ -20,12 +20,12 @@ from mirror.upstream.error_responses import CutOffError, is_caused_by
 from mirror.upstream.source import FIRST_BYTE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Hashable
+    from collections.abc import Container, Hashable
 
     from cachetools import TTLCache
 
     from mirror.core.content.source import Request, Source
-    from mirror.p2p.peers.source import Peers
+    from mirror.upstream.source import Upstream
 
 TOKEN_S_MAX: Final = 3.0
 """How long a token server may take to show that a client could log in."""
@@ -33,26 +33,43 @@ REFUSED_S: Final = 3600.0
 """How long a refused login is not tested again. Repeating a wrong password can lock an account."""
 
 
-@dataclass(frozen=True, slots=True)
-class OtherSources:
-    """The other holders and the registries.
+class Fallback(Protocol):
+    """Where a request goes if no holder serves it."""
 
-    `pushed` has the registries that accept pushes, `is_down` says whether a registry has a known outage, and
-    `try_token` is `mirror.upstream.tokens.Tokens.try_token`.
+    async def can_serve(self, request: Request) -> bool:
+        """Whether the client can get the object there."""
+        ...
+
+    async def is_dead_end(self, request: Request, error: SourceError) -> bool:
+        """Whether the pull would fail if the client got this error from there."""
+        ...
+
+
+class NoFallback:
+    """The fallback for objects that no registry has."""
+
+    async def can_serve(self, request: Request) -> bool:
+        """Return False."""
+        return False
+
+    async def is_dead_end(self, request: Request, error: SourceError) -> bool:
+        """Return True."""
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class RegistryFallback:
+    """The registries as a fallback.
+
+    `registries` is `upstream` with the login that a download would use. `pushed` has the registries that accept pushes.
     """
 
-    peers: Peers
     registries: Source
+    upstream: Upstream
     pushed: Container[str]
-    is_down: Callable[[str], bool]
-    try_token: Callable[[str, Challenge], Awaitable[object]]
     _refused: TTLCache[Hashable, bool] = field(default_factory=lambda: expiring_cache(REFUSED_S, 64), repr=False)
 
     async def can_serve(self, request: Request) -> bool:
-        """Whether the client can get the object without the peers in `request.left_out`."""
-        return bool(self.peers.usable_holders(request)) or await self.registry_can_serve(request)
-
-    async def registry_can_serve(self, request: Request) -> bool:
         """Whether the client can get the object from the registry, through the agent or by itself."""
         login = request.repository, request.authorization
         if request.only_cached or self._refused.get(login):
@@ -76,14 +93,15 @@ class OtherSources:
     async def is_dead_end(self, request: Request, error: SourceError) -> bool:
         """Whether the pull would fail if the client got this error of the registry."""
         registry = request.repository.registry
-        if (request.all_or_nothing and request.kind is Kind.BLOB) or registry in self.pushed or self.is_down(registry):
+        is_committed = request.all_or_nothing and request.kind is Kind.BLOB
+        if is_committed or registry in self.pushed or self.upstream.condition.is_down(registry):
             return True
         if not isinstance(error, RefusedError):
             return isinstance(error, UnavailableError) and not isinstance(error, CutOffError)
         if challenge := Challenge.find(error.headers):
             try:
                 async with asyncio.timeout(TOKEN_S_MAX):
-                    await self.try_token(registry, challenge)
+                    await self.upstream.tokens.try_token(registry, challenge)
             except (UnavailableError, TimeoutError) as failure:
                 return not is_caused_by(failure, RefusedError)
         return error.status == 404 or (error.status == 403 and request.authorization is not None)

@@ -29,8 +29,10 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from mirror.core.oci import Digest
+    from mirror.p2p.cluster.members import OwnNode
     from mirror.p2p.pieces.download_policy import Contacts, PieceRate
     from mirror.p2p.pieces.messages import WantedObject
+    from mirror.p2p.transfers.single_flight import Transfers
 
 OBJECTS_MAX: Final = 256
 """The maximum number of blobs for which this node remembers how often it sent each piece."""
@@ -45,29 +47,22 @@ RECENT_S: Final = 15.0
 
 
 class Availability:
-    """Finds the pieces that this node has of a blob.
+    """Finds the pieces that this node has of a blob."""
 
-    - `pieces` returns the pieces of a blob that this node is downloading, or None.
-    - `opens` says whether this node is about to start downloading a blob.
-    - `holds` says whether a blob is in this node's store.
-    """
-
-    def __init__(
-        self,
-        pieces: Callable[[str, Digest], Pieces | None],
-        opens: Callable[[str, Digest], bool],
-        holds: Callable[[Digest], bool],
-    ) -> None:
-        self._in_flight = pieces
-        self._opens = opens
-        self._holds = holds
+    def __init__(self, transfers: Transfers, node: OwnNode) -> None:
+        self._transfers = transfers
+        self._node = node
         # The result of `of` for recent blobs, by digest and size. `Pieces` counts how often each piece was sent, and
         # this keeps those counts when a blob moves from its download into the store.
         self._served: FIFOCache[tuple[Digest, int], Pieces] = FIFOCache(OBJECTS_MAX)
 
     def takes_part(self, registry: str, digest: Digest) -> bool:
         """Whether this node has pieces of the blob, or will in a moment."""
-        return self._holds(digest) or self._opens(registry, digest) or self._in_flight(registry, digest) is not None
+        return (
+            self._node.holds(digest)
+            or self._transfers.opens(registry, digest)
+            or self._transfers.pieces(registry, digest) is not None
+        )
 
     def of(self, registry: str, digest: Digest, size: int) -> Pieces | None:
         """Return the pieces that this node has of a blob, or None if it neither stores nor downloads the blob.
@@ -75,8 +70,8 @@ class Availability:
         A download of another `size` does not count. The size of a stored blob is not checked.
         """
         key = digest, size
-        is_held = self._holds(digest)
-        pieces = Pieces.complete(size, self._served.get(key)) if is_held else self._in_flight(registry, digest)
+        is_held = self._node.holds(digest)
+        pieces = Pieces.complete(size, self._served.get(key)) if is_held else self._transfers.pieces(registry, digest)
         if pieces is None or pieces.size != size:
             return None
         self._served[key] = pieces
@@ -106,7 +101,7 @@ class PieceUploader:
         pace: PieceRate,
         contacts: Contacts,
         near: Callable[[str], bool],
-        chains: Callable[[], bool] = lambda: False,
+        chains: Callable[[], bool],
     ) -> None:
         self._app = app
         self._blobs = blobs

@@ -18,10 +18,11 @@ from mirror.core.errors import UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container
+    from collections.abc import Container
 
     from mirror.core.content.source import Request
     from mirror.core.oci import Reference, Repository
+    from mirror.p2p.peers.other_sources import Fallback
 
 BROKEN_MAX: Final = 3
 """The number of broken responses in a row after which containerd has one attempt left."""
@@ -35,8 +36,8 @@ REGISTRY_S_MAX: Final = 5.0
 class BrokenResponses:
     """Counts the broken responses of each object. `pushed` has the registries that exist only in the agents."""
 
-    def __init__(self, registry_can_serve: Callable[[Request], Awaitable[bool]], pushed: Container[str]) -> None:
-        self._registry_can_serve = registry_can_serve
+    def __init__(self, fallback: Fallback, pushed: Container[str]) -> None:
+        self._fallback = fallback
         self._pushed = pushed
         self._counts: TTLCache[tuple[Repository, Reference], int] = TTLCache(OBJECTS_MAX, REMEMBERED_S)
 
@@ -59,7 +60,7 @@ class BrokenResponses:
             return False
         try:
             async with asyncio.timeout(REGISTRY_S_MAX):
-                return await self._registry_can_serve(request)
+                return await self._fallback.can_serve(request)
         except TimeoutError:
             return False
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from gossip import Node
 from mirror.p2p.discovery.bootstrap import Bootstrap
+from mirror.p2p.discovery.known_members import KnownMembers
 from tests.integration.gossip.nodes import configs, listens_to
 from tests.support.serving import answering, scripted
 from tests.waiting import until
@@ -17,7 +18,8 @@ async def test_nodes_join_through_an_http_seed_list_and_stay_together_after_the_
     body = f"{first.advertise_address}:{first.router_port}\n".encode()
     async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
         bootstraps = [
-            Bootstrap([server.url], f"{config.advertise_address}:{config.router_port}", {}) for config in others
+            Bootstrap([server.url], f"{config.advertise_address}:{config.router_port}", {}, met=KnownMembers(None))
+            for config in others
         ]
         nodes = [Node(config, more_seeds=bootstrap.seeds) for config, bootstrap in zip(others, bootstraps, strict=True)]
         asking = [

@@ -15,6 +15,7 @@ from mirror.commands.secret import read_or_make
 from mirror.commands.untaint import remove_taint
 from mirror.p2p.discovery.bootstrap import Bootstrap
 from mirror.p2p.discovery.election import LEASE_DURATION_S, RENEW_S
+from mirror.p2p.discovery.known_members import KnownMembers
 from mirror.p2p.discovery.kubernetes import ApiError, KubernetesApi
 from mirror.p2p.discovery.lease import LeaseObject
 from tests.k8s.chart_objects import EVERYTHING, umbrella
@@ -134,7 +135,7 @@ class Candidates:
         self.by_address: dict[str, Bootstrap] = {}
 
     def start(self, address: str) -> None:
-        bootstrap = Bootstrap(["lease:skvaller"], address, self._environment, self._account)
+        bootstrap = Bootstrap(["lease:skvaller"], address, self._environment, self._account, met=KnownMembers(None))
         self.by_address[address] = bootstrap
         self._tasks[address] = asyncio.create_task(bootstrap.run(address, list))
 

@@ -71,7 +71,7 @@ async def test_late_labels_reach_all_parts_of_the_agent_and_its_peers(tmp_path, 
         api.labels["n0"] = {ZONE_LABEL: "a", "pool": "system"}
         await until(lambda: lasting(agent) == lasting(peer) == {"n0": "a", "n1": ""})
         assert agent.cluster.roster().zoned
-        assert {agent.metrics.zone, sources.ranking.zone, sources.piece_downloader.zone} == {"a"}
+        assert {agent.metrics.zone, sources.link.ranking.zone, sources.piece_downloader.zone} == {"a"}
         assert [(await view(client, name))["zone"] for name in ("node", "status")] == ["a", "a"]
         api.labels["n0"]["pool"] = "workers"
         await until(lambda: lasting(agent) == lasting(peer) == {"n1": ""})

@@ -13,10 +13,10 @@ from mirror.ci.tokens import AuthenticatedRegistries
 from mirror.core.content.source import read_all
 from mirror.core.errors import OverQuotaError, UnavailableError
 from mirror.core.oci import ByteRange, Digest
-from mirror.p2p.transfers.single_flight import SharedSource, Transfers
-from mirror.p2p.transfers.spool import Spool
+from mirror.p2p.transfers.single_flight import SharedSource
 from mirror.upstream.accounts import Accounts
 from tests.support.fakes import BLOB, DATA, FakePeer, FakeRegistry, FakeStore
+from tests.support.transfers import spool_in, transfers_of
 from tests.waiting import until
 
 DOCKERS = replace(BLOB, user_agent="docker/28")
@@ -28,7 +28,7 @@ async def downloads_from(peer, directory, spool_bytes=10**9, *, is_remote=True, 
     registry = registry or FakeRegistry()
     registry.accounts = Accounts()
     registries = AuthenticatedRegistries(registry, lambda _: asyncio.sleep(0, login))
-    async with Transfers(Spool(directory, spool_bytes), FakeStore(), lambda *_: None) as transfers:
+    async with transfers_of(spool_in(directory, spool_bytes), FakeStore()) as transfers:
         pull = SharedSource(transfers, peer, peer)
         yield Downloads(pull, FakeStore(), transfers, lambda _: is_remote, peers=peer, registries=registries)
 

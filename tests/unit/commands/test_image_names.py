@@ -28,14 +28,14 @@ from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import Descriptor, Digest
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import group_of
+from mirror.p2p.peers.health import Health
 from mirror.p2p.peers.ranking import PeerRanking
-from mirror.p2p.transfers.single_flight import Transfers
-from mirror.p2p.transfers.spool import Spool
 from mirror.pull.policy import Policy
 from mirror.stores.oci_layout import OciLayout
 from tests.support.peer_object import DIGEST
 from tests.support.running_images import Scene
 from tests.support.serving import serving
+from tests.support.transfers import spool_in, transfers_of
 from tests.unit.admin.api.explained_image import plain_registries
 from tests.unit.admin.api.views import hold, run
 
@@ -64,11 +64,9 @@ async def ask(
     cluster, journal, registry = Cluster(node), Journal(pulls=PullTracker()), FailingSource(capsys, error)
     nowhere = FailingSource(capsys, NotFoundError("not here"))
     settings = load({"name": "node-a", "layout_dir": str(tmp_path)}, {}, None)
-    transfers = Transfers(
-        Spool(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()), lambda _digest, _givers, _relays: None
-    )
+    transfers = transfers_of(spool_in(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()))
     views = Views(node, cluster, settings, Metrics(""), journal, transfers, lambda: None, 0, list, list, dict)
-    ranking = PeerRanking("", random.Random(1), time.monotonic)
+    ranking = PeerRanking("", random.Random(1), time.monotonic, Health())
     explainer = Explainer(
         nowhere,
         nowhere,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from dataclasses import dataclass, field, replace
 
 import aiohttp
@@ -18,6 +19,7 @@ from mirror.pull import complete_images
 from mirror.pull.complete_images import AllOrNothing
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream.challenge import Challenge
+from mirror.upstream.health import RegistryHealth
 from tests.support.serving import serving
 
 REPOSITORY = Repository("registry.test", "lib/app")
@@ -65,7 +67,7 @@ WANTED = Request(REPOSITORY, Kind.MANIFEST, Tag("v1"), all_or_nothing=True, auth
 
 async def test_a_manifest_is_served_if_all_of_its_blobs_are_available() -> None:
     scene = Scene(manifest())
-    content = await AllOrNothing(scene).open(WANTED)
+    content = await AllOrNothing(scene, None).open(WANTED)
     assert await read_all(content.body, 10_000) == scene.data
     assert (content.origin, content.holder) == ("peer", "n2")
     assert sorted(scene.asked) == sorted([CONFIG, *LAYERS])
@@ -78,12 +80,12 @@ async def test_a_manifest_is_not_found_if_one_of_its_blobs_is_missing(missing: D
     scene = Scene(manifest(), failure=failure)
     scene.blobs.discard(missing)
     with pytest.raises(NotFoundError, match="not all of its blobs"):
-        await AllOrNothing(scene).open(WANTED)
+        await AllOrNothing(scene, None).open(WANTED)
 
 
 async def test_a_client_that_can_fall_back_for_each_blob_always_gets_the_manifest() -> None:
     scene = Scene(manifest(), blobs=set())
-    content = await AllOrNothing(scene).open(replace(WANTED, all_or_nothing=False))
+    content = await AllOrNothing(scene, None).open(replace(WANTED, all_or_nothing=False))
     assert await read_all(content.body, 10_000) == scene.data
     assert scene.asked == []
 
@@ -91,14 +93,14 @@ async def test_a_client_that_can_fall_back_for_each_blob_always_gets_the_manifes
 @pytest.mark.parametrize("media_type", [OCI_INDEX, DOCKER_LIST])
 async def test_an_index_is_served_because_it_lists_no_blobs(media_type: str) -> None:
     scene = Scene(manifest(media_type, manifests=[{"digest": str(CONFIG)}]), blobs=set())
-    await AllOrNothing(scene).open(WANTED)
+    await AllOrNothing(scene, None).open(WANTED)
     assert scene.asked == []
 
 
 async def test_foreign_layers_need_not_be_available() -> None:
     layers = [{"digest": str(LAYERS[0]), "urls": ["https://elsewhere.example"]}]
     scene = Scene(manifest(layers=layers), blobs={CONFIG})
-    await AllOrNothing(scene).open(WANTED)
+    await AllOrNothing(scene, None).open(WANTED)
     assert scene.asked == [CONFIG]
 
 
@@ -106,7 +108,7 @@ async def test_foreign_layers_need_not_be_available() -> None:
     ("path", "status"), [("lib/app/manifests/v1?ns=registry.test", 200), ("registry.test/lib/app/manifests/v1", 404)]
 )
 async def test_a_client_that_names_the_registry_in_the_path_cannot_fall_back(path: str, status: int) -> None:
-    app = create_registry(AllOrNothing(Scene(manifest(), blobs=set())), Metrics().listener("client"))
+    app = create_registry(AllOrNothing(Scene(manifest(), blobs=set()), None), Metrics().listener("client"))
     async with serving(app) as url, aiohttp.ClientSession(url) as session:
         async with session.get(f"/v2/{path}") as response:
             assert response.status == status
@@ -117,6 +119,7 @@ async def test_a_client_that_names_the_registry_in_the_path_cannot_fall_back(pat
 class Registries:
     """Registries that authorize or refuse an index."""
 
+    condition = RegistryHealth(time.monotonic)
     failure: SourceError | None = None
     silent: bool = False
 

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import random
-import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
@@ -20,20 +19,16 @@ from mirror.core.content.source import Content, Request, read_all
 from mirror.core.content.trace import RequestTrace, StepKind
 from mirror.core.disk import DiskGuard
 from mirror.core.errors import CorruptError, NotFoundError, RefusedError, SourceError, UnavailableError
-from mirror.core.observability.metrics import Metrics
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, ByteRange, Digest, Kind, Repository
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.peers import quarantine as quarantine_module
-from mirror.p2p.peers.quarantine import Quarantine
-from mirror.p2p.transfers.single_flight import InFlight, Transfers
-from mirror.p2p.transfers.spool import Spool
+from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.transfer import HELD_BACK_BYTES
 from mirror.pull import sources as pull_module
-from mirror.pull.complete_images import AllOrNothing
 from mirror.stores import ContentAdded
 from mirror.stores.oci_layout import OciLayout
 from tests.support.fakes import FakeRegistry, FakeStore
-from tests.unit.pull.pulling_node import Node, node_with, source
+from tests.unit.pull.pulling_node import PullingNode, node_with
 from tests.waiting import HANG_S, until
 
 REPOSITORY = Repository("registry.test", "lib/app")
@@ -44,17 +39,29 @@ LARGE = random.Random(8).randbytes(10_000_000)
 BLOB = Request(REPOSITORY, Kind.BLOB, DIGEST)
 
 
+@pytest.fixture(autouse=True)
+def _forget_missed_holders() -> None:
+    """All copies of `BLOB` share its set of holders that have failed."""
+    BLOB.missed.clear()
+
+
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncGenerator[Node]:
+async def node(tmp_path: Path) -> AsyncGenerator[PullingNode]:
     """A node whose store keeps the objects that pass through."""
     async with node_with(OciLayout(tmp_path, 10**8, guard=DiskGuard()), tmp_path) as node:
         yield node
 
 
 @pytest.fixture
-async def relaying(tmp_path: Path) -> AsyncGenerator[Node]:
+async def relaying(tmp_path: Path) -> AsyncGenerator[PullingNode]:
     """A node whose runtime stores the objects."""
     async with node_with(FakeStore(), tmp_path) as node:
+        yield node
+
+
+@pytest.fixture
+async def verifying(tmp_path: Path) -> AsyncGenerator[PullingNode]:
+    async with node_with(FakeStore(), tmp_path, verify="always") as node:
         yield node
 
 
@@ -62,14 +69,14 @@ async def read(content: Content) -> bytes:
     return await read_all(content.body, len(LARGE))
 
 
-async def test_a_peer_is_asked_before_upstream(node: Node) -> None:
+async def test_a_peer_is_asked_before_upstream(node: PullingNode) -> None:
     node.peers.objects[DIGEST] = node.upstream.objects[DIGEST] = DATA
     content = await node.pull.open(BLOB)
     assert (content.origin, await read(content)) == ("peer", DATA)
     assert node.upstream.asked == []
 
 
-async def test_an_object_that_passed_through_whole_comes_from_the_store_next_time(node: Node) -> None:
+async def test_an_object_that_passed_through_whole_comes_from_the_store_next_time(node: PullingNode) -> None:
     node.upstream.objects[DIGEST] = DATA
     assert (await read(await node.pull.open(BLOB))) == DATA
     content = await node.pull.open(BLOB)
@@ -77,20 +84,20 @@ async def test_an_object_that_passed_through_whole_comes_from_the_store_next_tim
     assert len(node.upstream.asked) == 1
 
 
-async def test_a_partial_object_is_not_stored(node: Node) -> None:
+async def test_a_partial_object_is_not_stored(node: PullingNode) -> None:
     node.upstream.objects[DIGEST] = DATA
     assert await read(await node.pull.open(BLOB.in_part(ByteRange(10, 19)))) == DATA[10:20]
     assert (await node.pull.open(BLOB)).origin == "upstream"
 
 
 @pytest.mark.parametrize("failure", [NotFoundError("stale"), UnavailableError("down")])
-async def test_the_registry_replaces_peers_that_fail(node: Node, failure: SourceError) -> None:
+async def test_the_registry_replaces_peers_that_fail(node: PullingNode, failure: SourceError) -> None:
     node.peers.failure = failure
     node.upstream.objects[DIGEST] = DATA
     assert (await node.pull.open(BLOB)).origin == "upstream"
 
 
-async def test_an_artifact_without_a_config_is_whole_on_every_node_also_without_the_registry(node: Node) -> None:
+async def test_an_artifact_without_a_config_is_whole_on_every_node_also_without_the_registry(node: PullingNode) -> None:
     """No client fetches the config `{}`, so no node has it."""
     layer = {"digest": str(DIGEST), "size": len(DATA)}
     document = {"mediaType": OCI_MANIFEST, "config": {"digest": str(Digest.of(b"{}")), "size": 2}, "layers": [layer]}
@@ -98,11 +105,11 @@ async def test_an_artifact_without_a_config_is_whole_on_every_node_also_without_
     node.peers.objects = {DIGEST: DATA, Digest.of(manifest): manifest}
     node.upstream.failure = UnavailableError("down")
     wanted = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), all_or_nothing=True)
-    assert await read(await AllOrNothing(node.pull).open(wanted)) == manifest
+    assert await read(await node.pull.open(wanted)) == manifest
     assert await read(await node.pull.open(replace(BLOB, reference=Digest.of(b"{}")))) == b"{}"
 
 
-async def test_an_object_is_not_reported_missing_if_a_source_did_not_answer(node: Node) -> None:
+async def test_an_object_is_not_reported_missing_if_a_source_did_not_answer(node: PullingNode) -> None:
     node.peers.failure = UnavailableError("down")
     with pytest.raises(UnavailableError):
         await node.pull.open(BLOB)
@@ -111,7 +118,7 @@ async def test_an_object_is_not_reported_missing_if_a_source_did_not_answer(node
         await node.pull.open(BLOB)
 
 
-async def test_the_registrys_refusal_is_relayed(node: Node) -> None:
+async def test_the_registrys_refusal_is_relayed(node: PullingNode) -> None:
     node.upstream.failure = RefusedError(401, (("WWW-Authenticate", "Basic"),))
     with pytest.raises(RefusedError):
         await node.pull.open(BLOB)
@@ -119,7 +126,7 @@ async def test_the_registrys_refusal_is_relayed(node: Node) -> None:
         await node.pull.resolve(BLOB)
 
 
-async def test_a_broken_download_continues_from_another_source_in_the_same_response(node: Node) -> None:
+async def test_a_broken_download_continues_from_another_source_in_the_same_response(node: PullingNode) -> None:
     node.peers.objects[DIGEST] = node.upstream.objects[DIGEST] = DATA
     node.peers.breaks_after = 300
     content = await node.pull.open(BLOB)
@@ -127,7 +134,7 @@ async def test_a_broken_download_continues_from_another_source_in_the_same_respo
     assert node.peers.asked == ["GET all", "GET bytes=300-", "GET bytes=600-", "GET bytes=900-"]
 
 
-async def test_a_broken_download_continues_from_the_registry_if_no_peer_is_left(relaying: Node) -> None:
+async def test_a_broken_download_continues_from_the_registry_if_no_peer_is_left(relaying: PullingNode) -> None:
     relaying.peers.objects[DIGEST] = relaying.upstream.objects[DIGEST] = DATA
     relaying.peers.breaks_after = 300
     content = await relaying.pull.open(BLOB)
@@ -151,7 +158,9 @@ async def test_an_unreadable_file_continues_from_a_peer_and_the_store_is_skipped
         assert (await pull.open(BLOB)).origin == ("peer" if held_s else "store")
 
 
-async def test_a_layout_file_that_is_truncated_while_it_is_read_fails_no_response(node: Node, tmp_path: Path) -> None:
+async def test_a_layout_file_that_is_truncated_while_it_is_read_fails_no_response(
+    node: PullingNode, tmp_path: Path
+) -> None:
     node.upstream.objects[DIGEST] = DATA
     assert await read(await node.pull.open(BLOB)) == DATA
     pull = node.pull
@@ -163,7 +172,7 @@ async def test_a_layout_file_that_is_truncated_while_it_is_read_fails_no_respons
     assert (rest.origin, await read(rest)) == ("upstream", DATA[300:])
 
 
-async def test_a_broken_transfer_continues_from_a_peer(relaying: Node) -> None:
+async def test_a_broken_transfer_continues_from_a_peer(relaying: PullingNode) -> None:
     class Slow(FakeRegistry):
         """A registry that breaks off after a peer has got the object too."""
 
@@ -178,7 +187,7 @@ async def test_a_broken_transfer_continues_from_a_peer(relaying: Node) -> None:
     assert relaying.peers.asked == ["GET bytes=300-"]
 
 
-async def test_an_object_that_keeps_breaking_off_is_given_up(relaying: Node) -> None:
+async def test_an_object_that_keeps_breaking_off_is_given_up(relaying: PullingNode) -> None:
     relaying.peers.objects[DIGEST] = DATA
     relaying.peers.breaks_after = 1
     content = await relaying.pull.open(BLOB)
@@ -187,7 +196,7 @@ async def test_an_object_that_keeps_breaking_off_is_given_up(relaying: Node) -> 
     assert len(relaying.peers.asked) == 1 + RESUMES_MAX
 
 
-async def test_a_layout_stores_the_whole_object_although_its_reader_left_early(node: Node) -> None:
+async def test_a_layout_stores_the_whole_object_although_its_reader_left_early(node: PullingNode) -> None:
     node.peers.objects[DIGEST] = DATA
     content = await node.pull.open(BLOB)
     await content.body.aclose()
@@ -196,7 +205,7 @@ async def test_a_layout_stores_the_whole_object_although_its_reader_left_early(n
             await asyncio.sleep(0.01)
 
 
-async def test_wrong_bytes_that_are_hashed_are_never_stored_or_served_whole(node: Node) -> None:
+async def test_wrong_bytes_that_are_hashed_are_never_stored_or_served_whole(node: PullingNode) -> None:
     wrong = LARGE[:-1] + b"x"
     node.peers.objects[Digest.of(LARGE)] = wrong
     content = await node.pull.open(BLOB.by_digest(Digest.of(LARGE)))
@@ -206,7 +215,7 @@ async def test_wrong_bytes_that_are_hashed_are_never_stored_or_served_whole(node
         await node.store.open(BLOB.by_digest(Digest.of(LARGE)))
 
 
-async def test_an_object_that_a_peer_has_whole_is_relayed_without_a_transfer(relaying: Node) -> None:
+async def test_an_object_that_a_peer_has_whole_is_relayed_without_a_transfer(relaying: PullingNode) -> None:
     relaying.peers.objects[DIGEST] = DATA
     for _ in range(2):
         assert await read(await relaying.pull.open(BLOB)) == DATA
@@ -214,7 +223,7 @@ async def test_an_object_that_a_peer_has_whole_is_relayed_without_a_transfer(rel
 
 
 async def test_a_small_object_is_fetched_from_a_peer_once_for_all_clients(
-    relaying: Node,
+    relaying: PullingNode,
 ) -> None:
     data = LARGE[:1_000_000]
     relaying.peers.objects[Digest.of(data)] = data
@@ -224,7 +233,7 @@ async def test_a_small_object_is_fetched_from_a_peer_once_for_all_clients(
     assert relaying.peers.asked == ["GET all"]
 
 
-async def test_many_clients_cost_the_registry_one_request(relaying: Node) -> None:
+async def test_many_clients_cost_the_registry_one_request(relaying: PullingNode) -> None:
     relaying.upstream.objects[DIGEST] = DATA
     contents = await asyncio.gather(*(relaying.pull.open(BLOB) for _ in range(20)))
     assert await asyncio.gather(*map(read, contents)) == [DATA] * 20
@@ -232,19 +241,17 @@ async def test_many_clients_cost_the_registry_one_request(relaying: Node) -> Non
 
 
 async def test_a_small_object_is_shared_without_a_file(tmp_path: Path) -> None:
-    store = FakeStore()
-    quarantine = Quarantine(time.monotonic, lambda: store.answering_since, Metrics().quarantine())
-    async with Transfers(Spool(tmp_path, 0), store, quarantine.blame) as transfers:
-        node = Node(store, source("peer"), source("upstream", {DIGEST: DATA}), quarantine, transfers)
+    async with node_with(FakeStore(), tmp_path, spool_bytes_max=0) as node:
+        node.upstream.objects[DIGEST] = DATA
         contents = await asyncio.gather(*(node.pull.open(BLOB) for _ in range(5)))
         assert await asyncio.gather(*map(read, contents)) == [DATA] * 5
         assert [content.source for content in contents] == ["upstream", *["in_flight"] * 4]
-        followed = await InFlight(transfers).open(BLOB)
+        followed = await InFlight(node.transfers).open(BLOB)
         assert await read(followed) == DATA
     assert node.upstream.asked == ["GET all"]
 
 
-async def deliver_wrong(node: Node) -> tuple[Request, Digest]:
+async def deliver_wrong(node: PullingNode) -> tuple[Request, Digest]:
     """A peer sends wrong bytes of a large object, and leaves the index. The registry has the right ones."""
     digest = Digest.of(LARGE)
     node.peers.objects[digest] = b"x" + LARGE[1:]
@@ -255,7 +262,7 @@ async def deliver_wrong(node: Node) -> tuple[Request, Digest]:
 
 
 async def test_a_retry_after_an_uncommitted_delivery_is_hashed_and_blames_no_peer(
-    relaying: Node, monkeypatch: pytest.MonkeyPatch
+    relaying: PullingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     request, digest = await deliver_wrong(relaying)
@@ -270,7 +277,7 @@ async def test_a_retry_after_an_uncommitted_delivery_is_hashed_and_blames_no_pee
 
 
 async def test_before_a_retry_the_relays_of_an_uncommitted_blob_are_asked_for_its_origins(
-    relaying: Node, monkeypatch: pytest.MonkeyPatch
+    relaying: PullingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     relaying.peers.relays, relaying.says = ["relay"], {"bob"}
@@ -284,7 +291,7 @@ async def test_before_a_retry_the_relays_of_an_uncommitted_blob_are_asked_for_it
 
 
 async def test_parallel_ranges_are_one_delivery_in_whatever_order_they_end(
-    relaying: Node, monkeypatch: pytest.MonkeyPatch
+    relaying: PullingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     digest = Digest.of(LARGE)
@@ -301,7 +308,7 @@ async def test_parallel_ranges_are_one_delivery_in_whatever_order_they_end(
 
 
 async def test_a_client_with_its_own_image_store_makes_no_peer_suspect(
-    relaying: Node, monkeypatch: pytest.MonkeyPatch
+    relaying: PullingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
     digest = Digest.of(LARGE)
@@ -313,10 +320,10 @@ async def test_a_client_with_its_own_image_store_makes_no_peer_suspect(
         assert relaying.quarantine.trusted(digest, [holder]) == [holder]
 
 
-async def test_with_verify_always_no_client_gets_the_last_of_wrong_bytes(relaying: Node) -> None:
+async def test_with_verify_always_no_client_gets_the_last_of_wrong_bytes(verifying: PullingNode) -> None:
     digest = Digest.of(LARGE)
-    relaying.peers.objects[digest] = b"x" + LARGE[1:]
-    content = await relaying.verifying_pull.open(BLOB.by_digest(digest))
+    verifying.peers.objects[digest] = b"x" + LARGE[1:]
+    content = await verifying.pull.open(BLOB.by_digest(digest))
     received = bytearray()
 
     async def receive() -> None:
@@ -328,24 +335,24 @@ async def test_with_verify_always_no_client_gets_the_last_of_wrong_bytes(relayin
         await receive()
     await content.body.aclose()
     assert len(received) == len(LARGE) - HELD_BACK_BYTES
-    assert relaying.quarantine.trusted(digest, [Holder(Target("peer", "1.1"), "", "")]) == []
+    assert verifying.quarantine.trusted(digest, [Holder(Target("peer", "1.1"), "", "")]) == []
 
 
-async def test_with_verify_always_nodes_share_transfers_except_for_a_suspect_blob(relaying: Node) -> None:
+async def test_with_verify_always_nodes_share_transfers_except_for_a_suspect_blob(verifying: PullingNode) -> None:
     doubted = Digest.of(LARGE)
-    relaying.upstream.objects = {DIGEST: DATA, doubted: LARGE}
-    relaying.quarantine.blame(doubted, ["ann", "bob"])
+    verifying.upstream.objects = {DIGEST: DATA, doubted: LARGE}
+    verifying.quarantine.blame(doubted, ["ann", "bob"])
     for digest, leads in ((DIGEST, True), (doubted, False)):
         request = replace(BLOB.by_digest(digest), trace=RequestTrace())
-        await read(await relaying.verifying_pull.open(request))
+        await read(await verifying.pull.open(request))
         assert (StepKind.LED in [step.what for step in request.trace.steps]) == leads
 
 
-async def test_with_verify_always_a_range_is_served_from_an_object_that_is_hashed_whole(relaying: Node) -> None:
-    relaying.upstream.objects[Digest.of(LARGE)] = LARGE
+async def test_with_verify_always_a_range_is_served_from_an_object_that_is_hashed_whole(verifying: PullingNode) -> None:
+    verifying.upstream.objects[Digest.of(LARGE)] = LARGE
     request = BLOB.by_digest(Digest.of(LARGE)).in_part(ByteRange.starting_at(9_000_000))
-    assert await read(await relaying.verifying_pull.open(request)) == LARGE[9_000_000:]
-    assert relaying.upstream.asked == ["GET all"]
+    assert await read(await verifying.pull.open(request)) == LARGE[9_000_000:]
+    assert verifying.upstream.asked == ["GET all"]
 
 
 @pytest.mark.parametrize(
@@ -353,7 +360,7 @@ async def test_with_verify_always_a_range_is_served_from_an_object_that_is_hashe
     [("containerd/2.1.9", False, True), ("containerd/2.1.9", True, False), ("crane", False, False)],
 )
 async def test_the_small_objects_of_a_manifest_are_fetched_ahead_for_a_runtime_that_lacks_them(
-    relaying: Node, client: str, holds: bool, is_early: bool
+    relaying: PullingNode, client: str, holds: bool, is_early: bool
 ) -> None:
     config = {"mediaType": OCTET_STREAM, "digest": str(DIGEST), "size": len(DATA)}
     manifest = json.dumps({"mediaType": OCI_MANIFEST, "config": config, "layers": []}).encode()
@@ -364,11 +371,12 @@ async def test_the_small_objects_of_a_manifest_are_fetched_ahead_for_a_runtime_t
             return replace(content, descriptor=replace(content.descriptor, media_type=OCI_MANIFEST))
 
     relaying.upstream = Registry(objects={DIGEST: DATA, Digest.of(manifest): manifest}, first_byte_s=0.0)
-    pull = relaying._pull(verify_all=False, holds=holds)
+    pull = relaying.pull
+    if holds:
+        relaying.advertise(DIGEST)
     request = Request(REPOSITORY, Kind.MANIFEST, Digest.of(manifest), user_agent=client)
     assert await read(await pull.open(request)) == manifest
     await (until(lambda: len(relaying.upstream.asked) > 1) if is_early else asyncio.sleep(0.05))
     assert len(relaying.upstream.asked) == 1 + is_early
     content = await pull.open(replace(BLOB, user_agent=client))
     assert (content.source, await read(content), len(relaying.upstream.asked)) == ("upstream", DATA, 2)
-    await pull.aclose()

@@ -19,6 +19,7 @@ from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, Repository, Tag
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import group_of
 from mirror.p2p.cluster.members import Holder
+from mirror.p2p.peers.health import Health
 from mirror.p2p.peers.ranking import PeerRanking
 from mirror.pull.policy import Policy
 from mirror.upstream.health import RegistryHealth
@@ -101,7 +102,7 @@ class World:
         self.upstream = FakeSource()
         self.index = Index()
         self.trusted = Index()
-        self.ranking = PeerRanking("here", random.Random(1), Clock())
+        self.ranking = PeerRanking("here", random.Random(1), Clock(), Health())
         self.journal = Journal(pulls=PullTracker())
         self.policy = Policy()
         node = Node(Config(name="here"), group_of=group_of)

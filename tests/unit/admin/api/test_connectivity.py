@@ -8,7 +8,7 @@ import pytest
 
 from mirror.admin.api.connectivity import WATCH_INTERVAL_S, Connectivity
 from mirror.core.errors import UnavailableError
-from mirror.p2p.peers.probes import Paths
+from tests.support.herds import paths_of
 from tests.support.simulated_time import run
 
 
@@ -17,7 +17,8 @@ class Cluster:
 
     def __init__(self, *names):
         self.names, self.errors = list(names), {}
-        self.paths = Paths(None)
+        self.paths = paths_of()
+        self.tls = None
         self.connectivity = Connectivity(self, self, self, ())
 
     def members(self):

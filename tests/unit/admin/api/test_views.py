@@ -30,14 +30,13 @@ from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.index import Cluster
 from mirror.p2p.cluster.keys import content_key, group_of
-from mirror.p2p.transfers.single_flight import Transfers
-from mirror.p2p.transfers.spool import Spool
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from tests.support.peer_object import DATA, DIGEST, PeerSource
 from tests.support.ports import free_port
 from tests.support.running_images import Scene
 from tests.support.serving import HOST, serving
+from tests.support.transfers import spool_in, transfers_of
 from tests.unit.admin.api.views import NGINX, hold, run
 from tests.waiting import HANG_S
 
@@ -69,9 +68,7 @@ async def shown(tmp_path: Path) -> AsyncGenerator[RunningApi]:
     settings = load(flags, {}, None)
     node = Node(Config(name="node-a", zone="z1"), group_of=group_of)
     metrics, journal = Metrics("z1"), Journal(pulls=PullTracker())
-    transfers = Transfers(
-        Spool(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()), lambda _digest, _givers, _relays: None
-    )
+    transfers = transfers_of(spool_in(tmp_path, 0), OciLayout(tmp_path, 1000, guard=DiskGuard()))
     views = Views(
         node, Cluster(node), settings, metrics, journal, transfers, lambda: None, time.monotonic(), list, list, dict
     )

@@ -18,6 +18,7 @@ from mirror.core.options import SettingsError
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.upstream import source as upstream_module
 from mirror.upstream.endpoints import Endpoint, Registries
+from tests.support.client_app import client_registry
 from tests.support.ports import free_port
 from tests.support.serving import Heard, Script, answering, scripted, serving
 from tests.support.upstreams import upstream_of
@@ -81,7 +82,7 @@ async def get(
     source: RecordingSource, path: str, greet: Callable[[str | None], Awaitable[None]] | None = None
 ) -> tuple[int, str]:
     """The status and the challenge with which the port of `REGISTRY` responds."""
-    app = create_registry(source, Metrics().listener("client"), itself=REGISTRY, greet=greet)
+    app = client_registry(source, Metrics().listener("client"), itself=REGISTRY, greet=greet)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(f"{base}{path}", headers={"Authorization": "Bearer x"}) as response:
             return response.status, response.headers.get("WWW-Authenticate", "")

@@ -23,10 +23,11 @@ from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest
 from mirror.core.registry_state import State
 from mirror.p2p.peers.headers import ID_HEADER
-from mirror.p2p.peers.upload_slots import SlotDependencies, UploadSlots
+from mirror.p2p.peers.upload_slots import Uploads, UploadSlots
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 from mirror.upstream.health import RegistryHealth
+from tests.support.herds import slot_dependencies
 from tests.support.serving import serving
 
 DATA = random.Random(3).randbytes(2_000_000)
@@ -178,7 +179,8 @@ async def test_the_upload_gauge_counts_a_slot_only_while_it_is_in_use() -> None:
         UploadSlots,
         observer=metrics.listener("peer"),
         slots=2,
-        surroundings=SlotDependencies(lambda _: [], lambda _: [], lambda _: True, lambda: False),
+        uploads=Uploads(),
+        dependencies=slot_dependencies(),
     )
     app = create_registry(source, metrics.listener("peer"), [slots])
     async with serving(app) as url, aiohttp.ClientSession() as session, session.get(url + path()) as response:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from unittest.mock import Mock
 
 import pytest
 
 from gossip import Member
 from gossip.counters import Counters
 from gossip.state.or_set import Epoch
+from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
 from mirror.p2p.cluster.index import STEP_EVENTS, Cluster
@@ -18,6 +21,7 @@ from mirror.p2p.cluster.keys import TagFact, TagKey, content_key, tag_group
 from mirror.p2p.coordination.leases import GRACE_S, RENEW_S
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
 from tests.unit.p2p.cluster.fake_node import FakeNode
+from tests.waiting import until
 
 REPOSITORY = Repository("registry.test:5000", "lib/app")
 TAG = Tag("v1")
@@ -42,6 +46,9 @@ class NodeWithMembers(FakeNode):
     def holders(self, key: bytes) -> list[Member]:
         return self.others if key in self.keys else []
 
+    def groups_grown_since(self, _changes: int) -> list[bytes]:
+        return []
+
     def ranked_last(self, name: str) -> bool:
         return name in self.silent
 
@@ -63,25 +70,48 @@ def cluster(node: NodeWithMembers) -> Cluster:
     return Cluster(node)  # type: ignore[arg-type]
 
 
-class OneListing:
-    """A store that yields one batch of events, and then ends its stream."""
+class Listings:
+    """A store that yields these batches of events, and has no notes."""
 
-    def __init__(self, *events: StoreEvent) -> None:
-        self._events = list(events)
+    def __init__(self, *batches: Iterable[StoreEvent]) -> None:
+        self.batches: asyncio.Queue[list[StoreEvent]] = asyncio.Queue()
+        for each in batches:
+            self.batches.put_nowait(list(each))
 
-    async def watch(self):  # type: ignore[no-untyped-def]
-        yield self._events
+    async def watch(self):
+        while True:
+            yield await self.batches.get()
+
+    async def read_notes(self):
+        raise UnavailableError("no notes")
+
+
+@asynccontextmanager
+async def advertising(node: NodeWithMembers, store: Listings):
+    """Yields once the store's first batch is advertised."""
+    both, allowed = cluster(node), asyncio.Event()
+    allowed.set()
+    task = asyncio.create_task(both.advertise(store, after=allowed))
+    await until(lambda: both.listed.is_set() or (task.done() and task.result()))
+    yield
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def advertise(node: NodeWithMembers, events: Iterable[StoreEvent]) -> None:
+    async with advertising(node, Listings(events)):
+        pass
 
 
 async def test_the_advertised_keys_match_the_content_of_the_store(node: NodeWithMembers) -> None:
     events = (ContentAdded(OLD), ContentAdded(NEW), ContentRemoved(OLD), TagSet(REPOSITORY, TAG, NEW, 5))
-    await cluster(node).advertise(OneListing(*events))  # type: ignore[arg-type]
+    await advertise(node, events)
     assert node.keys == {content_key(NEW), stored(NEW, 5)}
 
 
 async def test_a_long_listing_does_not_block_the_event_loop(node: NodeWithMembers) -> None:
     digests = [Digest.of(b"%d" % number) for number in range(20 * STEP_EVENTS)]
-    telling = asyncio.create_task(cluster(node).advertise(OneListing(*map(ContentAdded, digests))))  # type: ignore[arg-type]
+    telling = asyncio.create_task(advertise(node, map(ContentAdded, digests)))
     turns, most = 0, 0
     while not telling.done():
         before = len(node.keys)
@@ -98,10 +128,10 @@ async def test_a_store_over_the_limit_advertises_its_tags_and_counts_the_omitted
     monkeypatch.setattr("mirror.p2p.cluster.index.AdvertisedKeys", lambda: AdvertisedKeys(4))
     digests = [Digest.of(b"%d" % number) for number in range(6)]
     listing = [*map(ContentAdded, digests), TagSet(REPOSITORY, TAG, digests[0], 5)]
-    await cluster(node).advertise(OneListing(*listing))  # type: ignore[arg-type]
+    await advertise(node, listing)
     assert node.keys == {stored(digests[0], 5), *(content_key(digests[number]) for number in (0, 4, 5))}
     assert node.counters.refused_keys == 3
-    assert "exceeds the index limit by 3 objects" in caplog.text
+    assert "exceeds the index limit by 2 objects" in caplog.text, "the tag comes later"
 
 
 async def test_objects_that_are_deleted_while_keys_are_published_are_not_counted_as_omitted(
@@ -109,10 +139,10 @@ async def test_objects_that_are_deleted_while_keys_are_published_are_not_counted
 ) -> None:
     both, digests = cluster(node), [Digest.of(b"%d" % number) for number in range(3 * STEP_EVENTS)]
     for digest in digests:
-        both._apply(ContentAdded(digest), None)
+        both._apply(ContentAdded(digest), Mock())
     publishing = asyncio.create_task(both._publish())  # as the task that keeps the notes about tags does
     await asyncio.sleep(0)
-    both._apply(ContentRemoved(digests[0]), None)
+    both._apply(ContentRemoved(digests[0]), Mock())
     await publishing
     await both._publish()
     assert len(node.keys) == len(digests) - 1
@@ -121,11 +151,11 @@ async def test_objects_that_are_deleted_while_keys_are_published_are_not_counted
 
 
 async def test_a_moved_tag_has_only_one_key(node: NodeWithMembers) -> None:
-    both = cluster(node)
-    await both.advertise(OneListing(TagSet(REPOSITORY, TAG, OLD, 5), TagSet(REPOSITORY, TAG, NEW, 6)))  # type: ignore[arg-type]
-    assert node.keys == {stored(NEW, 6)}
-    await both.advertise(OneListing(TagRemoved(REPOSITORY, TAG)))  # type: ignore[arg-type]
-    assert node.keys == set()
+    store = Listings([TagSet(REPOSITORY, TAG, OLD, 5), TagSet(REPOSITORY, TAG, NEW, 6)])
+    async with advertising(node, store):
+        assert node.keys == {stored(NEW, 6)}
+        store.batches.put_nowait([TagRemoved(REPOSITORY, TAG)])
+        await until(lambda: not node.keys)
 
 
 def test_the_newest_key_of_a_tag_determines_its_last_known_digest(node: NodeWithMembers) -> None:

@@ -21,7 +21,7 @@ class Desk:
     gone: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.leases = Leases(lambda name: name not in self.gone, lambda: self.young)
+        self.leases = Leases(lambda name: name not in self.gone, lambda: self.young, lambda: 0.0)
 
     def claim(self, member: str, **about: object) -> Verdict:
         claim = Claim(self.scope, OBJECT, **about)  # type: ignore[arg-type]

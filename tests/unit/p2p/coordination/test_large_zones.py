@@ -8,12 +8,12 @@ from collections import Counter, defaultdict
 import pytest
 
 from mirror.core.errors import RefusedError
-from mirror.p2p.coordination import Claims, tag_lookups
+from mirror.p2p.coordination import tag_lookups
 from mirror.p2p.coordination.claims import YOUNG_S
 from mirror.p2p.coordination.messages import Lead
 from mirror.p2p.peers.connection import UnreachableError
-from mirror.p2p.peers.probes import Paths
 from tests.support.fakes import FakeCluster
+from tests.support.herds import paths_of
 from tests.support.simulated_time import run
 from tests.unit.p2p.coordination.desk import CLAIM
 from tests.unit.p2p.coordination.resolving_zone import MEANT, V1, Registry, Zone
@@ -71,9 +71,9 @@ def test_a_dead_coordinator_delays_a_claim_only_briefly(accepts_connections, sec
                 await asyncio.sleep(connect_s)
                 raise UnreachableError("no connection")
 
-        roster, paths = zone.roster("node0"), Paths(connect)
+        roster, paths = zone.roster("node0"), paths_of(connect)
         zone.silent.add(roster.in_cluster(CLAIM.object.encode())[0])
-        claims = Claims(zone.node("node0"), lambda: roster, paths.closed_s, paths.knock, paths.until_unreachable)
+        claims = zone.claims_of("node0", paths=paths)
         async with asyncio.timeout(seconds_max):
             assert await claims.claim(CLAIM) == Lead()
 

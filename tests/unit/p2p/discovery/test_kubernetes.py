@@ -13,6 +13,7 @@ from aiohttp.test_utils import RawTestServer
 from mirror.commands.untaint import RETRY_S, StartupTaint
 from mirror.p2p.discovery.bootstrap import LEAVE_S_MAX, Bootstrap
 from mirror.p2p.discovery.election import RENEW_S
+from mirror.p2p.discovery.known_members import KnownMembers
 from mirror.p2p.discovery.kubernetes import (
     MESSAGE_CHARACTERS_MAX,
     ApiError,
@@ -114,7 +115,7 @@ def api(monkeypatch):
 @pytest.mark.parametrize("lease", ["first", "second"])
 def test_an_agent_finds_another_while_its_own_writes_wait(api, lease):
     async def scene():
-        bootstrap = Bootstrap(["lease:first", "lease:second"], ME, {})
+        bootstrap = Bootstrap(["lease:first", "lease:second"], ME, {}, met=KnownMembers(None))
         polling = asyncio.create_task(bootstrap.run("m", list))
         await asyncio.sleep(1)
         api.specs[lease] = {"holderIdentity": OTHER}
@@ -128,7 +129,7 @@ def test_an_agent_finds_another_while_its_own_writes_wait(api, lease):
 @pytest.mark.parametrize(("running_s", "holder"), [(1, None), (ADMISSION_S + RENEW_S + 1, ME)], ids=["takes", "renews"])
 def test_a_slow_write_does_not_hold_up_a_stop(api, running_s, holder):
     async def scene():
-        polling = asyncio.create_task(Bootstrap(["lease:first"], ME, {}).run("m", list))
+        polling = asyncio.create_task(Bootstrap(["lease:first"], ME, {}, met=KnownMembers(None)).run("m", list))
         await asyncio.sleep(running_s)
         assert (api.specs["first"].get("holderIdentity"), api.writing) == (holder, 1)
         polling.cancel()

@@ -15,6 +15,7 @@ from mirror.core.http_client.connection import Connection
 from mirror.p2p.peers import client as peer_client
 from mirror.p2p.peers.client import HEAD_BYTES_MAX, PeerClient, PeerResponse
 from mirror.p2p.peers.health import Timing
+from tests.support.herds import client_of
 from tests.support.ports import free_port
 from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
@@ -64,7 +65,7 @@ async def peer(*parts: bytes, pause_s: float = 0.0) -> AsyncGenerator[Peer]:
 
 @asynccontextmanager
 async def client(**timing: float) -> AsyncGenerator[PeerClient]:
-    made = PeerClient(timing=Timing(**timing))
+    made = client_of(timing=Timing(**timing))
     try:
         yield made
     finally:

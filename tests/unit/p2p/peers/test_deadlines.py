@@ -8,7 +8,7 @@ import pytest
 
 from mirror.p2p.peers.deadlines import Deadlines
 from mirror.p2p.peers.health import TIMING, Health
-from mirror.p2p.peers.probes import Paths
+from tests.support.herds import paths_of
 from tests.support.simulated_time import run
 from tests.unit.p2p.peers.starvation import starve
 
@@ -53,7 +53,7 @@ def test_one_stall_that_outlasts_a_deadline_does_not_expire_it():
 @pytest.mark.parametrize(("starved", "is_down"), [(False, True), (True, False)])
 def test_a_peer_that_takes_seconds_is_down_only_for_an_agent_that_keeps_up(starved, is_down):
     async def scene():
-        paths = Paths(lambda _name, _size, _connect_s: asyncio.sleep(3.0))
+        paths = paths_of(lambda _name, _size, _connect_s: asyncio.sleep(3.0))
         if starved:
             starve()
         paths.look(["busy"])

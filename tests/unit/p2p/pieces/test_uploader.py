@@ -9,14 +9,15 @@ from mirror.core.content.piece_state import Pieces, Wanted
 from mirror.core.oci import Digest, Repository
 from mirror.p2p.pieces.download_policy import Contacts, PieceRate
 from mirror.p2p.pieces.messages import WantedObject, write_question
-from mirror.p2p.pieces.uploader import Availability, PieceUploader
+from mirror.p2p.pieces.uploader import PieceUploader
+from tests.support.transfers import availability_of
 
 DIGEST, SIZE = Digest.of(b"it"), 10**9
 
 
 def test_the_counts_of_sent_pieces_survive_when_the_blob_is_stored():
     coming, held = Pieces(SIZE), set()
-    supply = Availability(lambda *_: None if held else coming, lambda *_: False, held.__contains__)
+    supply = availability_of(lambda *_: None if held else coming, held.__contains__)
     coming.add(0)
     for piece in range(3):
         pieces = supply.of("registry.test", DIGEST, SIZE)
@@ -27,10 +28,16 @@ def test_the_counts_of_sent_pieces_survive_when_the_blob_is_stored():
 
 @pytest.mark.parametrize(("status", "told", "next_piece"), [(206, 206, 1), (404, 410, 0), (503, 410, 0)])
 async def test_a_piece_that_the_rules_or_the_store_refuse_is_refused_for_good(status, told, next_piece):
-    supply, wanted, sent = Availability(lambda *_: None, lambda *_: False, lambda _: True), Wanted(0, 0b11), []
+    supply, wanted, sent = availability_of(), Wanted(0, 0b11), []
     contacts = Contacts("me", random.Random(1))
     giver = PieceUploader(
-        None, blobs=Response(b"", status), supply=supply, pace=PieceRate(), contacts=contacts, near=bool
+        None,
+        blobs=Response(b"", status),
+        supply=supply,
+        pace=PieceRate(),
+        contacts=contacts,
+        near=bool,
+        chains=lambda: False,
     )
     layer = WantedObject(Repository("registry.test", "lib/app"), DIGEST, SIZE, wanted)
     path, _, query = write_question([layer], offers=False).partition("?")

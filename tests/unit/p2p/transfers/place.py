@@ -11,8 +11,8 @@ from pathlib import Path
 from mirror.core.content.source import Content, Request, read_all
 from mirror.core.oci import Digest
 from mirror.p2p.transfers.single_flight import Transfers
-from mirror.p2p.transfers.spool import Spool
 from tests.support.fakes import BLOB, FakeRegistry, FakeStore
+from tests.support.transfers import spool_in, transfers_of
 from tests.waiting import HANG_S
 
 
@@ -39,8 +39,8 @@ class Place:
 @asynccontextmanager
 async def place(directory: Path, bytes_max: int = 10**9, *, pieces: bool = False) -> AsyncGenerator[Place]:
     corrupt: list[tuple[Digest, list[str], list[str]]] = []
-    async with Transfers(
-        Spool(directory, bytes_max),
+    async with transfers_of(
+        spool_in(directory, bytes_max),
         FakeStore(),
         lambda digest, *who: corrupt.append((digest, *who)),
         pieces=lambda: pieces,

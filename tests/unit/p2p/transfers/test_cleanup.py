@@ -11,9 +11,9 @@ from mirror.core.content.socket_to_file import finished
 from mirror.core.content.source import Content, Request, read_all
 from mirror.core.errors import NoSourceLeftError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
-from mirror.p2p.transfers.spool import Spool
 from mirror.p2p.transfers.transfer import Transfer
 from tests.support.simulated_time import run
+from tests.support.transfers import spool_in
 from tests.waiting import HANG_S
 
 SIZE = 1_000_000
@@ -39,10 +39,14 @@ class Stalling:
 
 @pytest.mark.parametrize("error", [NoSourceLeftError("paused"), UnavailableError("ended")])
 async def test_a_reader_of_a_range_within_one_piece_learns_that_the_stream_has_failed(tmp_path, error):
-    file = Spool(tmp_path, 2 * SIZE).take(BLOB.digest, SIZE, verify=False)
+    file = spool_in(tmp_path, 2 * SIZE).take(BLOB.digest, SIZE, verify=False)
     body, failed = Stalling(error), asyncio.Event()
     transfer = Transfer(
-        Content(DESCRIPTOR, range(SIZE), body, "upstream"), file, lambda _: failed.set(), PieceMap(file, SIZE)
+        Content(DESCRIPTOR, range(SIZE), body, "upstream"),
+        file,
+        lambda _: failed.set(),
+        PieceMap(file, SIZE),
+        copy=None,
     )
     try:
         await transfer.reach(999)

@@ -21,6 +21,7 @@ from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.spool import Spool
 from tests.support.fakes import BLOB, DATA, DIGEST, FakeRegistry
 from tests.support.simulated_time import SimulatedLoop, run
+from tests.support.transfers import spool_in
 from tests.unit.p2p.transfers.place import Place, place
 from tests.waiting import HANG_S, until
 
@@ -128,7 +129,7 @@ async def test_blobs_avoid_a_hung_disk_and_block_only_one_thread(
 
 @pytest.mark.slow
 async def test_the_disk_is_used_again_when_it_responds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    files = Spool(tmp_path, 10**9)
+    files = spool_in(tmp_path, 10**9)
     async with node(tmp_path, monkeypatch) as (_, disk):
         disk.hang(Spool, "make")
         await files.prepare(len(DATA))
@@ -139,7 +140,7 @@ async def test_the_disk_is_used_again_when_it_responds(tmp_path: Path, monkeypat
 
 def test_a_slow_call_that_makes_progress_does_not_hang(tmp_path: Path) -> None:
     async def scene() -> None:
-        files, written = Spool(tmp_path, 10**9), 0
+        files, written = spool_in(tmp_path, 10**9), 0
         with files.watching(lambda: written):
             for _ in range(5):
                 await asyncio.sleep((spool.HUNG_CHECKS - 2) * spool.CHECK_S)
@@ -154,7 +155,7 @@ def test_a_slow_call_that_makes_progress_does_not_hang(tmp_path: Path) -> None:
 
 def test_an_agent_without_cpu_does_not_take_its_own_delay_for_a_hung_disk(tmp_path: Path) -> None:
     async def scene() -> None:
-        files, loop = Spool(tmp_path, 10**9), asyncio.get_running_loop()
+        files, loop = spool_in(tmp_path, 10**9), asyncio.get_running_loop()
         assert isinstance(loop, SimulatedLoop)
         with files.watching():
             for _ in range(5):

@@ -13,8 +13,9 @@ import pytest
 from mirror.core.content.source import read_all, read_chunks
 from mirror.core.oci import Digest
 from mirror.p2p.transfers.single_flight import InFlight
-from mirror.p2p.transfers.spool import PUNCH_BYTES, WINDOW_BYTES_MIN, Spool
+from mirror.p2p.transfers.spool import PUNCH_BYTES, WINDOW_BYTES_MIN
 from tests.support.fakes import BLOB, DATA, FakeRegistry
+from tests.support.transfers import spool_in
 from tests.unit.p2p.transfers.place import place
 
 GB = 10**9
@@ -70,7 +71,7 @@ async def test_a_finished_layer_makes_room_for_the_next(tmp_path):
 
 
 async def test_a_file_leaves_space_for_new_blobs_and_returns_what_it_borrowed(tmp_path, disk):
-    spool = Spool(tmp_path, 4 * GB)
+    spool = spool_in(tmp_path, 4 * GB)
     first, second = (spool.take(BLOB.digest, 3 * GB, verify=False) for _ in range(2))
     for file in (first, second):
         while await file.grow():
@@ -87,18 +88,18 @@ async def test_a_file_leaves_space_for_new_blobs_and_returns_what_it_borrowed(tm
 
 
 async def test_a_blob_that_can_never_be_kept_whole_borrows_nothing(tmp_path, disk):
-    assert not await Spool(tmp_path, 4 * GB).take(BLOB.digest, 80 * GB, verify=False).grow()
+    assert not await spool_in(tmp_path, 4 * GB).take(BLOB.digest, 80 * GB, verify=False).grow()
 
 
 @pytest.mark.parametrize(("size", "fits"), [(2 * GB, True), (2 * GB + 1, False)])
 async def test_a_file_for_pieces_may_take_half_of_the_free_space(tmp_path, size, fits):
-    file = Spool(tmp_path, 4 * GB).take(BLOB.digest, size, verify=False, whole=True)
+    file = spool_in(tmp_path, 4 * GB).take(BLOB.digest, size, verify=False, whole=True)
     assert (file and file.room) == (size if fits else None)
 
 
 async def test_the_spool_promises_no_more_than_the_disk_has(tmp_path, disk):
     disk(50_000_000)
-    spool, taken = Spool(tmp_path, 4 * GB), []
+    spool, taken = spool_in(tmp_path, 4 * GB), []
     for _ in range(3):
         await spool.prepare(20_000_000)
         taken.append(spool.take(BLOB.digest, 20_000_000, verify=False) is not None)

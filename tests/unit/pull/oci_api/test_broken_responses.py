@@ -1,20 +1,21 @@
 """A client whose responses keep breaking off is sent to the registry, unless it cannot pull there."""
 
 from dataclasses import replace
-from unittest.mock import Mock
 
 import pytest
 
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
-from mirror.p2p.peers.other_sources import OtherSources
+from mirror.p2p.peers.other_sources import RegistryFallback
 from mirror.pull.oci_api.broken_responses import BrokenResponses
+from mirror.upstream.endpoints import Registries
 from tests.support.fakes import BLOB, FakeRegistry
+from tests.support.upstreams import upstream_of
 
 
 async def steps_aside(history=(0, 0, 0), request=BLOB, failure=None, pushed=()):
-    others = OtherSources(Mock(), FakeRegistry(failure=failure), (), lambda _: False, Mock())
-    broken = BrokenResponses(others.registry_can_serve, pushed)
+    others = RegistryFallback(FakeRegistry(failure=failure), upstream_of(Registries({})), ())
+    broken = BrokenResponses(others, pushed)
     for each in history:
         await broken.check(request)
         broken.ended(request, each)

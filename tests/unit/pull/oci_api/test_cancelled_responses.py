@@ -20,5 +20,5 @@ async def test_a_client_that_gives_up_is_not_the_agents_failure(error, counted):
 
     content = Content(Descriptor(OCTET_STREAM, Digest.of(b"layer"), 5), range(5), MemoryBody(b"layer"), "store")
     broken = []
-    await ContentResponse(ResponseRecord(0), content, None, Mock(), broken.append)({}, Mock(), send)
+    await ContentResponse(ResponseRecord(0), content, None, Mock(), broken.append, stalled=None)({}, Mock(), send)
     assert broken == counted

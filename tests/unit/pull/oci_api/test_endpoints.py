@@ -16,6 +16,7 @@ from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
 from mirror.p2p.peers.headers import read_names
 from mirror.pull.oci_api import endpoints as registry_module
 from mirror.pull.oci_api.endpoints import create_registry
+from tests.support.client_app import client_registry
 from tests.support.serving import answering, scripted, serving
 from tests.unit.pull.oci_api.mirror_client import mirror_of
 from tests.waiting import HANG_S
@@ -74,7 +75,7 @@ async def test_a_timeout_of_all_sources_is_a_503_so_that_the_runtime_falls_back(
 
 
 async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
-    app = create_registry(Source(None), Metrics().listener("client"), lag_s=lambda: registry_module.ANSWER_S_MAX - 0.1)
+    app = client_registry(Source(None), Metrics().listener("client"), lag_s=registry_module.ANSWER_S_MAX - 0.1)
     async with serving(app) as base, aiohttp.ClientSession() as session, session.get(url(base)) as response:
         assert "within 0 s" in await response.text()
 
@@ -82,7 +83,7 @@ async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
 @pytest.mark.slow
 async def test_lag_does_not_shorten_the_time_for_a_tag(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry_module, "ANSWER_S_MAX", 0.6)
-    app = create_registry(Source(None), Metrics().listener("client"), lag_s=lambda: 0.5)
+    app = client_registry(Source(None), Metrics().listener("client"), lag_s=0.5)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(f"{base}/v2/app/manifests/v1?ns=registry.test") as response:
             assert "within 1 s" in await response.text()

@@ -16,9 +16,9 @@ from mirror.core.errors import UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor
 from mirror.pull.oci_api import stalled_responses
-from mirror.pull.oci_api.endpoints import create_registry
 from mirror.pull.oci_api.response import ContentResponse
 from mirror.pull.oci_api.stalled_responses import CHECK_S, StalledResponses
+from tests.support.client_app import client_registry
 from tests.support.fakes import BLOB
 from tests.support.serving import serving
 from tests.support.simulated_time import run
@@ -43,7 +43,7 @@ async def respond(stalled, pauses_s=(0, STALL_S), request=BLOB, start=0, client_
     """Send a response, and return its record."""
     content = Content(Descriptor(OCTET_STREAM, BLOB.digest, SIZE), range(start, SIZE), Pausing(pauses_s), "upstream")
     record = ResponseRecord(0, request=request)
-    response = ContentResponse(record, content, None, Mock(), stalled=stalled)
+    response = ContentResponse(record, content, None, Mock(), None, stalled=stalled)
     await response({}, asyncio.Event().wait, lambda _message: asyncio.sleep(client_s))
     content.body.aclose.assert_awaited_once()
     return record
@@ -143,7 +143,7 @@ async def test_a_spliced_response_waits_for_its_client_but_not_for_its_source(mo
     body = Mock(pieces=pieces, aclose=AsyncMock())
     content = Content(Descriptor(OCTET_STREAM, BLOB.digest, 2 * arriving), range(2 * arriving), body, "peer")
     observer, probe = Mock(), AsyncMock(return_value=True)
-    app = create_registry(Mock(open=AsyncMock(return_value=content)), observer, stalled=StalledResponses(probe, ()))
+    app = client_registry(Mock(open=AsyncMock(return_value=content)), observer, stalled=StalledResponses(probe, ()))
     path, received = f"/v2/lib/app/blobs/{BLOB.digest}?ns=registry.test", 0
     with ours, theirs:
         feeding = asyncio.create_task(asyncio.get_running_loop().sock_sendall(theirs, bytes(arriving)))
