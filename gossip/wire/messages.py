@@ -6,7 +6,7 @@ Published to all subscribers:
 - `Members`: member records, which each receiver forwards if they are new. Also sent to single members.
 - `Heads`: set versions, which announce a delta that is too large to publish, or a restart with the same keys. Also
   part of the response to `Versions`.
-- `Deltas`: changes of sets. Also the response to a `GapRequest`.
+- `Deltas`: changes of sets. Also the response to a `Pull`.
 
 Membership, sent to one member:
 
@@ -21,7 +21,7 @@ may include *snapshots*, which are complete sets.
 - `Compare`: the sender's fingerprint. If the receiver's differs, the response is `Buckets` or `Busy`.
 - `Buckets`: the hash of each bucket of the sender's state.
 - `Versions`: the sender's versions in the buckets that differ. The response is what the sender lacks, in `Part`s.
-- `GapRequest`: a request to fill gaps in some sets. The response is `Deltas`, or `Part`s if it is large.
+- `Pull`: a request to fill gaps in some sets. The response is `Deltas`, or `Part`s if it is large.
 - `More`: a request for the next `Part`.
 - `Busy`: the response instead of `Buckets` or `Part`s, if the sender is serving too many other members.
 
@@ -55,8 +55,8 @@ HEADS_PER_MESSAGE_MAX: Final = 256
 CLAIMS_PER_MESSAGE_MAX: Final = 128
 """The maximum number of member records in one message."""
 VERSIONS_PER_MESSAGE_MAX: Final = 16_384
-"""The maximum number of entries in a `Versions` or a `GapRequest`. It exceeds `MEMBERS_MAX`, so these messages never
-have to be split.
+"""The maximum number of entries in a `Versions` or a `Pull`. It exceeds `MEMBERS_MAX`, so these messages never have to
+be split.
 """
 PIECES_PER_PART_MAX: Final = 256
 """The maximum number of `Piece`s that the decoder accepts in one `Part`."""
@@ -170,7 +170,7 @@ class Nack:
 
 
 @dataclass(frozen=True, slots=True)
-class GapRequest:
+class Pull:
     """A request for missing changes. Each entry of `have` names one set and a version, which says what is wanted:
 
     - Usually it is the version of the sender's copy, which has a gap. The sender wants the changes after it.
@@ -285,7 +285,7 @@ Message = (
     | Buckets
     | Busy
     | Versions
-    | GapRequest
+    | Pull
     | Part
     | More
     | Question

@@ -31,9 +31,9 @@ from gossip.wire.messages import (
     CLAIMS_PER_MESSAGE_MAX,
     Buckets,
     Deltas,
-    GapRequest,
     Members,
     Message,
+    Pull,
     Sender,
     Versions,
 )
@@ -139,7 +139,7 @@ def of_many_members(count: int) -> None:
     frames = codec.encode("c", Sender("other", EPOCH), asked)
     shown("reading that", lambda: codec.decode("c", frames), bool)
     shown("the answer to that", lambda: replies(hear(replica, others[3], asked, 3.0)), bool)
-    missing = GapRequest(tuple((name, BOTTOM, 0) for name in names[:count]))
+    missing = Pull(tuple((name, BOTTOM, 0) for name in names[:count]))
     shown("the answer to one who pulls from all owners", lambda: replies(hear(replica, others[4], missing, 4.0)), bool)
 
     lives = [cluster(count)[0] for _ in range(LIVES)]

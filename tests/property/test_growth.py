@@ -29,7 +29,6 @@ from gossip.wire.messages import (
     Busy,
     Compare,
     Deltas,
-    GapRequest,
     Heads,
     Heartbeat,
     Join,
@@ -41,6 +40,7 @@ from gossip.wire.messages import (
     Piece,
     Ping,
     PingRequest,
+    Pull,
     Sender,
     Version,
     Versions,
@@ -128,7 +128,7 @@ KINDS: list[Callable[[random.Random], Message]] = [
     lambda rng: Buckets(tuple(rng.getrandbits(64) for _ in range(BUCKETS))),
     lambda _dice: Busy(),
     lambda rng: Versions(tuple(rng.sample(range(BUCKETS), 50)), (version(rng),)),
-    lambda rng: GapRequest((ranking(rng),)),
+    lambda rng: Pull((ranking(rng),)),
     lambda _dice: More(),
 ]
 

@@ -13,7 +13,7 @@ from gossip import Config, Node
 from gossip.network.transport import Knock
 from gossip.state.or_set import Epoch
 from gossip.wire.codec import MESSAGE_BYTES_MAX, encode
-from gossip.wire.messages import GapRequest, Join, Sender
+from gossip.wire.messages import Join, Pull, Sender
 from tests.integration.gossip.nodes import OTHER_SECRET, SECRET, cluster, configs, member_keys, names, stranger
 from tests.waiting import until
 
@@ -48,7 +48,7 @@ async def test_a_client_with_the_clusters_key_is_accepted() -> None:
         ):
             listener.subscribe(b"H")
             assert await listener.poll(5000)
-            await asker.send_multipart(encode("test", sender, GapRequest(())))
+            await asker.send_multipart(encode("test", sender, Pull(())))
             await until(lambda: node.counters.messages_in == 1)
 
 
@@ -99,7 +99,7 @@ async def test_replayed_messages_change_nothing() -> None:
 async def test_invalid_messages_are_counted_and_dropped_and_the_node_keeps_working() -> None:
     async with cluster(configs(2)) as (node, other):
         sender = Sender("asker", Epoch(1, 1))
-        good = encode("test", sender, GapRequest(()))
+        good = encode("test", sender, Pull(()))
         cases = {
             "malformed": [
                 [b""],
@@ -111,7 +111,7 @@ async def test_invalid_messages_are_counted_and_dropped_and_the_node_keeps_worki
                 [os.urandom(64) for _ in range(4)],
                 [b"R", b"[" * 100_000],
             ],
-            "cluster": [encode("elsewhere", sender, GapRequest(()))],
+            "cluster": [encode("elsewhere", sender, Pull(()))],
             "version": [[b"R", good[1].replace(b'"v":1', b'"v":99')]],
             "oversized": [[b"R", b"x" * MESSAGE_BYTES_MAX], [b"R"] * 1000],
         }

@@ -34,7 +34,6 @@ from gossip.wire.messages import (
     Busy,
     Compare,
     Deltas,
-    GapRequest,
     Heads,
     Heartbeat,
     Join,
@@ -44,6 +43,7 @@ from gossip.wire.messages import (
     Part,
     Piece,
     Ping,
+    Pull,
     Sender,
     Version,
     Versions,
@@ -259,8 +259,8 @@ def test_a_gap_is_pulled_from_the_member_that_revealed_it_then_from_the_owner_th
     late = his.diff("ben", BEN_EPOCH, 2)
     assert late is not None
     deliver(replica, Deltas((late,)), 0.1, member=CYD)
-    want = GapRequest((("ben", BEN_EPOCH, 1),))
-    pulls = [(name, message) for name, message in sent(ticks(replica, 8.0)) if isinstance(message, GapRequest)]
+    want = Pull((("ben", BEN_EPOCH, 1),))
+    pulls = [(name, message) for name, message in sent(ticks(replica, 8.0)) if isinstance(message, Pull)]
     assert pulls == [("cyd", want), ("ben", want), ("ben", want)]
     assert replica.counters.gaps == 1
 
@@ -275,7 +275,7 @@ def test_an_out_of_order_delta_is_pulled_again_and_applies_after_its_predecessor
         deltas.append(delta)
     deliver(replica, Deltas((deltas[1],)), 0.1)
     assert replica.set.at("ben") == (BEN_EPOCH, 1)
-    assert ("ben", GapRequest((("ben", BEN_EPOCH, 1),))) in sent(ticks(replica, 0.5))
+    assert ("ben", Pull((("ben", BEN_EPOCH, 1),))) in sent(ticks(replica, 0.5))
     deliver(replica, Deltas(tuple(deltas)), 0.6)
     assert replica.set.at("ben") == (BEN_EPOCH, 3)
 
@@ -284,7 +284,7 @@ def test_a_heartbeat_with_a_newer_version_causes_a_pull() -> None:
     replica, his = knowing_ben(b"a")
     his.add(b"b")
     deliver(replica, heartbeat(his), 0.1)
-    assert ("ben", GapRequest((("ben", BEN_EPOCH, 1),))) in sent(ticks(replica, 0.2))
+    assert ("ben", Pull((("ben", BEN_EPOCH, 1),))) in sent(ticks(replica, 0.2))
 
 
 def test_lookups_ignore_a_replaced_cell_while_it_is_swept(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -309,7 +309,7 @@ def test_an_audit_mismatch_drops_the_cell_and_pulls_a_snapshot() -> None:
     head = replace(his.head(), audit=his.head().audit ^ 1)
     deliver(replica, Heartbeat(BEN, head), 0.1)
     assert replica.counters.audit_mismatches == 1
-    assert ("ben", GapRequest((("ben", BOTTOM, 0),))) in sent(ticks(replica, 0.2))
+    assert ("ben", Pull((("ben", BOTTOM, 0),))) in sent(ticks(replica, 0.2))
 
 
 def test_a_lost_published_message_leads_to_a_comparison_with_its_sender() -> None:
@@ -441,7 +441,7 @@ def test_a_transfer_takes_the_slot_of_a_member_that_only_compared() -> None:
     for other in others[:SERVED_MAX]:
         deliver(replica, Compare(other, bytes(16)), 1.0, member=other)
     deliver(replica, Join(others[-2]), 1.0, member=others[-2])
-    (first,) = replies(deliver(replica, GapRequest((("ann", BOTTOM, 0),)), 1.0, member=others[-2]))
+    (first,) = replies(deliver(replica, Pull((("ann", BOTTOM, 0),)), 1.0, member=others[-2]))
     assert isinstance(first, Part)
     assert replies(deliver(replica, Compare(others[-1], bytes(16)), 1.0, member=others[-1])) == [Busy()]
 
@@ -678,7 +678,7 @@ def test_a_repeated_pull_does_not_restart_a_running_transfer() -> None:
     def parts(message: Message, now: float) -> list[int]:
         return [reply.number for reply in replies(deliver(replica, message, now)) if isinstance(reply, Part)]
 
-    pull = GapRequest((("ann", BOTTOM, 0),))
+    pull = Pull((("ann", BOTTOM, 0),))
     assert parts(pull, 0.0) == [1]
     assert parts(More(), 0.1) == [2]
     assert parts(pull, 0.2) == []
@@ -753,7 +753,7 @@ def test_a_large_set_is_rebased_in_steps_without_a_pull() -> None:
     replica.check()
     assert replica.set.elements("ben") == his.elements("ben"), "what came meanwhile waited for it"
     outputs += ticks(replica, 1.9)
-    assert not [message for _, message in sent(outputs) if isinstance(message, GapRequest)]
+    assert not [message for _, message in sent(outputs) if isinstance(message, Pull)]
 
 
 def test_neighbours_are_computed_in_steps_and_a_member_forgotten_meanwhile_is_skipped() -> None:

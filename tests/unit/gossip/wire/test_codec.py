@@ -24,7 +24,6 @@ from gossip.wire.messages import (
     Busy,
     Compare,
     Deltas,
-    GapRequest,
     Heads,
     Heartbeat,
     Join,
@@ -35,6 +34,7 @@ from gossip.wire.messages import (
     Piece,
     Ping,
     PingRequest,
+    Pull,
     Question,
     Sender,
     Version,
@@ -117,7 +117,7 @@ EXAMPLES: list[tuple[Message, list[bytes]]] = [
         ),
         [b"R", ENVELOPE + b'"k":"Versions","b":[1,255],"have":[["bob",3,9,2],["cyd",2,1,2,3,9,1,2]]}'],
     ),
-    (GapRequest((("bob", EPOCH, 2),)), [b"R", ENVELOPE + b'"k":"Pull","have":[["bob",3,9,2]]}']),
+    (Pull((("bob", EPOCH, 2),)), [b"R", ENVELOPE + b'"k":"Pull","have":[["bob",3,9,2]]}']),
     (
         Part(
             2,
@@ -273,9 +273,9 @@ def test_a_message_may_be_as_large_as_its_limits_and_not_larger() -> None:
     assert decode("test", [*frames, bytes(room)]) == (SENDER, Join(ANN))
     assert refusal([*frames, bytes(room + 1)]) == "oversized"
     assert refusal([*frames, *[b""] * (FRAMES_MAX - 1)]) == "oversized"
-    most = GapRequest((("bob", EPOCH, 2),) * VERSIONS_PER_MESSAGE_MAX)
+    most = Pull((("bob", EPOCH, 2),) * VERSIONS_PER_MESSAGE_MAX)
     assert decode("test", encode("test", SENDER, most)) == (SENDER, most)
-    assert refusal(encode("test", SENDER, GapRequest((*most.have, most.have[0])))) == "malformed"
+    assert refusal(encode("test", SENDER, Pull((*most.have, most.have[0])))) == "malformed"
 
 
 def test_a_part_of_the_largest_keys_fits_a_message() -> None:
@@ -338,8 +338,7 @@ def hexadecimal(frame: bytes) -> str:
 @pytest.mark.parametrize(("message", "frames"), EXAMPLES, ids=lambda value: type(value).__name__)
 def test_the_page_on_the_wire_format_shows_this_example(message: Message, frames: list[bytes]) -> None:
     page = (Path(__file__).parents[4] / "docs" / "internals" / "wire-format.md").read_text()
-    kind = orjson.loads(frames[1])["k"]
-    section = page.partition(f"\n### {kind}\n")[2].partition("\n### ")[0]
+    section = page.partition(f"\n### {type(message).__name__}\n")[2].partition("\n### ")[0]
     assert f"```\n{shown(frames)}\n```" in section
 
 
