@@ -154,6 +154,12 @@ class JobQueue:
         self._all: dict[str, Status] = {}
         self.woken: Callable[[], None] = lambda: None
 
+    def is_making_copy(self) -> bool:
+        """Whether the prefetcher works only for spare copies or restores. Without a job, it looks up a listed image."""
+        unfinished = [each for each in self._all.values() if not each.ended]
+        running = [each for each in unfinished if each.state is State.PULLING]
+        return all(each.sources <= {Source.COPIES, Source.RESTORE} for each in running or unfinished)
+
     def add(self, wish: JobRequest) -> bool:
         """Add a request. Returns False if the queue is full.
 

@@ -9,6 +9,8 @@ from mirror.core.observability.metrics import Metrics
 from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest, Kind, Repository, Tag
 from mirror.core.registry_state import State
+from mirror.prefetch.jobs import JobQueue
+from mirror.prefetch.pods import PodPulls
 from mirror.upstream.health import RegistryHealth
 
 REPOSITORY = Repository("registry.test", "app")
@@ -31,7 +33,9 @@ class History:
         self.metrics.tracker = PullTracker(lambda: self.now)
         self.metrics.watch_registries(self.health.states)
         self.journal = Journal(self.metrics.tracker)
-        self._observer = self.journal.listener("client", self.metrics.listener("client"))
+        self.jobs = JobQueue(lambda: self.now)
+        pods = PodPulls(lambda: self.now, self.jobs, is_here=lambda *_: None, named=lambda *_: None)
+        self._observer = pods.listener(self.journal.listener("client", self.metrics.listener("client")))
         self.report(state)
 
     def report(self, state):

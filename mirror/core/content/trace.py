@@ -190,6 +190,8 @@ class ResponseRecord:
     """Whether all of the content was sent."""
     described: Digest | None = None
     """The digest that a successful response without content reports, such as the response to a HEAD."""
+    is_for_copy: bool = False
+    """Whether the prefetcher has requested the content for a spare copy."""
 
     @property
     def source(self) -> str:

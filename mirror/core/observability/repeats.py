@@ -14,8 +14,6 @@ from cachetools import FIFOCache
 from mirror.core.oci import Kind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from mirror.core.content.trace import ResponseRecord
     from mirror.core.oci import Digest
 
@@ -32,8 +30,6 @@ class Repeats:
         self.bytes = 0
         self.pulls = 0
         self.copy_bytes = self.copy_pulls = 0
-        self.is_copying: Callable[[], bool] = lambda: False
-        """Whether the prefetcher is making a spare copy. The owner sets this."""
         self._prefetched: FIFOCache[Digest, int] = FIFOCache(OBJECTS_MAX)
         """For each prefetched object, the bytes that have not been served again. A runtime may ask for ranges."""
 
@@ -45,7 +41,7 @@ class Repeats:
         """
         assert answer.content is not None
         digest = answer.content.descriptor.digest
-        if self._is_for_copy(answer):
+        if answer.is_for_copy:
             self.copy_bytes += size
         elif digest in self._prefetched and _is_repeat(answer):
             repeated = min(size, self._prefetched[digest])
@@ -61,7 +57,7 @@ class Repeats:
         """
         if answer.request is None or answer.content is None:
             return
-        if self._is_for_copy(answer):
+        if answer.is_for_copy:
             if is_pull:
                 self.copy_pulls += 1
             return
@@ -74,9 +70,6 @@ class Repeats:
                 self.pulls += 1
         if answer.request.user_agent == OWN_CLIENT:
             self._prefetched[digest] = answer.content.descriptor.size or answer.progress()
-
-    def _is_for_copy(self, answer: ResponseRecord) -> bool:
-        return answer.request is not None and answer.request.user_agent == OWN_CLIENT and self.is_copying()
 
 
 def _is_repeat(answer: ResponseRecord) -> bool:

@@ -211,7 +211,12 @@ async def test_ctr_finds_an_image_prefetched_into_its_namespace_and_its_containe
     await node.ctr("containers", "create", image.name, "one", "/app", containerd_namespace="default")
     reports = asyncio.Queue()
     watching = asyncio.create_task(
-        ImagesInUse(node.socket, reports.put_nowait, lambda _here: None, "default", finished=lambda _uses: None).run()
+        ImagesInUse(
+            node.socket,
+            SimpleNamespace(used=reports.put_nowait, finished=lambda _uses: None),
+            lambda _here: None,
+            "default",
+        ).run()
     )
     try:
         (use,) = await asyncio.wait_for(reports.get(), WITHIN_S)

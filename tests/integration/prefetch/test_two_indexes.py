@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from types import SimpleNamespace
 
 from mirror.commands.demo.image_builder import _write_document, _write_name
 from mirror.core.oci import OCI_INDEX
@@ -25,7 +26,9 @@ async def test_each_tag_is_reported_with_its_own_index_until_it_moves_to_another
 
     async def reported():
         seen = []
-        watching = asyncio.create_task(ImagesInUse(node.socket, seen.append, print, finished=lambda _uses: None).run())
+        watching = asyncio.create_task(
+            ImagesInUse(node.socket, SimpleNamespace(used=seen.append, finished=lambda _uses: None), print).run()
+        )
         try:
             return (await until(lambda: seen))[0]
         finally:

@@ -51,13 +51,12 @@ async def test_the_prefetches_of_a_failed_run_end_with_a_reason():
     for ask in (lambda *_: asyncio.Event().wait(), AsyncMock(side_effect=PlantedError)):
         rollouts.start(
             Rollout(
-                ask,
+                Mock(ask=ask, me=members[0], members=list),
                 ["a.test/app:1"],
                 members,
                 at_once=1,
                 timeout_s=600,
                 pushed=lambda _image: None,
-                alive=lambda: {each.name for each in members},
             )
         )
     with pytest.raises(ExceptionGroup):

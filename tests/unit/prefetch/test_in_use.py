@@ -78,7 +78,11 @@ def test_containers_are_listed_again_after_every_event_has_settled(announced_s: 
     async def look():
         looks.append(asyncio.get_running_loop().time())
 
-    run(ImagesInUse(Path(), print, print, finished=lambda _uses: None)._watch(SimpleNamespace(events=events), look))
+    run(
+        ImagesInUse(Path(), SimpleNamespace(used=print, finished=lambda _uses: None), print)._watch(
+            SimpleNamespace(events=events), look
+        )
+    )
     assert looks[-1] >= announced_s + SETTLE_S
 
 
@@ -92,7 +96,7 @@ def test_a_cancellation_that_arrives_with_an_event_stops_the_watch(iterations: i
             yield "a container"
             await asyncio.Event().wait()
 
-        watch = ImagesInUse(Path(), print, print, finished=lambda _uses: None)._watch(
+        watch = ImagesInUse(Path(), SimpleNamespace(used=print, finished=lambda _uses: None), print)._watch(
             SimpleNamespace(events=events), lambda: asyncio.sleep(0)
         )
         watching = asyncio.create_task(watch)
@@ -119,6 +123,10 @@ def test_a_container_is_listed_soon_even_if_it_appears_long_after_its_event(appe
     async def look():
         looks.append(asyncio.get_running_loop().time())
 
-    run(ImagesInUse(Path(), print, print, finished=lambda _uses: None)._watch(SimpleNamespace(events=events), look))
+    run(
+        ImagesInUse(Path(), SimpleNamespace(used=print, finished=lambda _uses: None), print)._watch(
+            SimpleNamespace(events=events), look
+        )
+    )
     assert any(appears_s <= at <= listed_s for at in looks)
     assert len(looks) < 20, "an idle node rarely lists its containers"

@@ -235,7 +235,7 @@ async def test_staged_images_are_released_when_the_disk_fills(scene, monkeypatch
 
 async def test_staging_ends_when_a_pod_pulls_the_same_image_by_its_tag(scene):
     scene.staged.gate.clear()
-    scene.pods.named = lambda *_: scene.wishes.withdraw(JobRequest(PINNED, Source.ROLLOUT))
+    scene.named.side_effect = lambda *_: scene.wishes.withdraw(JobRequest(PINNED, Source.ROLLOUT))
     async with scene.working():
         scene.wishes.add(JobRequest(PINNED, Source.ROLLOUT))
         await until(lambda: scene.staged.begun)

@@ -7,6 +7,7 @@ import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 
 from mirror.core.disk import DiskGuard
 from mirror.core.errors import NotFoundError
@@ -103,7 +104,8 @@ class Scene:
         self.staged = Staged(tmp_path)
         self.registry_away = self.protected = False
         self.asked = 0
-        self.pods = PodPulls(time.monotonic, quiet_s=0.3, is_here=lambda *_: True)
+        self.named = Mock()
+        self.pods = PodPulls(time.monotonic, self.wishes, quiet_s=0.3, is_here=lambda *_: True, named=self.named)
         self.limits = Limits()
         self.counted = Counted()
         self.arrived = None

@@ -4,13 +4,12 @@ import random
 
 import pytest
 
-from mirror.app.coverage import is_making_copy
 from mirror.commands.top import _unserved_lines
 from mirror.core.observability.pulls import PULLS_MAX, QUEUED_S_MAX, QUIET_S
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST
 from mirror.core.registry_state import State
-from mirror.prefetch.jobs import JobQueue, JobRequest, Source
+from mirror.prefetch.jobs import JobRequest, Source
 from tests.support.pull_history import SIZE, History, digest
 
 
@@ -220,10 +219,9 @@ def test_a_failed_pull_is_recent_for_a_while_and_a_failed_prefetch_never():
 
 @pytest.mark.parametrize(("source", "pulls"), [(Source.COPIES, 0), (Source.RESTORE, 0), (Source.ROLLOUT, 1)])
 def test_a_spare_copy_is_no_saving_but_a_prefetch_and_a_pods_pull_beside_it_are(source, pulls):
-    node, jobs = History(State.UP), JobQueue(lambda: 0.0)
-    node.metrics.repeats.is_copying = lambda: is_making_copy(jobs)
-    jobs.add(JobRequest("registry.test/app:job", source))
-    jobs.pulls("registry.test/app:job")
+    node = History(State.UP)
+    node.jobs.add(JobRequest("registry.test/app:job", source))
+    node.jobs.pulls("registry.test/app:job")
     for node.user_agent, tag in ((OWN_CLIENT, "job"), ("containerd/v2", "pod")):
         node.start(tag, f"layer of {tag}")
         node.blob(f"layer of {tag}")
