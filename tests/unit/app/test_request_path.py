@@ -60,7 +60,6 @@ def trace_sources(monkeypatch) -> list[tuple[tuple[str, str], ...]]:
     return paths
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "optional",
     [set(), {"PinFirst", "ForClients", "PushedOrUpstream"}, {"AuthenticatedRegistries"}],
