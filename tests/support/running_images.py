@@ -5,6 +5,7 @@ import json
 import time
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import NamedTuple
 
 from starlette.datastructures import QueryParams
@@ -12,6 +13,8 @@ from starlette.datastructures import QueryParams
 from gossip import Config, Member, Node
 from gossip.state.or_set import Epoch, Snapshot
 from mirror.admin.coverage.assessment import Assessor
+from mirror.admin.coverage.node_checks import NodeChecks
+from mirror.admin.coverage.pull_tests import Outcome
 from mirror.admin.coverage.pushed_copies import PushedCopies
 from mirror.admin.coverage.report import CoverageReport
 from mirror.admin.coverage.space import Allowance
@@ -115,6 +118,8 @@ class Scene:
             ask_holder=self._ask_holder,
         )
         self.login_files = LoginFiles(lambda: self.settings, Registries({}))
+        self.outcomes, self.tested = {}, []
+        own_tests = SimpleNamespace(outcomes=lambda registries, _age_s: self._test("me", registries))
         self.coverage = CoverageReport(
             self.node,
             self.uses,
@@ -131,9 +136,19 @@ class Scene:
             is_alone=lambda: self.is_alone,
             pushed=lambda: PushedCopies(None, lambda _name: None),
             ask_space=lambda name: asyncio.sleep(0, Allowance(self.space.get(name))),
+            node_checks=NodeChecks(self.node, own_tests, self._ask_member),
             ask_caches=lambda _names: asyncio.sleep(0),
             ask_registries=lambda names: self.registries.check(names),  # noqa: PLW0108 (a test sets it later)
         )
+
+    async def _test(self, name, registries):
+        """`outcomes` has the nodes that do not pass. One with None does not answer."""
+        self.tested.append(name)
+        outcome = self.outcomes.get(name, Outcome.PASSED)
+        return dict.fromkeys(registries, outcome) if outcome else {}
+
+    async def _ask_member(self, name, path):
+        return await self._test(name, QueryParams(path.partition("?")[2])["registries"].split(","))
 
     async def _ask_holder(self, name, request):
         self.asked.append(name)

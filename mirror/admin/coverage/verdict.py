@@ -20,7 +20,8 @@ def exit_code(report: Mapping[str, Any]) -> int:
     will_not_last = report.get("no_lasting_copy") or Gap.NO_LASTING_NODE in gaps
     if will_not_last or report["covered"] + report["unchecked"] < report["total"]:
         return NOT_COVERED
-    return INCOMPLETE if report["unchecked"] or report["unreported_nodes"]["count"] or gaps & INCOMPLETE_LIST else 0
+    unknown_nodes = report["unreported_nodes"]["count"] or report.get("unchecked_nodes", {}).get("count")
+    return INCOMPLETE if report["unchecked"] or unknown_nodes or gaps & INCOMPLETE_LIST else 0
 
 
 def check_result(report: Mapping[str, Any]) -> str:

@@ -77,6 +77,11 @@ class WithheldObjects:
         """Whether an answer about an object is cached."""
         return (repository, key) in self._answers
 
+    def serving(self, repository: Repository, key: bytes) -> tuple[str, ...]:
+        """Return the holders that served an object when they were last asked."""
+        known = self._answers.get((repository, key))
+        return known.serving if known else ()
+
     def forget(self) -> None:
         """Free the cached answers."""
         self._answers.clear()

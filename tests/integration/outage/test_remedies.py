@@ -57,12 +57,12 @@ class Site:
         self.flags = ["--prefetch-copies=1", f"--prefetch-copies-nodes={self.node.name}", "--disk-free-min=10%"]
         self.flags += [f"--prefetch-workloads-file={self.workloads}", f"--config={self.config}"]
         self.agent = await self.start(self.node)
-        await self.agent.configure_containerd()
 
     async def start(self, node, *flags):
         seed = f"{self.node.address}:{ROUTER_PORT}"
         agent = Agent(node, seed, [self.hub, self.private], [*self.flags, *flags], within=IMPATIENT)
         await agent.start()
+        await agent.configure_containerd()
         return agent
 
     async def restart(self, *flags):

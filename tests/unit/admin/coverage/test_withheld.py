@@ -138,3 +138,10 @@ async def test_a_report_asks_once_for_an_object_that_several_images_share():
     scene.asked.clear()
     await next_report(scene, {"images": f"{APP},r.test/app@{scene.image.use.digest}"})
     assert len(scene.asked) == once
+
+
+@pytest.mark.parametrize(("lasting", "result"), [("n0", (None, 0)), ("n1", ("withheld", 1)), ("n2", (None, 0))])
+async def test_a_lasting_node_that_withholds_a_layer_is_no_lasting_copy(lasting, result):
+    scene = cluster([None, WITHHOLDS, None])
+    scene.configure(prefetch_copies=2, prefetch_copies_nodes=(lasting,))
+    assert await check(scene) == result

@@ -1,0 +1,144 @@
+"""Checks what gossip does not show: whether each node's runtime uses the mirror, and whether this node reaches it.
+
+One request to a node's peer port shows both, because the node answers with its `mirror.admin.coverage.pull_tests`. Only
+the outage check asks all nodes. Other reports ask this node, and the nodes that bypassed the mirror when last asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlencode
+
+from mirror.admin.coverage.pull_tests import Outcome
+from mirror.admin.coverage.risks import Risk
+from mirror.admin.coverage.spare_copies import runtime_members
+from mirror.admin.coverage.totals import some_names
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+
+    from gossip import Node
+    from mirror.admin.coverage.pull_tests import PullTests
+
+ROUTE: Final = "pull-tests"
+ROUND_S_MAX: Final = 15.0
+"""The time in which one report asks the nodes. It lets a test end, and leaves a command time for the rest."""
+AT_ONCE: Final = 64
+REGISTRIES_PER_REQUEST: Final = 24
+"""With this many of the longest names, a request stays below the 8 kB that an agent accepts."""
+USUAL_AGE_S_MAX: Final = 600.0
+"""How long other reports than the outage check reuse a passed test. Each test leaves an error in the runtime's log."""
+
+
+@dataclass(slots=True)
+class NodeFindings:
+    """The nodes that did not pass. `bypassing` has them by registry, and `untested` ones have no runtime to ask."""
+
+    bypassing: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    unchecked: set[str] = field(default_factory=set)
+    untested: set[str] = field(default_factory=set)
+
+    def __bool__(self) -> bool:
+        return bool(self.bypassing or self.unchecked or self.untested)
+
+    def applied_to(self, row: dict[str, Any]) -> dict[str, Any]:
+        """Return a report's row, which is no longer covered if a runtime bypasses the mirror or no holder answered."""
+        if not row["covered"]:
+            return row
+        registry = registry_of(row)
+        holders = row["holders"]
+        if nodes := self.bypassing.get(registry):
+            risk = Risk.BYPASSED
+            reason = f"The runtime on {some_names(nodes)} does not use the mirror for {registry}."
+        elif holders["names"] and self.unchecked.issuperset(holders["names"]):
+            risk = Risk.UNCHECKED
+            reason = "The nodes that have the image could not be checked."
+        else:
+            return row
+        remedy = "Run `skvaller doctor` there, and follow its advice."
+        no_copy = {"copying": False, "cause": None, "command": None, "restore": None}
+        return row | no_copy | {"covered": False, "risk": risk, "reason": reason, "remedy": remedy}
+
+
+class NodeChecks:
+    """Asks the nodes. `ask` takes a member's name and a path, and returns the member's JSON, or {} if it sends none."""
+
+    def __init__(self, node: Node, own: PullTests, ask: Callable[[str, str], Awaitable[Mapping[str, Any]]]) -> None:
+        self._node = node
+        self._own = own
+        self._ask = ask
+        self._bypassing: set[str] = set()
+
+    async def of_all(self, registries: Collection[str], age_s_max: float) -> NodeFindings:
+        """Check every node that runs containers. A test that has passed within `age_s_max` is not repeated."""
+        names = [each.name for each in runtime_members(self._node)]
+        return await self._check(names, registries, age_s_max, waits=True)
+
+    async def of_known(self, registries: Collection[str]) -> NodeFindings:
+        """Return the runtimes that bypass the mirror, as far as that is known without a wait or asking all nodes."""
+        doubtful = {self._node.me.name, *self._bypassing}
+        names = [each.name for each in runtime_members(self._node) if each.name in doubtful]
+        return NodeFindings((await self._check(names, registries, USUAL_AGE_S_MAX, waits=False)).bypassing)
+
+    async def _check(
+        self, names: Sequence[str], registries: Collection[str], age_s_max: float, *, waits: bool
+    ) -> NodeFindings:
+        found = NodeFindings(unchecked=set(names) if registries else set())
+        remaining = iter(names if registries else ())
+
+        async def check_some() -> None:
+            for name in remaining:
+                outcomes = await self._outcomes(name, sorted(registries), age_s_max)
+                while waits and Outcome.RUNNING in outcomes.values():  # each answer has waited for a second
+                    outcomes = await self._outcomes(name, sorted(registries), age_s_max)
+                self._record(found, name, outcomes)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ROUND_S_MAX):
+                await asyncio.gather(*(check_some() for _ in range(min(AT_ONCE, len(names)))))
+        return found
+
+    def _record(self, found: NodeFindings, name: str, outcomes: Mapping[str, object]) -> None:
+        bypassed = [registry for registry, outcome in outcomes.items() if outcome == Outcome.BYPASSED]
+        for registry in bypassed:
+            found.bypassing[registry].add(name)
+        if bypassed:
+            self._bypassing.add(name)
+        elif Outcome.RUNNING not in outcomes.values():
+            self._bypassing.discard(name)
+        if Outcome.NO_RUNTIME in outcomes.values():
+            found.untested.add(name)
+        if all(each in {Outcome.PASSED, Outcome.BYPASSED, Outcome.NO_RUNTIME} for each in outcomes.values()):
+            found.unchecked.discard(name)
+
+    async def _outcomes(self, name: str, registries: Sequence[str], age_s_max: float) -> Mapping[str, object]:
+        if name == self._node.me.name:
+            return await self._own.outcomes(registries, age_s_max)
+        answer: dict[str, object] = {}
+        for start in range(0, len(registries), REGISTRIES_PER_REQUEST):
+            query = {"registries": ",".join(registries[start : start + REGISTRIES_PER_REQUEST]), "age_s": age_s_max}
+            answer |= await self._ask(name, f"/-/{ROUTE}?{urlencode(query)}")
+        return {each: str(answer.get(each)) for each in registries}
+
+
+async def answer_member(own: PullTests, query: Mapping[str, str]) -> dict[str, Any]:
+    """Answer another member's request for this node's tests."""
+    registries = query.get("registries", "").split(",")[:REGISTRIES_PER_REQUEST]
+    return await own.outcomes(list(filter(None, registries)), read_age(query.get("age_s", "")))
+
+
+def read_age(text: str) -> float:
+    """Parse the age up to which a passed test is reused. Anything but a number of seconds means 0."""
+    try:
+        return max(0.0, float(text or 0))
+    except ValueError:
+        return 0.0
+
+
+def registry_of(row: Mapping[str, Any]) -> str:
+    """Return the registry of a report's row."""
+    return str(row["name"]).partition("/")[0]
