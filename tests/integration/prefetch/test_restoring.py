@@ -8,9 +8,11 @@ import sys
 import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined, all_see
+from tests.integration.impatient import IMPATIENT
 from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, ordinary_cluster
 from tests.lab.hosted_registry import LOGIN
 from tests.lab.pods import create_container, pod, publish_pause
+from tests.lab.registries.imitation import Imitation
 from tests.lab.registry import Login
 from tests.waiting import until
 
@@ -109,3 +111,38 @@ async def test_spare_copies_include_the_layers_that_nodes_have_only_unpacked(lab
             return all(old.objects() | secret.objects() <= node.content() for node in nodes)
 
         await until(has_copies, 60)
+
+
+class OnDemand(Imitation):
+    """A cache that has no layers until it is asked for a manifest."""
+
+    name = "cache.test"
+    is_filled = False
+
+    async def manifest(self, request, data, digest):
+        self.is_filled = True
+        return await super().manifest(request, data, digest)
+
+    async def blob(self, request, data, digest):
+        return await super().blob(request, data, digest) if self.is_filled else self.unknown(request)
+
+
+@pytest.mark.parametrize("is_spare_copy", [False, True], ids=["restore", "spare copy"])
+async def test_layers_come_back_from_a_cache_that_fetches_an_image_on_demand(lab, is_spare_copy):
+    [node] = await lab.add_nodes(1)
+    image = await (await lab.add_registry()).publish("team/app:v1")
+    async with OnDemand(lab.gateway, 5100) as cache:
+        cache.add(image.layout, "team/app", "v1", image.root.digest)
+        name = f"{cache.name}/team/app:v1"
+        node.add_registry(cache.name, cache.url)
+        await node.pull(name)
+        await node.ctr("content", "rm", *map(str, image.layers()))
+        cache.is_filled = False
+        copies = ("--prefetch-copies=1", f"--prefetch-copies-images={name}") if is_spare_copy else ()
+        flags = ("--containerd-pin-bytes-max=1G", *copies)
+        agent = Agent(node, f"{node.address}:{ROUTER_PORT}", [cache], flags, within=IMPATIENT)
+        await agent.start()
+        await agent.configure_containerd()
+        if not is_spare_copy:
+            await agent.command("prefetch", "--restore", name, f"--secret-file={node.directory}/secret")
+        await until(lambda: image.objects() <= node.content(), 60)
