@@ -52,6 +52,7 @@ class Repositories:
         self._directory = directory
         self._copies = FirstOf([directory.reader, holders])
         self._children: FIFOCache[Digest, tuple[Digest, ...]] = FIFOCache(MANIFESTS_MAX)
+        self._subjects: FIFOCache[Digest, Digest | None] = FIFOCache(MANIFESTS_MAX)  # has the same keys
         self._reading = asyncio.Lock()
 
     def records(self, repository: Repository) -> list[Record]:
@@ -105,6 +106,20 @@ class Repositories:
                 for root in new:
                     by_root[root] = [root] if self._children.get(root) == () else await self.below(repository, root)
 
+    async def referrers(self, repository: Repository, subject: Digest) -> list[Digest]:
+        """Return the manifests that refer to `subject`, in order.
+
+        A referrer has a record, or an index lists it beside its subject, as with the provenance of a build.
+        """
+        records = self.records(repository)
+        found = {each.digest for each in records if each.digest and each.subject == subject}
+        for root in dict.fromkeys(each.digest for each in records if each.digest):
+            with suppress(SourceError):  # an image whose holders are down must not hide the referrers of others
+                manifests = await self.below(repository, root)
+                if subject in manifests:
+                    found.update(each for each in manifests if self._subjects.get(each) == subject)
+        return sorted(found)
+
     def knows(self, digest: Digest) -> bool:
         """Whether this node has read the manifest, and still remembers which manifests it lists."""
         return digest in self._children
@@ -151,6 +166,7 @@ class Repositories:
         data = await read_all(content.body, MANIFEST_BYTES_MAX)
         manifest = Manifest.parse(data)
         self._children[digest] = tuple({each.digest: None for each in manifest.parts if each.kind is Kind.MANIFEST})
+        self._subjects[digest] = manifest.subject
         return data
 
     async def learn(self, repository: Repository, digest: Digest) -> None:

@@ -149,12 +149,12 @@ class PushedImages:
     async def list(self, request: ListingRequest) -> Listing:
         """One page of tags, or the referrers of a manifest. Raises `SourceError`."""
         await self._reports.joined.wait()
-        records = self.repositories.records(request.repository)
         if request.subject is None:
+            records = self.repositories.records(request.repository)
             tags = {str(each.name.reference) for each in records if isinstance(each.name.reference, Tag)}
             return Listing.of_tags(str(request.repository), tags, request.query)
         entries: list[dict[str, Any]] = []
-        for digest in sorted({each.digest for each in records if each.digest and each.subject == request.subject}):
+        for digest in await self.repositories.referrers(request.repository, request.subject):
             data = await self.repositories.read(request.repository, digest)
             entries.append(Manifest.parse(data).as_referrer(digest, len(data)))
         wanted = dict(request.query).get("artifactType")
