@@ -42,7 +42,7 @@ async def main(directory):
     async with (
         serving(registry) as url,
         running_agents(names, directory, url, ("zone-a", "zone-b")) as (shown, *others),
-        visiting(shown.url, width=1280, height=760) as visit,
+        visiting(shown.url, width=1280, height=800) as visit,
     ):
         await asyncio.gather(pull_image(shown, alone), pull_image(others[1], held))
         await asyncio.sleep(12)

@@ -16,7 +16,7 @@ WARNINGS = """async () => {
 }"""
 
 
-async def test_the_first_view_shows_failed_pulls_coverage_and_grouped_warnings(tmp_path, screenshots, monkeypatch):
+async def test_the_first_view_shows_failed_pulls_coverage_and_grouped_warnings(tmp_path, screenshots):
     node, scene = History(State.UP), Scene()
     node.start("early", "private")
     node.blob("private", 401)
@@ -25,9 +25,11 @@ async def test_the_first_view_shows_failed_pulls_coverage_and_grouped_warnings(t
     for tag, status in (("old", 503), ("new", 200), ("old", 503)):
         node.start(tag, f"layer of {tag}")
         node.blob(f"layer of {tag}", status)
-    monkeypatch.setattr("tests.page.thousand.Journal", lambda pulls: node.journal)
     scene.add("a", [*scene.build("registry.test/a:1").running(), *scene.build("registry.test/b:1").running()[:-1]])
-    async with serving(simulated_agent(tmp_path, 3, running=scene)) as url, visiting(url) as visit:
+    async with (
+        serving(simulated_agent(tmp_path, 3, running=scene, journal=node.journal)) as url,
+        visiting(url) as visit,
+    ):
         await visit.until("document.querySelector('#tiles .bad')")
         assert "1 of 2" in await visit.text("#tiles .bad")
         assert "1 recent pull bypassed" in await visit.text("#tiles")

@@ -71,24 +71,26 @@ async def test_ten_agents_that_pull_are_seen_in_every_view(
         await _see_prefetching(agents[1].url, screenshots)
         slow = [tasks.create_task(read_layer(agents[4], str(layer.digest), SLOW_S)) for layer in layers[:3]]
         await _see_transfers(agents[4].url, screenshots)
-        for task in slow:
-            task.cancel()
+        async with visiting(agents[4].url) as visit:
+            await visit.shows("#latest-pulls", "\trunning\t")
+            for task in slow:
+                task.cancel()
+            await visit.shows("#latest-pulls", "\taborted\t")
         await _see_pulls_gossip_and_settings(agents[1].url, screenshots)
 
 
 async def _see_cluster_and_find(url: str, screenshots: Path | None) -> None:
     async with visiting(url) as visit:
         assert "node-1" in await visit.text("#who")
-        assert "all healthy" in await visit.text("#tiles")
+        await visit.shows("#tiles", "all healthy")
         await visit.until("document.querySelectorAll('#latest-pulls tbody tr').length === 1")
         assert re.match(rf"{REPOSITORY}:{TAG}\t.*\tpeer\t[1-9][0-9.]* MB\t", await visit.text("#latest-pulls tbody"))
-        zones = await visit.text("#zones")
+        zones = await visit.shows("#zones", "alive")
         assert all(zone in zones for zone in ZONES)
         await visit.page.keyboard.press("/")
         await visit.page.keyboard.type("demo")
         await visit.page.keyboard.press("Enter")
-        await visit.until("document.getElementById('found').innerText.includes('nodes')")
-        assert "4 nodes" in await visit.text("#found")
+        await visit.shows("#found", "4 nodes: node-1, node-0, node-2, node-3")
         await visit.page.click("text=Show objects")
         await visit.until("document.querySelectorAll('#explained tbody tr').length >= 8")
         assert "this node has it" in await visit.text("#explained")
@@ -118,8 +120,9 @@ async def _see_image_and_savings(url: str, size: int, screenshots: Path | None) 
 async def _see_prefetching(url: str, screenshots: Path | None) -> None:
     """Check the page of a node that neither prefetches the image nor started the prefetch."""
     async with visiting(url, "images") as visit:
-        await visit.until("document.getElementById('prefetching').innerText.includes('1 of 1 nodes have it')")
+        await visit.until("document.getElementById('prefetching').innerText.includes('1 of 1 prefetch job done')")
         assert f"{REPOSITORY}:{TAG}" in await visit.text("#prefetching")
+        assert "node-8\tdone" in await visit.text("#prefetching")
         await visit.look(screenshots, "ten-prefetching")
 
 
@@ -203,12 +206,11 @@ async def _see_whole_herd(visit: Visit, names: list[str], digest: str) -> None:
     await visit.page.click(f"#transfer-tree [data-key='{digest}']")
     await visit.until(
         f"[...document.querySelectorAll('#herd li > .flow b')].map(b => b.innerText).sort() == '{','.join(names)}'"
-        " && document.querySelectorAll('#herd .tree > ul > li').length === 1"
+        " && document.querySelectorAll('#herd-nodes > ul > li').length === 1"
         " && document.querySelectorAll('#herd .badge.upstream').length === 1"
     )
     await visit.until("/[1-9][0-9.]* [kM]?B\\/s/.test(document.getElementById('herd').innerText)")
-    await visit.page.focus("#herd [data-key='close']")
-    await visit.page.evaluate("document.querySelector('#herd .tree').dataset.stale = 'yes'")
+    await visit.page.evaluate("document.querySelector('#herd-nodes ul').dataset.stale = 'yes'")
     await visit.until("!document.querySelector('#herd [data-stale]')")  # the tree is redrawn
     assert await visit.page.evaluate("document.activeElement.dataset.key") == "close"
 
@@ -292,7 +294,7 @@ async def test_thousands_of_images_are_searched_sorted_and_browsed(tmp_path: Pat
         search = """(turn) => {
             const text = document.getElementById("image-text");
             text.value = ["t", "te", "team-07", "team-07 SERVICE-1"][turn % 4];
-            text.dispatchEvent(new Event("input"));
+            text.dispatchEvent(new Event("input", { bubbles: true }));
         }"""
         assert await _relative_cost(visit, search) < 1, "a search is slow"
         assert await visit.page.locator("#image-list tbody tr").count() == 25
@@ -378,11 +380,13 @@ async def test_the_page_reports_a_lost_agent_and_reconnects(tmp_path: Path) -> N
         first.stop()
         await running
         await visit.until("document.getElementById('link').dataset.link === 'lost'")
-        assert "does not answer" in await visit.text("#link")
+        assert "does not answer" in await visit.text("#notice")
         second.bind()
         running = asyncio.create_task(second.serve())
         await visit.until("document.getElementById('link').dataset.link === 'live'")
-        visit.complaints = [each for each in visit.complaints if "net::ERR" not in each]
+        assert not await visit.page.is_visible("#notice")
+        await visit.until("!document.querySelector('[data-state=old]')")
+        visit.expect_failed_requests()
     second.stop()
     await running
 
@@ -391,11 +395,11 @@ async def test_every_view_is_reached_by_keyboard_and_the_theme_by_its_button(tmp
     async with thousand(tmp_path, 3) as url, visiting(url) as visit:
         for key, view in enumerate(("cluster", "images", "transfers", "pulls", "gossip", "settings"), 1):
             await visit.page.keyboard.press(str(key))
-            assert await visit.page.locator(f"#{view}").is_visible()
+            assert await visit.page.locator(f"#view-{view}").is_visible()
             assert await visit.page.get_attribute(f"#tab-{view}", "aria-selected") == "true"
             assert await visit.page.locator("main > section:not([hidden])").count() == 1
         await visit.page.keyboard.press("ArrowRight")
-        assert await visit.page.locator("#cluster").is_visible()
+        assert await visit.page.locator("#view-cluster").is_visible()
         ground = "getComputedStyle(document.body).backgroundColor"
         light = await visit.page.evaluate(ground)
         await visit.page.click("#theme")

@@ -61,7 +61,7 @@ async def test_listed_images_and_gaps_in_the_spare_copies_are_shown(tmp_path, sc
             assert text in await visit.text("#running")
         await visit.until("document.querySelector('#prefetching').textContent.includes('r.test/command:1')")
         assert "r.test/copies:1" not in await visit.text("#prefetching")
-        headings = await visit.page.locator("#images h2").all_inner_texts()
+        headings = await visit.page.locator("#view-images h2").all_inner_texts()
         assert headings == ["Running and listed images", "Prefetching", "Pulled tags"]
         await visit.look(screenshots, "spare-copies")
         await visit.page.fill("#image-text", "shop")

@@ -114,11 +114,13 @@ async def answer(name: str, path: str) -> dict[str, Any]:
     return {"bytes": 5 * 10**9, "upstream_bytes": 10**7, "pulls": 40, "upstream_pulls": 1}
 
 
-def simulated_agent(directory: Path, members: int, services: int = 0, running: Scene | None = None) -> ASGIApp:
+def simulated_agent(
+    directory: Path, members: int, services: int = 0, running: Scene | None = None, journal: Journal | None = None
+) -> ASGIApp:
     """The client listener's app of a simulated node, with its page. `running` has the images that containers use."""
     node = simulated_node(members, services)
     settings = load({"name": node.me.name, "zone": ZONES[0], "layout_dir": str(directory)}, {}, None)
-    metrics, journal = Metrics(ZONES[0]), Journal(pulls=PullTracker())
+    metrics, journal = Metrics(ZONES[0]), journal or Journal(pulls=PullTracker())
     transfers = transfers_of(spool_in(directory, 0), OciLayout(directory, 10**6, guard=DiskGuard()))
     cluster = Cluster(node)
     views = Views(

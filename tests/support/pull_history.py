@@ -23,10 +23,11 @@ def digest(name):
 
 
 class History:
-    """Each request takes 0.1 s, and each object has `SIZE` bytes and comes from a peer."""
+    """Each request takes 0.1 s, and each object has `SIZE` bytes and comes from `source`, by default a peer."""
 
     def __init__(self, state):
         self.now, self.user_agent = time.monotonic(), ""
+        self.source = "peer"
         self.unfinished = None
         """If this is a list, responses with content do not end. It gets the functions that end them."""
         self.metrics, self.health = Metrics(), RegistryHealth(lambda: self.now)
@@ -85,7 +86,9 @@ class History:
             answer.message = f"the registry answered {status}"
         elif method == "GET":
             descriptor = Descriptor(media_type, request.digest, SIZE)
-            answer.content = Content(descriptor, part, MemoryBody(b""), "peer", "node-b")
+            answer.content = Content(
+                descriptor, part, MemoryBody(b""), self.source, "node-b" if self.source == "peer" else ""
+            )
             answer.progress, answer.complete = lambda: sent, sent == len(part)
         self._observer.answered(answer)
         if answer.content and self.unfinished is not None:

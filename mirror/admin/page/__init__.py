@@ -4,6 +4,9 @@ The page is on the client port, and optionally on `page_port` for other machines
 
 It loads nothing from other hosts, and its content security policy forbids that. It only reads from the local API
 (`mirror.admin.api.routes`, `mirror.admin.api.events`), and changes nothing.
+
+A user who is not the operator must be able to load the files, to read the refusal. So no file name may begin like one
+of `mirror.admin.api.access.PATHS`, as `api.js` would.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 // Draws this node's recent activity in the first view: throughput by source over time, and the latest pulls.
 
-import { durationText, element, shortName, sizeText, timeText } from "./dom.js";
+import { durationText, element, redraw, sentences, shortName, sizeText, timeText } from "./dom.js";
 import { badge } from "./panels.js";
 import { table } from "./table.js";
 
@@ -56,21 +56,27 @@ export function showLatestPulls(place, pulls) {
     [element("span", { title: pull.image }, shortName(pull.image)), pull.prefetch ? " (prefetch)" : null, remark(pull)],
     timeText(pull.at),
     sourcesOf(pull).flatMap((source) => [badge(source), " "]),
-    pull.outcome === "failed" ? "" : sizeText(sum(Object.values(pull.bytes))),
-    durationText(pull.duration_s),
+    pull.outcome === "failed" || ["lookup", "running"].includes(pull.progress) ? "" : sizeText(sum(Object.values(pull.bytes))),
+    pull.progress === "running" ? "" : durationText(pull.duration_s),
   ]);
   const heads = ["Latest pulls", { text: "Time", kind: "key" }, "Source", { text: "Size", kind: "number" }, { text: "Duration", kind: "number" }];
-  place.replaceChildren(rows.length ? table("Latest pulls", heads, rows) : element("p", { class: "empty" }, "This node has not pulled anything yet."));
+  redraw(place, rows.length ? table("Latest pulls", heads, rows) : element("p", { class: "empty" }, "This node has not pulled anything yet."));
 }
 
-function sourcesOf({ outcome, bytes }) {
-  return outcome === "served" ? Object.keys(bytes).sort((a, b) => bytes[b] - bytes[a]) : [outcome];
+function sourcesOf({ outcome, progress, bytes }) {
+  if (outcome !== "served") return [outcome];
+  return progress === "finished" ? Object.keys(bytes).sort((a, b) => bytes[b] - bytes[a]) : [progress];
 }
 
-function remark({ outcome, reason, attempts, last_known: isLastKnown }) {
-  if (outcome === "failed") return element("p", { class: "error" }, `Failed${attempts > 1 ? ` ${attempts} times` : ""}, because ${reason}`);
-  if (outcome === "fallback") return element("p", { class: "why" }, `Left to the registry, because ${reason}`);
-  return isLastKnown ? element("p", { class: "why" }, "The tag's last known image, during an outage") : null;
+function remark({ outcome, progress, reason, attempts, last_known: isLastKnown }) {
+  if (outcome === "failed") return element("p", { class: "error" }, `Failed${attempts > 1 ? ` ${attempts} times` : ""}, because `, ...sentences(reason));
+  if (outcome === "fallback") return element("p", { class: "why" }, "Left to the registry, because ", ...sentences(reason));
+  const texts = [
+    isLastKnown && "The tag's last known image, during an outage.",
+    progress === "lookup" && "Nothing was downloaded.",
+    progress === "aborted" && "A download ended before it was complete.",
+  ].filter(Boolean);
+  return texts.length ? element("p", { class: "why" }, texts.join(" ")) : null;
 }
 
 const sum = (numbers) => numbers.reduce((total, each) => total + each, 0);

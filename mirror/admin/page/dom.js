@@ -12,12 +12,22 @@ export function element(tag, attributes = {}, ...children) {
   return made;
 }
 
-/** Replace the children of `place` and restore the focus. Does nothing while a button in it is being pressed. */
+/** Replace the children of `place` and restore the focus. Does nothing while a button in it is being pressed.
+ *  Equal children stay, so that the user's selection does too, and a screen reader does not repeat them. */
 export function redraw(place, ...children) {
-  if (place.matches(":active")) return;
+  const fresh = element("div", {}, ...children.filter((child) => child !== "")).childNodes;
+  const isSame = fresh.length === place.childNodes.length && [...fresh].every((each, index) => each.isEqualNode(place.childNodes[index]));
+  if (isSame || isPressed(place)) return;
   const focused = place.contains(document.activeElement) ? document.activeElement.dataset.key : null;
-  place.replaceChildren(...children);
-  if (focused) place.querySelector(`[data-key="${CSS.escape(focused)}"]`)?.focus();
+  place.replaceChildren(...fresh);
+  if (focused) place.querySelector(`[data-key="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
+}
+
+export const isPressed = (place) => place.matches(":active");
+
+/** The children for a text from the agent, which marks commands with backticks. */
+export function sentences(text) {
+  return (text ?? "").split(/`([^`]+)`/).map((part, index) => (index % 2 ? element("code", {}, part) : part));
 }
 
 export const byId = (id) => document.getElementById(id);
@@ -58,4 +68,14 @@ export const shortDigest = (digest) => digest.slice(0, digest.indexOf(":") + 13)
 export const shortName = (image) => image.replace(/@.*/, shortDigest);
 /** A repository with the tags that were pulled from it, which are given newest first. */
 export const imageText = (repository, tags) => (tags.size ? `${repository}:${[...tags].reverse().join(", ")}` : repository);
-export const timeText = (at) => new Date(at * 1000).toLocaleTimeString("en-GB");
+/** A Unix time in UTC, like the agent's warnings and its log. The date is added unless it is today's. */
+export function timeText(at) {
+  const [day, time] = new Date(at * 1000).toISOString().split(/[T.]/);
+  return `${new Date().toISOString().startsWith(day) ? "" : `${day} `}${time} UTC`;
+}
+
+/** The first of `count` names, and the number of the others. */
+export function namesText({ count, names }, shown = 3) {
+  const first = names.slice(0, shown);
+  return first.join(", ") + (count > first.length ? ` and ${numberText(count - first.length)} more` : "");
+}

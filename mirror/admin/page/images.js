@@ -1,6 +1,7 @@
 // The searchable, sortable list of the cluster's images. The browser has the whole list and draws one page of it.
 
-import { bar, byId, element, numberText, redraw, sizeText } from "./dom.js";
+import { bar, byId, countText, element, numberText, redraw, sizeText } from "./dom.js";
+import { filterFor } from "./filter.js";
 import { table } from "./table.js";
 
 const ROWS = 100; // drawn at a time
@@ -11,32 +12,35 @@ const COLUMNS = [
   ["Zones", "zones", "number"],
 ];
 
+const sizeOf = (image) => (image.size === null ? "–" : sizeText(image.size));
+
 export class ImageList {
-  #images = [];
-  #leftOut = 0;
+  #list = { images: [], left_out: 0 };
+  #nodes = 0;
+  #filter = "";
   #sortedBy = "nodes";
   #descending = true;
   #start = 0;
   #choose;
-  nodes = 0; // the number of nodes when the list was last drawn
 
   /** `choose` is called with the name of the image that the user clicks. */
   constructor(choose) {
     this.#choose = choose;
-    byId("image-text").addEventListener("input", () => this.#browse(0));
-    byId("image-filter").addEventListener("submit", (event) => event.preventDefault());
   }
 
-  take({ images, left_out: leftOut }) {
-    this.#images = images;
-    this.#leftOut = leftOut;
+  /** `list` is the response of api/images, and `nodes` the number of nodes in the cluster. */
+  show(list, nodes, filter) {
+    if (filter !== this.#filter) this.#start = 0;
+    this.#list = list;
+    this.#nodes = nodes;
+    this.#filter = filter;
+    this.#draw();
   }
 
-  /** Draw the current page. `nodes` is the number of nodes in the cluster. */
-  show(nodes) {
-    this.nodes = nodes;
-    const wanted = byId("image-text").value.trim().toLowerCase().split(/\s+/);
-    const found = this.#images.filter((image) => wanted.every((word) => image.name.includes(word) || image.digest.startsWith(word)));
+  #draw() {
+    const nodes = this.#nodes;
+    const matches = filterFor(this.#filter);
+    const found = this.#list.images.filter((image) => matches([image.name, sizeOf(image)], image.digest));
     found.sort((a, b) => this.#compare(a, b));
     const start = Math.min(this.#start, Math.max(0, ROWS * Math.floor((found.length - 1) / ROWS)));
     const heads = COLUMNS.map(([text, key, kind]) => ({
@@ -46,13 +50,13 @@ export class ImageList {
     }));
     const rows = found.slice(start, start + ROWS).map((image) => [
       element("button", { type: "button", class: "link", title: image.digest, "data-key": image.name, onclick: () => this.#choose(image.name) }, image.name),
-      image.size === null ? "–" : sizeText(image.size),
-      [numberText(image.nodes), " ", bar(image.nodes / Math.max(1, nodes), `of ${numberText(nodes)} nodes`)],
+      sizeOf(image),
+      [numberText(image.nodes), " ", bar(image.nodes / Math.max(1, nodes), `of ${countText(nodes, "node")}`)],
       numberText(image.zones),
     ]);
     const place = byId("image-list");
     if (found.length) redraw(place, table("Images", heads, rows));
-    else redraw(place, element("p", { class: "empty" }, this.#images.length ? "No matching images." : "No node has an image yet."));
+    else redraw(place, element("p", { class: "empty" }, this.#list.images.length ? "No matching images." : "No node has a pulled tag yet."));
     this.#showPages(start, found.length);
   }
 
@@ -71,13 +75,13 @@ export class ImageList {
 
   #browse(start) {
     this.#start = start;
-    this.show(this.nodes);
+    this.#draw();
   }
 
   #showPages(start, count) {
     const end = Math.min(start + ROWS, count);
-    const text = count > ROWS ? `${numberText(start + 1)} to ${numberText(end)} of ${numberText(count)} images` : `${numberText(count)} ${count === 1 ? "image" : "images"}`;
-    const more = this.#leftOut ? `, and ${numberText(this.#leftOut)} that are not listed` : "";
+    const text = count > ROWS ? `${numberText(start + 1)} to ${numberText(end)} of ${numberText(count)} images` : countText(count, "image");
+    const more = this.#list.left_out ? `, and ${numberText(this.#list.left_out)} not listed` : "";
     const turn = (name, to, possible) => element("button", { type: "button", "data-key": name, disabled: !possible, onclick: () => this.#browse(to) }, name);
     const buttons = count > ROWS ? [turn("Previous", start - ROWS, start > 0), turn("Next", start + ROWS, end < count)] : [];
     redraw(byId("image-pages"), element("span", { role: "status" }, text + more), ...buttons);

@@ -9,6 +9,9 @@ const CARDS_MAX = 60; // with up to this many nodes, each tile shows the node's 
 const SQUARES = [26, 20, 16, 13, 11, 9, 7];
 const HEIGHT_MAX = 620;
 
+/** A member's state as text. */
+export const stateOf = (member) => (member.state === "alive" && !member.mirroring ? "switched off" : member.state);
+
 export class ClusterMap {
   /** `onSelect` and `onHover` are called with a member or null. `onHover` also gets the member's tile. */
   constructor(canvas, onSelect, onHover) {
@@ -29,14 +32,12 @@ export class ClusterMap {
     new ResizeObserver(() => this.lay()).observe(canvas.parentElement);
   }
 
-  show(members) {
+  /** `holders` is the set of the names to highlight, or null. If the list `isOld`, no node has the colour of a state. */
+  show(members, holders, isOld) {
     this.members = members;
+    this.holders = holders;
+    this.isOld = isOld;
     this.lay();
-  }
-
-  light(names) {
-    this.holders = names && new Set(names);
-    this.draw();
   }
 
   /** Find the largest tiles with which all zones fit, and place them. */
@@ -114,7 +115,8 @@ export class ClusterMap {
   drawTile(context, tile, colours) {
     const { member, x, y, width, height } = tile;
     const lit = !this.holders || this.holders.has(member.name);
-    const paint = colours[member.state] ?? colours.left;
+    const isOff = stateOf(member) === "switched off";
+    const paint = (!this.isOld && colours[isOff ? "suspect" : member.state]) || colours.left;
     const radius = Math.min(5, width / 4);
     context.globalAlpha = lit ? 1 : 0.18;
     context.lineWidth = this.cards ? 1.5 : 1;
@@ -129,11 +131,11 @@ export class ClusterMap {
       context.fillRect(x + 1, y + 6, 4, height - 12);
       context.fillStyle = colours.text;
       context.font = `${member.me ? "700 " : ""}13px system-ui, sans-serif`;
-      context.fillText(fit(context, member.name, width - 20), x + 12, y + 15);
+      context.fillText(fitName(context, member.name, this.members, width - 20), x + 12, y + 15);
       context.font = "11px system-ui, sans-serif";
-      context.fillStyle = member.state === "alive" ? colours.muted : paint;
-      const state = member.state === "alive" ? "" : ` · ${member.state}`;
-      context.fillText(fit(context, `${member.jobs ? "Jobs · " : ""}${countText(member.objects, "object")}${state}`, width - 20), x + 12, y + 31);
+      context.fillStyle = stateOf(member) === "alive" ? colours.muted : paint;
+      const state = stateOf(member) === "alive" ? countText(member.objects, "object") : stateOf(member);
+      context.fillText(fit(context, `${member.jobs ? "Jobs · " : ""}${state}`, width - 20), x + 12, y + 31);
     } else if (member.state === "alive") {
       context.fillStyle = paint;
       context.fill();
@@ -196,6 +198,23 @@ export class ClusterMap {
     }
     if (best) this.select(best);
   }
+}
+
+/** The longest domain that a name shares with another node's, such as ".compute.internal". */
+function sharedDomain(name, members) {
+  const domains = [...name.matchAll(/\./g)].map(({ index }) => name.slice(index));
+  return domains.find((domain) => members.some((other) => other.name !== name && other.name.endsWith(domain))) ?? "";
+}
+
+/** Shorten a node's name to the part that tells it from the others, which is the last one before a shared domain. */
+function fitName(context, name, members, width) {
+  const fits = (text) => context.measureText(text).width <= width;
+  if (fits(name)) return name;
+  const domain = sharedDomain(name, members);
+  let own = domain ? `${name.slice(0, -domain.length)}…` : name;
+  if (fits(own)) return own;
+  while (own.length > 1 && !fits(`…${own}`)) own = own.slice(1);
+  return `…${own}`;
 }
 
 function fit(context, text, width) {

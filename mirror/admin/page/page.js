@@ -1,265 +1,243 @@
 // The entry point of the live page. It subscribes to the agent's events and polls its local API, and contacts no other host.
 
 import { Throughput, showLatestPulls } from "./activity.js";
-import { byId, countText, durationText, element, numberText, sizeText } from "./dom.js";
+import { byId, countText, durationText, element, redraw, sentences, timeText } from "./dom.js";
+import { Polled, link, present, subscribe } from "./feeds.js";
+import { showExplained, showFound } from "./found.js";
 import { Gossip } from "./gossip.js";
 import { ImageList } from "./images.js";
-import { ClusterMap } from "./map.js";
-import { showExplained, showFound, showHerd, showMember, showPulls, showSettings, showTransfers, showZones } from "./panels.js";
-import { showPrefetching } from "./prefetch.js";
-import { showProblems } from "./problems.js";
+import { ClusterMap, stateOf } from "./map.js";
+import { showHerd, showHerdTitle, showMember, showPulls, showSettings, showTransfers, showZones } from "./panels.js";
+import { showPrefetching } from "./jobs.js";
+import { showNodeProblems, showProblems } from "./problems.js";
 import { showPushed } from "./pushed.js";
 import { Rates } from "./rates.js";
-import { coverageProblems, coverageTile, showRunning } from "./running.js";
+import { coverageProblems, showCoverNotes, showRunning } from "./running.js";
+import { showTiles } from "./tiles.js";
 
 const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
 const THEMES = ["system", "light", "dark"];
-const PULLS_KEPT = 500;
-const SILENCE_MS = 5000; // without an event for this long, the connection is shown as lost
+const TICK_MS = 250;
 const HERD_MS = 1500; // how often the nodes that pull the selected object are polled
+const FAST_MS = 2000;
 const SAVINGS_MS = 5000;
 const IMAGES_MS = 10000;
 const COVERAGE_MS = 15000;
-const PREFETCH_MS = 2000;
 const SIZES_MS = 1000; // the faster interval while image sizes are still arriving
+const GOSSIP_MS = 3000; // the time after which the outage check knows of a problem that the status has
+const OBJECT_S = 8; // the window for rates: a slow client's progress stalls for seconds while the socket buffer is full
 
 const gossip = new Gossip();
 const throughput = new Throughput();
-const OBJECT_S = 8; // the window for rates: a slow client's progress stalls for seconds while the socket buffer is full
 const rates = new Rates(OBJECT_S);
 const served = new Rates();
-let herdRates = new Rates(OBJECT_S);
-const state = { status: null, savings: null, running: null, coverage: null, members: [], transfers: { answers: [], fetching: [] }, pulls: [], imagePulls: [], holders: null, watched: null, view: "cluster" };
-const map = new ClusterMap(byId("map"), (member) => showMember(byId("node-detail"), member), showTip);
-
+const state = { view: "cluster", rates: { runtime: 0, peers: 0 }, health: "", holders: "", isNewSearch: false, unsized: Infinity, watched: null };
+const map = new ClusterMap(byId("map"), draw, showTip);
 const images = new ImageList((name) => {
-  choose("cluster", true);
+  choose("cluster");
   find(name);
 });
 
-async function ask(question, query = {}) {
-  const response = await fetch(`api/${question}?${new URLSearchParams(query)}`);
-  return response.json();
+// The feeds.
+
+const { status, members, transfers, pulls, "image-pulls": imagePulls } = subscribe(["status", "members", "transfers", "pulls", "image-pulls"], (name) => {
+  if (name === "status") noteStatus(status.value);
+  draw();
+});
+const savings = new Polled("savings", {}, ({ told, nodes }) => (told < nodes ? SAVINGS_MS / 2 : SAVINGS_MS), draw);
+const isSettling = (report) => report.joining || report.unchecked;
+const cover = new Polled("running", { summary: "" }, (report) => (isSettling(report) ? SAVINGS_MS : COVERAGE_MS), draw);
+const running = new Polled("running", {}, (report) => (isSettling(report) ? FAST_MS : IMAGES_MS), () => {
+  if (running.state === "current") cover.take(running.value); // so that the tile agrees with the table
+  draw();
+});
+const tags = new Polled("images", {}, () => IMAGES_MS, () => {
+  const unsized = tags.value?.images.filter((image) => image.size === null).length ?? Infinity;
+  if (unsized && unsized < state.unsized) tags.refresh(SIZES_MS);
+  state.unsized = unsized;
+  draw();
+});
+const prefetching = new Polled("prefetch", {}, () => FAST_MS, draw);
+const pushed = new Polled("pushed", {}, () => FAST_MS, draw);
+const settings = new Polled("settings", {}, () => IMAGES_MS, draw);
+const herd = new Polled("herd", null, () => HERD_MS, draw);
+// An explanation may cost requests to the registry, so it is repeated only when the holders change.
+const explained = new Polled("explain", null, () => Infinity, draw);
+const found = new Polled("find", null, () => FAST_MS, () => {
+  const holders = JSON.stringify(found.value?.holders);
+  if (holders !== state.holders) explained.refresh();
+  state.holders = holders;
+  draw();
+  if (state.isNewSearch) byId("result").scrollIntoView({ block: "nearest" });
+  state.isNewSearch = false;
+});
+const POLLED = { cluster: [found, explained], images: [running, tags, prefetching, pushed], transfers: [herd], settings: [settings] };
+
+function poll() {
+  if (document.hidden) return;
+  for (const feed of [savings, cover, ...(POLLED[state.view] ?? [])]) feed.poll();
 }
 
-// The agent's event stream.
-
-let lastEventAt = performance.now();
-
-function listen() {
-  const feed = new EventSource("api/events");
-  const on = (name, take) => feed.addEventListener(name, (event) => {
-    lastEventAt = performance.now();
-    link("live");
-    take(JSON.parse(event.data));
-  });
-  on("status", takeStatus);
-  on("members", (members) => {
-    state.members = members;
-    map.show(members);
-    showZones(byId("zones"), members, state.holders);
-    if (state.view === "images" && images.nodes !== alive()) show();
-    const selected = members.find((member) => member.name === map.selected);
-    if (map.selected) showMember(byId("node-detail"), selected);
-  });
-  on("transfers", (transfers) => {
-    state.transfers = transfers;
-    const moving = transfers.answers.length + transfers.fetching.length;
-    byId("transfers-count").textContent = moving || "";
-    if (state.view === "transfers") show();
-  });
-  on("pulls", (pulls) => {
-    state.pulls = [...pulls, ...state.pulls.filter((old) => old.number < pulls.at(-1).number)].slice(0, PULLS_KEPT);
-    if (state.view === "pulls") show();
-  });
-  on("image-pulls", (pulls) => {
-    state.imagePulls = pulls;
-    showLatestPulls(byId("latest-pulls"), pulls);
-    if (state.view === "pulls") show();
-  });
-  feed.addEventListener("error", () => {
-    link("lost");
-    if (feed.readyState === EventSource.CLOSED) setTimeout(listen, 3000);
-  });
-}
-
-const alive = () => state.members.filter((member) => member.state === "alive").length;
-
-function link(how) {
-  byId("link").dataset.link = how;
-  const text = { live: "live", lost: "the agent does not answer; trying again" }[how];
-  if (byId("link-text").textContent !== text) byId("link-text").textContent = text;
-}
-
-setInterval(() => {
-  if (performance.now() - lastEventAt > SILENCE_MS) link("lost");
-}, 1000);
-
-// The tiles at the top.
-
-function takeStatus(status) {
-  state.status = status;
-  gossip.note(status);
-  throughput.note(status);
-  throughput.show(byId("throughput"));
-  const who = byId("who");
-  who.replaceChildren(element("b", {}, status.name), ` · cluster ${status.cluster}${status.zone ? ` · zone ${status.zone}` : ""} · ${status.version} · up ${durationText(status.uptime_s)}`);
-  document.title = `${status.name} – Skvaller`;
-  showTiles(status);
-  showProblems(byId("problems"), [...(status.problems ?? []), ...coverageProblems(state.coverage)]);
-  if (state.view === "gossip") show();
-}
-
-const total = (bySource) => Object.values(bySource).reduce((sum, each) => sum + each, 0);
-
-function showTiles(status) {
-  const toRuntime = served.of("runtime", total(status.client_bytes), status.uptime_s);
-  const toPeers = served.of("peers", status.peer_bytes, status.uptime_s);
+function noteStatus(now) {
+  gossip.note(now);
+  throughput.note(now);
+  const toRuntime = Object.values(now.client_bytes).reduce((sum, each) => sum + each, 0);
+  state.rates = { runtime: served.of("runtime", toRuntime, now.uptime_s), peers: served.of("peers", now.peer_bytes, now.uptime_s) };
   served.forget();
-  const gone = (status.members.suspect ?? 0) + (status.members.down ?? 0);
-  const saved = (whose) => (whose ? sizeText(whose.saved_bytes) : "–");
-  // The totals count a pull by its manifest. Its layers may still have bypassed the agent.
-  const manifests = (whose) => (whose ? `${numberText(whose.saved_pulls)} of ${countText(whose.pulls, "manifest")} from the cluster` : "");
-  const { here, cluster, told, nodes } = state.savings ?? {};
-  const tiles = [
-    ["Nodes alive", numberText(status.members.alive ?? 0), gone ? `${numberText(gone)} suspect or down` : "all healthy"],
-    ["Saved on this node", saved(here), status.recent_fallbacks ? `${countText(status.recent_fallbacks, "recent pull")} bypassed` : manifests(here)],
-    ["Saved in the cluster", saved(cluster), manifests(cluster) + (told < nodes ? `, on ${countText(told, "node")}` : "")],
-    ...(state.coverage?.total ? [coverageTile(state.coverage)] : []),
-    ["To the runtime now", `${sizeText(toRuntime)}/s`, `${sizeText(toPeers)}/s to other nodes`],
-    ["Downloads now", numberText(status.transfers), `${status.uploads} of ${status.upload_slots} uploads`],
-    ["Objects known", numberText(status.index.keys), status.index.owners_behind ? `${status.index.lag_seconds.toFixed(1)} s behind` : "up to date"],
-  ];
-  const { here: found = 0, pulled = 0 } = status.new_containers ?? {};
-  if (found + pulled) tiles.push(["Containers started", numberText(found + pulled), `${numberText(pulled)} waited for an image pull`]);
-  byId("savings-note").hidden = !state.coverage?.space.length;
-  byId("tiles").replaceChildren(...tiles.map(([name, value, more, kind]) => element("div", { class: kind }, element("dt", {}, name), element("dd", {}, value, " ", element("small", {}, more)))));
+  const health = JSON.stringify([now.members, now.node_problems, now.problems.map((each) => each.check)]);
+  if (state.health && health !== state.health) for (const feed of [cover, running, tags]) feed.refresh(GOSSIP_MS);
+  state.health = health;
 }
 
-// Polling, only while the page is visible.
+// Drawing. `draw` runs after every change and tick, and `present` skips the parts whose data is the same.
 
-/** Call `poll` repeatedly while the page is visible. It returns the milliseconds until its next call. */
-async function keepPolling(poll) {
-  const wait = document.hidden ? 1000 : await poll().catch(() => SAVINGS_MS);
-  setTimeout(keepPolling, wait, poll);
+function draw() {
+  if (document.hidden) return;
+  drawHeader();
+  showProblems(byId("problems"), [...(status.value?.problems ?? []), ...coverageProblems(cover.value)]);
+  byId("problems").dataset.state = status.state;
+  showTiles(byId("tiles"), { status, savings, cover }, state.rates);
+  // The tiles say that they are loading or old, but have no space for an error.
+  const hasOwnError = (feed) => feed.error && feed.error !== link.error;
+  present(byId("savings"), hasOwnError(savings) ? savings : null, "the savings", () => {});
+  present(byId("cover-notes"), hasOwnError(cover) || cover.state === "current" ? cover : null, "the outage check", showCoverNotes);
+  const moving = transfers.state === "current" ? transfers.value.answers.length + transfers.value.fetching.length : 0;
+  redraw(byId("transfers-count"), String(moving || ""));
+  DRAW[state.view]();
 }
 
-async function pollSavings() {
-  state.savings = await ask("savings");
-  return state.savings.told < state.savings.nodes ? SAVINGS_MS / 2 : SAVINGS_MS;
+function drawHeader() {
+  const now = status.value;
+  if (now) {
+    const uptime = link.error ? "" : ` · up ${durationText(now.uptime_s)}`;
+    redraw(byId("who"), element("b", {}, now.name), ` · cluster ${now.cluster}${now.zone ? ` · zone ${now.zone}` : ""} · ${now.version}${uptime}`);
+    document.title = `${now.name}${link.error ? " (not live)" : ""} – Skvaller`;
+  }
+  const [how, text] = { loading: ["", "connecting"], current: ["live", "live"] }[status.state] ?? ["lost", "not live"];
+  byId("link").dataset.link = how;
+  redraw(byId("link-text"), text);
+  byId("notice").hidden = !link.error;
+  const age = now ? ` The figures are from ${timeText(link.at / 1000)}.` : "";
+  redraw(byId("notice"), ...(link.error ? [element("b", {}, ...sentences(link.error)), `${age} The page keeps trying.`] : []));
 }
 
-const listed = { at: -Infinity, unsized: Infinity };
+const me = () => status.value?.name ?? "this node";
 
-async function pollImages() {
-  const learning = listed.unsized && listed.learnt;
-  if (state.view !== "images" || performance.now() - listed.at < (learning ? SIZES_MS : IMAGES_MS)) return 100;
-  const list = await ask("images");
-  const unsized = list.images.filter((image) => image.size === null).length;
-  Object.assign(listed, { at: performance.now(), learnt: unsized < listed.unsized, unsized });
-  images.take(list);
-  show();
-  return 100;
-}
-
-async function pollRunning() {
-  if (state.view !== "images") return 100;
-  state.running = state.coverage = await ask("running");
-  showRunning(byId("running"), state.running);
-  return IMAGES_MS;
-}
-
-async function pollCoverage() {
-  if (state.view !== "images") state.coverage = await ask("running", { summary: "" });
-  return COVERAGE_MS;
-}
-
-async function pollPrefetching() {
-  if (state.view !== "images" || !state.status) return 100;
-  showPrefetching(byId("prefetching"), await ask("prefetch"), state.status.name);
-  return PREFETCH_MS;
-}
-
-async function pollPushed() {
-  if (state.view !== "images") return 100;
-  showPushed(byId("pushed"), await ask("pushed"));
-  return PREFETCH_MS;
-}
-
-// Search.
-
-async function find(what) {
-  const found = what ? await ask("find", { what }) : null;
-  byId("what").value = what;
-  byId("clear").hidden = !what;
-  state.holders = found?.digest ? new Set(found.holders.map((holder) => holder.name)) : null;
-  map.light(state.holders);
-  showZones(byId("zones"), state.members, state.holders);
-  byId("explained").replaceChildren();
-  showFound(byId("found"), found, find, async (image) => {
-    const place = byId("explained");
-    place.textContent = "Loading…";
-    showExplained(place, await ask("explain", { image }), watch);
-    place.scrollIntoView({ block: "nearest" });
-  });
-}
+const DRAW = {
+  cluster() {
+    const result = found.value;
+    present(byId("found"), found.query && found, "the result", (place) => showFound(place, result, members.value ?? [], find, explain), members.value);
+    present(byId("explained"), explained.query && explained, "the objects", (place, value) => showExplained(place, value, explained.at / 1000, watch));
+    // While several images match, no node is singled out.
+    const holders = result && (result.digest || !result.images.length) ? new Set(result.holders.map((holder) => holder.name)) : null;
+    present(byId("zones"), members, "the nodes", (place, value) => {
+      map.show(value, holders, members.state === "old");
+      showZones(place, value, holders);
+    }, result, members.state);
+    byId("node-detail").dataset.state = members.state;
+    showMember(byId("node-detail"), members.value?.find((member) => member.name === map.selected));
+    byId("node-problems").dataset.state = status.state;
+    showNodeProblems(byId("node-problems"), status.value?.node_problems ?? []);
+    present(byId("latest-pulls"), imagePulls, "the latest pulls", showLatestPulls);
+    present(byId("throughput"), status, "the throughput", (place) => throughput.show(place));
+  },
+  images() {
+    const filter = byId("image-text").value;
+    const alive = status.value?.members.alive ?? 0;
+    present(byId("running"), running, "the running images", (place, value) => showRunning(place, value, filter), filter);
+    present(byId("prefetching"), prefetching, "the prefetch jobs", (place, value) => showPrefetching(place, value, me(), filter), filter, me());
+    present(byId("pushed"), pushed, "the pushed images", (place, value) => showPushed(place, value, filter), filter);
+    present(byId("image-list"), tags, "the tags", (_, value) => images.show(value, alive, filter), filter, alive);
+  },
+  transfers() {
+    const { watched } = state;
+    byId("herd").hidden = !watched;
+    present(byId("herd-nodes"), watched && herd, "the nodes", (place, value) => showHerd(place, value, watched.rates));
+    present(byId("transfer-tree"), transfers, "the transfers", (place, value) => showTransfers(place, value, me(), rates, watch), status.value);
+  },
+  pulls() {
+    const filter = byId("pull-text").value;
+    const withPeers = byId("pull-peers").checked;
+    present(byId("pull-list"), pulls, "the recent pulls", (place, value) => showPulls(place, value, imagePulls.value ?? [], filter, withPeers), imagePulls.value, filter, withPeers);
+  },
+  gossip() {
+    present(byId("charts"), status, "the gossip traffic", (place) => gossip.show(place, byId("counters")));
+    byId("counters").dataset.state = status.state;
+  },
+  settings() {
+    present(byId("setting-list"), settings, "the settings", showSettings);
+  },
+};
 
 function showTip(member, tile) {
   const tip = byId("tip");
   tip.hidden = !member;
   if (!member) return;
-  tip.textContent = `${member.name} · ${member.state} · ${countText(member.objects, "object")}`;
+  tip.textContent = `${member.name} · ${members.state === "old" ? "was " : ""}${stateOf(member)} · ${countText(member.objects, "object")}`;
   const left = Math.min(tile.x + 12, byId("map").clientWidth - tip.offsetWidth);
   tip.style.left = `${Math.max(0, left)}px`;
   tip.style.top = `${tile.y + tile.height + 16}px`;
 }
 
-// The nodes that pull one object. The agent queries them only while this is open.
+// The user's actions. One that removes the focused control moves the focus to where the user goes on.
 
+function update() {
+  poll();
+  draw();
+}
+
+function find(what) {
+  byId("what").value = what;
+  byId("what").focus();
+  byId("clear").hidden = !what;
+  found.ask(what ? { what } : null);
+  explained.ask(null);
+  state.isNewSearch = true;
+  update();
+}
+
+function explain(image) {
+  explained.ask({ image });
+  update();
+}
+
+/** Show the nodes that pull one object. The agent queries them only while this is open. */
 function watch(registry, digest, name) {
-  state.watched = { registry, digest, name };
-  herdRates = new Rates(OBJECT_S);
-  showHerd(byId("herd"), state.watched, null, herdRates, leaveHerd);
+  state.watched = { rates: new Rates(OBJECT_S) };
+  herd.ask({ registry, digest });
+  showHerdTitle(byId("herd-title"), name, digest, leaveHerd);
   choose("transfers");
-  byId("herd").scrollIntoView({ block: "nearest" });
+  byId("herd-title").querySelector("button").focus();
 }
 
 function leaveHerd() {
   state.watched = null;
-  byId("herd").replaceChildren();
+  herd.ask(null);
+  choose("transfers", true);
 }
 
-async function pollHerd() {
-  const watched = state.watched;
-  if (watched && state.view === "transfers") {
-    const herd = await ask("herd", { registry: watched.registry, digest: watched.digest });
-    if (watched === state.watched) showHerd(byId("herd"), watched, herd, herdRates, leaveHerd);
-  }
-  return HERD_MS;
-}
-
-// Views.
-
-function show() {
-  if (state.view === "images") images.show(alive());
-  if (state.view === "transfers") showTransfers(byId("transfer-tree"), state.transfers, state.status?.name ?? "this node", rates, watch);
-  if (state.view === "pulls") showPulls(byId("pull-list"), state.pulls, state.imagePulls, byId("pull-text").value.trim(), byId("pull-peers").checked);
-  if (state.view === "gossip" && state.status) gossip.show(byId("charts"), byId("counters"));
-  if (state.view === "cluster") map.lay();
-}
-
-async function choose(view, focus = false) {
+function choose(view, focus = false) {
   state.view = view;
   for (const name of VIEWS) {
     const tab = byId(`tab-${name}`);
     tab.setAttribute("aria-selected", String(name === view));
     tab.tabIndex = name === view ? 0 : -1;
-    byId(name).hidden = name !== view;
+    byId(`view-${name}`).hidden = name !== view;
     if (focus && name === view) tab.focus();
   }
   history.replaceState(null, "", `#${view}`);
-  show();
-  if (view === "settings") showSettings(byId("setting-list"), await ask("settings"));
+  update();
+}
+
+/** No element has a view's name as its ID, because the browser would scroll to it, and the first Tab would start there. */
+function followAddress() {
+  const name = location.hash.slice(1);
+  if (name === "nodes") {
+    choose("cluster");
+    byId("node-problems").focus();
+  } else {
+    choose(VIEWS.includes(name) ? name : state.view);
+  }
 }
 
 function theme(name) {
@@ -284,20 +262,16 @@ document.addEventListener("keydown", (event) => {
     byId(field).focus();
   } else if (VIEWS[event.key - 1]) choose(VIEWS[event.key - 1], true);
 });
-byId("search").addEventListener("submit", (event) => {
-  event.preventDefault();
-  find(byId("what").value.trim());
-});
-byId("image-text").addEventListener("input", () => state.running && showRunning(byId("running"), state.running));
+for (const form of document.forms) form.addEventListener("submit", (event) => event.preventDefault());
+byId("search").addEventListener("submit", () => find(byId("what").value.trim()));
 byId("clear").addEventListener("click", () => find(""));
-byId("pull-filter").addEventListener("submit", (event) => event.preventDefault());
-byId("pull-filter").addEventListener("input", show);
+for (const form of ["image-filter", "pull-filter"]) byId(form).addEventListener("input", draw);
 byId("theme").addEventListener("click", () => theme(THEMES[(THEMES.indexOf(localStorage.getItem("theme") ?? "system") + 1) % THEMES.length]));
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => map.draw());
-byId("legend").append(...["alive", "suspect", "down", "left"].map((name) => element("li", {}, element("span", { class: `mark ${name}` }), name)), element("li", {}, element("span", { class: "mark me" }), "this node"));
+addEventListener("hashchange", followAddress);
+byId("legend").append(...["alive", "suspect", "down", "left"].map((name) => element("li", {}, element("span", { class: `mark ${name}` }), name)), element("li", {}, element("span", { class: "mark off" }), "switched off"), element("li", {}, element("span", { class: "mark me" }), "this node"));
 
 theme(THEMES.includes(localStorage.getItem("theme")) ? localStorage.getItem("theme") : "system");
-choose(VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "cluster");
-showLatestPulls(byId("latest-pulls"), []);
-listen();
-for (const poll of [pollHerd, pollSavings, pollImages, pollRunning, pollCoverage, pollPrefetching, pollPushed]) keepPolling(poll);
+followAddress();
+document.addEventListener("visibilitychange", update);
+setInterval(update, TICK_MS);

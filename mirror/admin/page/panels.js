@@ -1,10 +1,13 @@
 // Draws the page's lists and trees. Each `show` function takes the element to fill, and data from the local API.
 
-import { bar, durationText, element, imageText, numberText, redraw, shortDigest, shortName, sizeText, timeText, words } from "./dom.js";
+import { bar, countText, durationText, element, imageText, numberText, redraw, sentences, shortDigest, shortName, sizeText, timeText, words } from "./dom.js";
+import { filterFor } from "./filter.js";
+import { stateOf } from "./map.js";
 import { table } from "./table.js";
 
 const PULLS_SHOWN = 200;
 const GROUP_S = 60; // a longer pause between the objects of one repository starts another pull
+const UNFINISHED = ["running", "aborted"];
 const SOURCE_NAMES = { upstream: "registry", peer_in_flight: "downloading peer", in_flight: "shared download", store: "local store", aside: "not mirrored" };
 
 export function facts(pairs) {
@@ -16,12 +19,12 @@ export function badge(source) {
 }
 
 export function showMember(place, member) {
-  place.replaceChildren();
-  if (!member) return;
-  place.append(
+  if (!member) return redraw(place);
+  redraw(
+    place,
     element("h2", {}, member.name + (member.me ? " (this node)" : "")),
     facts([
-      ["State", element("span", {}, element("span", { class: `mark ${member.state}` }), member.state)],
+      ["State", element("span", {}, element("span", { class: `mark ${stateOf(member)}` }), stateOf(member))],
       ["Zone", member.zone || "none"],
       ...(member.jobs ? [["Role", "Job agent, for builds in pods"]] : []),
       ["Address", member.address],
@@ -44,42 +47,7 @@ export function showZones(place, members, holders) {
     const text = `${numberText(part)} of ${numberText(counts.nodes)}`;
     return element("div", { class: "zone" }, element("span", { title: zone }, zone || "no zone"), bar(part / counts.nodes, `${text} ${what}`), text);
   });
-  place.replaceChildren(element("h2", {}, holders ? "Nodes that have it, by zone" : "Nodes alive, by zone"), ...rows);
-}
-
-/** The result of a search. `choose` and `explain` are called with the image that the user selects or expands. */
-export function showFound(place, found, choose, explain) {
-  if (!found) return place.replaceChildren();
-  if (found.error) return place.replaceChildren(element("p", { class: "error" }, found.error));
-  const image = found.images.length === 1 ? found.images[0] : null;
-  place.replaceChildren(element("h2", {}, image ? image.name : found.digest ? shortDigest(found.digest) : `Images matching “${found.what}”`));
-  if (found.digest) {
-    place.append(facts([
-      [image ? "Manifest" : "Digest", element("code", {}, found.digest)],
-      ["On", `${numberText(found.holders.length)} ${found.holders.length === 1 ? "node" : "nodes"}`],
-    ]));
-    if (image) place.append(element("p", {}, element("button", { type: "button", onclick: () => explain(`${image.name.replace(/:[^:/]*$/, "")}@${found.digest}`) }, "Show objects")));
-  } else if (found.images.length) {
-    place.append(element("ul", { class: "choices" }, ...found.images.map((each) => element("li", {}, element("button", { type: "button", onclick: () => choose(each.name) }, each.name, element("span", {}, `${numberText(each.holders)} nodes`))))));
-  } else {
-    place.append(element("p", { class: "empty" }, "No node is known to have it."));
-  }
-}
-
-/** The objects of an image. `watch` is the same callback as in `showTransfers`. */
-export function showExplained(place, explained, watch) {
-  if (explained.error) return place.replaceChildren(element("p", { class: "error" }, explained.error));
-  const name = explained.image.split("@")[0];
-  const rows = explained.parts.map((part) => [
-    `${part.role} ${part.platform}`.trim(),
-    [element("code", { title: part.digest }, shortDigest(part.digest)), " ", part.role === "layer" ? watchButton(part.digest, () => watch(name.split("/")[0], part.digest, name)) : null],
-    part.size === null ? "" : sizeText(part.size),
-    numberText(part.holders),
-    [badge(part.source), part.source === "peer" ? ` ${part.candidates[0].name}` : null],
-    part.error || part.why,
-  ]);
-  const heads = ["Object", "Digest", number("Size"), number("Other nodes"), "Would come from", { text: "Reason", kind: "why" }];
-  place.replaceChildren(table("Objects of the image", heads, rows));
+  redraw(place, element("h2", {}, holders ? "Nodes that have it, by zone" : "Nodes alive, by zone"), ...rows);
 }
 
 const number = (text) => ({ text, kind: "number" });
@@ -132,28 +100,30 @@ export function showTransfers(place, transfers, me, rates, watch) {
 
 const HERD_ROWS = 200; // further nodes are only counted
 
-function watchButton(key, onclick) {
+export function watchButton(key, onclick) {
   return element("button", { type: "button", class: "watch", "data-key": key, onclick }, "Show all nodes");
 }
 
-/** All nodes that are downloading an object, each below its source. `leave` is called by the Close button. */
-export function showHerd(place, watched, herd, rates, leave) {
+/** `leave` is called by the Close button. */
+export function showHerdTitle(place, name, digest, leave) {
   const close = element("button", { type: "button", class: "watch", "data-key": "close", onclick: leave }, "Close");
-  const head = element("h2", {}, "Nodes pulling ", watched.name, " ", element("code", { title: watched.digest }, shortDigest(watched.digest)), " ", close);
-  redraw(place, element("div", { class: "tree herd" }, head, ...herdParts(herd, rates)));
+  place.replaceChildren("Nodes pulling ", name, " ", element("code", { title: digest }, shortDigest(digest)), " ", close);
+}
+
+/** All nodes that are downloading an object, each below its source. */
+export function showHerd(place, herd, rates) {
+  redraw(place, ...herdParts(herd, rates));
 }
 
 function herdParts(herd, rates) {
-  if (!herd) return [element("p", { class: "empty" }, "Asking the nodes…")];
-  if (herd.error) return [element("p", { class: "error" }, herd.error)];
   const taking = herd.nodes.filter((node) => node.taking);
   if (!taking.length) return [element("p", { class: "empty" }, "No node is fetching it now.")];
   const done = taking.reduce((sum, node) => sum + node.done, 0);
   const many = taking.length === 1 ? "node fetches" : "nodes fetch";
   const about = `${numberText(taking.length)} ${many} it, ${Math.round((100 * done) / (taking.length * herd.size || 1))} % on average. Each node is listed below its source.`;
   const parts = [element("p", { class: "about" }, about), herdTree(herd, rates)];
-  const notes = [[herd.nodes.length - HERD_ROWS, "are not shown"], [herd.unasked, "did not answer in time"]];
-  for (const [count, what] of notes) if (count > 0) parts.push(element("p", { class: "empty" }, `${numberText(count)} nodes ${what}.`));
+  const notes = [[herd.nodes.length - HERD_ROWS, "Not shown"], [herd.unasked, "No answer in time"]];
+  for (const [count, what] of notes) if (count > 0) parts.push(element("p", { class: "empty" }, `${what}: ${countText(count, "node")}.`));
   return parts;
 }
 
@@ -190,8 +160,8 @@ function herdRow(node, size, rates) {
 export function showPulls(place, pulls, imagePulls, text, withPeers) {
   const byId = new Map(imagePulls.map((each) => [each.id, each]));
   const failed = new Set(pulls.filter((pull) => pull.status >= 400).map((pull) => pull.pull));
-  const wanted = pulls.filter((pull) => (withPeers || pull.face === "client") && matches(pull, text)).slice(0, PULLS_SHOWN);
-  if (!wanted.length) return place.replaceChildren(element("p", { class: "empty" }, "No matching pulls."));
+  const wanted = pulls.filter((pull) => withPeers || pull.face === "client");
+  if (!wanted.length) return redraw(place, element("p", { class: "empty" }, "This node has not pulled anything recently."));
   const groups = [];
   for (const pull of wanted) {
     const to = pull.face === "client" ? "" : ` to ${pull.reader || "another node"}`;
@@ -202,36 +172,39 @@ export function showPulls(place, pulls, imagePulls, text, withPeers) {
     group.at = pull.at;
     group.responses.push(pull);
   }
+  const matches = filterFor(text);
   const rows = groups.flatMap(({ key, to, repository, tags, responses }) => {
-    const { image = imageText(repository, tags), outcome = failed.has(key) ? "failed" : "served" } = byId.get(key) ?? {};
-    const heading = element("span", {}, shortName(image) + to, ...(outcome === "served" ? [] : [" ", badge(outcome)]));
-    return [{ group: heading }, ...responses.map(pullRow)];
+    const { image = imageText(repository, tags), outcome = failed.has(key) ? "failed" : "served", progress } = byId.get(key) ?? {};
+    const mark = outcome === "served" ? UNFINISHED.find((each) => each === progress) : outcome;
+    const heading = element("span", {}, shortName(image) + to, ...(mark ? [" ", badge(mark)] : []));
+    const found = responses.map(pullRow).filter((row, index) => matches([heading, row], responses[index].digest || responses[index].reference, responses[index].id));
+    return found.length ? [{ group: heading }, ...found] : [];
   });
+  if (!rows.length) return redraw(place, element("p", { class: "empty" }, "No matching pulls."));
   const heads = [{ text: "Time", kind: "key" }, "Object", "From", { text: "Reason", kind: "why" }, number("Bytes"), number("First byte"), number("Duration")];
-  place.replaceChildren(table("Recent pulls", heads, rows));
+  const shown = rows.slice(0, rows[PULLS_SHOWN - 1]?.group ? PULLS_SHOWN - 1 : PULLS_SHOWN);
+  const more = rows.length > shown.length ? element("p", { class: "empty" }, `The filter searches ${countText(rows.length - shown.length, "more row")}.`) : "";
+  redraw(place, table("Recent pulls", heads, shown), more);
 }
 
 function pullRow(pull) {
-  const [hasFailed, object] = [pull.status >= 400, pull.digest || pull.reference];
+  const hasFailed = pull.status >= 400;
+  const object = pull.digest || pull.reference;
   const why = pull.steps.length ? pull.steps.join(", ") : pull.source === "store" ? "this node had it" : "";
   return [
     element("span", { title: `request ${pull.id}` }, timeText(pull.at)),
     [pull.kind.replace(/s$/, ""), " ", element("code", { title: object }, object.includes(":") ? shortDigest(object) : object)],
     [badge(hasFailed ? "failed" : pull.source), pull.holder ? ` ${pull.holder}` : null],
-    hasFailed ? element("span", { class: "error" }, why && `${why}: `, pull.message) : why + (pull.complete ? "" : " (interrupted)"),
+    hasFailed ? element("span", { class: "error" }, why && `${why}: `, ...sentences(pull.message)) : why + (pull.complete ? "" : " (interrupted)"),
     sizeText(pull.bytes),
     durationText(pull.seconds),
     durationText(pull.duration_s),
   ];
 }
 
-function matches(pull, text) {
-  return !text || [`${pull.repository}:${pull.tag}`, pull.digest || pull.reference, pull.holder, pull.reader, pull.id, pull.source].some((field) => field.includes(text));
-}
-
 export function showSettings(place, settings) {
-  const rows = settings.map((each) => [element("code", {}, each.name), element("code", {}, settingText(each.value)), each.help]);
-  place.replaceChildren(table("Settings", [{ text: "Setting", kind: "key" }, "Value", { text: "Meaning", kind: "why" }], rows));
+  const rows = settings.map((each) => [element("code", {}, each.name), element("code", {}, settingText(each.value)), sentences(each.help)]);
+  redraw(place, table("Settings", [{ text: "Setting", kind: "key" }, "Value", { text: "Meaning", kind: "why" }], rows));
 }
 
 function settingText(value) {

@@ -1,6 +1,7 @@
 // The images that were pushed to the cluster, and the nodes that hold them.
 
-import { durationText, element, numberText, redraw, sizeText } from "./dom.js";
+import { countText, durationText, element, redraw, sizeText } from "./dom.js";
+import { filterFor } from "./filter.js";
 import { table } from "./table.js";
 
 const ROWS = 200;
@@ -12,10 +13,10 @@ function expiryText(image, now) {
 }
 
 /** `view` is the local API's list of pushed images. Draws nothing if there are none. */
-export function showPushed(place, view) {
+export function showPushed(place, view, filter) {
   if (!view.images.length) return redraw(place);
   const missing = (image) => image.copies_wanted - image.holders.length;
-  const rows = [...view.images].sort((a, b) => missing(b) - missing(a)).slice(0, ROWS).map((image) => [
+  const row = (image) => [
     image.name,
     image.digest.slice(0, 19),
     sizeText(image.size),
@@ -23,8 +24,10 @@ export function showPushed(place, view) {
     [...image.holders, ...(image.extra_copies ?? []).map((name) => `${name} (extra)`)].join(", "),
     durationText(Math.max(0, view.now - image.pushed_at)),
     expiryText(image, view.now),
-  ]);
-  const rest = view.images.length - rows.length;
-  const more = rest ? element("p", { class: "empty" }, `${numberText(rest)} more are not shown; skvaller images lists all.`) : "";
-  redraw(place, element("h2", {}, "Pushed images"), table("Pushed images", HEADS, rows), more);
+  ];
+  const matches = filterFor(filter);
+  const found = view.images.filter((image) => matches(row(image), image.digest)).sort((a, b) => missing(b) - missing(a));
+  const more = found.length > ROWS ? element("p", { class: "empty" }, `The filter searches ${countText(found.length - ROWS, "more image")}.`) : "";
+  const list = found.length ? table("Pushed images", HEADS, found.slice(0, ROWS).map(row)) : element("p", { class: "about" }, "No matching pushed images.");
+  redraw(place, element("h2", {}, "Pushed images"), list, more);
 }
