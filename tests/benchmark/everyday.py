@@ -80,7 +80,7 @@ async def pull(cluster: OrdinaryCluster, number: int, images: list[str]) -> tupl
     def used_s() -> float:
         return cpu_s(cluster.agents[number].process.pid) if cluster.agents else 0.0
 
-    await asyncio.sleep(TAG_MOMENT_S)  # so that the previous scene's answer about a tag is not used again
+    await asyncio.sleep(TAG_MOMENT_S)  # so that the pull joins no test of the previous scene
     for server in (cluster.registry.front, cluster.registry.tokens, cluster.registry.blobs):
         await server.start()
     began, used_before = time.monotonic(), used_s()

@@ -44,6 +44,6 @@ async def main(names: list[str], limit_s: float) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("outages", nargs="*", metavar="OUTAGE", help=f"of: {', '.join(OUTAGES)}")
-    parser.add_argument("--limit", type=float, default=120, help="the seconds after which a node gives up")
+    parser.add_argument("--limit", type=float, default=360, help="the seconds after which a node gives up")
     arguments = parser.parse_args()
     asyncio.run(main(arguments.outages or list(OUTAGES), arguments.limit))

@@ -41,7 +41,7 @@ def images_of_pods(trouble: Trouble, seed: int, pods: int) -> list:
             assert image == OLD or not trouble.is_outage, f"seed {seed}: the runtime is left alone in {trouble}"
             return image if image in {OLD, NEW} else None
 
-        return list((await kubelet(pull, range(pods), 60 if trouble.is_outage else 120)).values())
+        return list((await kubelet(pull, range(pods), 180)).values())
 
     return play(scene)
 

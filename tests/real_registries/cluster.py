@@ -37,10 +37,10 @@ KEEP_DELETED, KEEP_REFUSED = 'deleted = "keep"', 'refused = "keep"'
 
 JUDGE_TIMEOUT_S = 45.0
 """It is longer than the 30 seconds after which zot and Go's dialer give up on a silent host."""
-PULL_TIMEOUT_S = 75.0
-"""It leaves the agent its 20 seconds before the runtime takes as long as the judge."""
+PULL_TIMEOUT_S = 140.0
+"""It leaves the agent the time to find that a cache and its registry both hang."""
 SLOW_S = 8.0
-"""It is longer than an agent waits for a tag during an outage, and well below its usual 20 seconds."""
+"""It is longer than errors must last during an outage, and well below the wait for a hung server."""
 ATTEMPTS, BACK_OFF_S = 2, 10.0
 """A kubelet waits this long before its second attempt."""
 

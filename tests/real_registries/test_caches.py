@@ -11,7 +11,7 @@ from tests.real_registries.sites import MIRROR, NAMED
 BOTH = (NAMED, MIRROR)
 HANGS = {"resets": "origin hangs", "drops": "origin hangs, firewall drops", "drops-all": "firewall drops the cache too"}
 SLOW_BYTES_PER_S, COPY_S = 300_000, 35
-"""The copy outlasts the 20 seconds for which an agent waits for a tag."""
+"""The copy outlasts the 24 seconds for which an agent waits for a hung server."""
 
 each_cache = pytest.mark.parametrize("kind", [Distribution, Zot], ids=lambda kind: kind.title)
 
@@ -72,7 +72,7 @@ async def test_a_slow_registry_gives_the_new_image_after_it_has_hung_behind_dist
 
 @pytest.mark.parametrize("fault", HANGS)
 async def test_a_zot_whose_registry_hangs_is_no_worse_than_without_an_agent(lab, sites, fault):
-    """The agent cannot tell it from a zot that is copying, so a pull works only if it outwaits zot."""
+    """zot gives up on its registry about when the agent finds the hang, so the cover is not certain."""
     await hang_origin(await sites.cache(lab, Zot), fault, either=BOTH, uncovered=True, timeout_s=150)
 
 

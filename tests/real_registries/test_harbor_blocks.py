@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 import pytest_asyncio
 
-from mirror.pull.policy import TAG_MOMENT_S
 from tests.lab import require
 from tests.real_registries.cluster import KEEP_REFUSED, Setup
 from tests.real_registries.sites import MIRROR, PODMAN_PORT, PUBLIC, SECRET
@@ -107,7 +106,6 @@ async def test_the_same_agents_serve_every_setup_before_a_block_and_after_it(clu
     await cluster.compare("no block")
     for node in (cluster.puller, cluster.judge):
         await cluster.empty(node)
-    await asyncio.sleep(TAG_MOMENT_S)  # until then, a pull counts as part of the last rollout and shares its answer
     async with blocking(cluster):
         await cluster.compare("platform blocked after a pull", refused=[*INDEXES, NO_INDEX])
     await cluster.compare("block ended")

@@ -37,8 +37,9 @@ async def roll_out(cluster, label: str, repository: str, nodes) -> int:
     return len([each for each in origin.requests() if (each.client, each.path) == (harbor.name, path)])
 
 
-async def test_the_nodes_of_a_rollout_share_the_answer_for_the_tag(lab, sites):
+async def test_with_cached_tags_the_nodes_of_a_rollout_share_the_answer_for_the_tag(lab, sites):
     async with sites.empty_harbor(lab, pullers=NODES - 1) as cluster:
+        await cluster.renew('tags = "cluster"\ntag_ttl_s = 1')
         nodes = [cluster.holder, *cluster.pullers]
         for_one = await roll_out(cluster, PROXY, "alone", [cluster.judge])
         named = await roll_out(cluster, PROXY, "named", nodes)

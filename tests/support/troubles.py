@@ -25,6 +25,7 @@ class Trouble:
     """For `lasts_s`, one in `every` of the requests of `which` kind fails in the way `how`, after `late_s`.
 
     A "slow" request then succeeds. With `at_cache`, the trouble is at a cache in front of a working registry.
+    If that registry `is_blocked`, a second cache works instead.
     """
 
     which: str
@@ -34,6 +35,7 @@ class Trouble:
     lasts_s: float = inf
     is_private: bool = False
     at_cache: bool = False
+    is_blocked: bool = False
 
     @classmethod
     def draw(cls, seed: int) -> Trouble:
@@ -48,8 +50,8 @@ class Trouble:
 
     @property
     def is_outage(self) -> bool:
-        """Whether pods must get the last known images. Otherwise they must not. Slow tags alone are no outage."""
-        is_slow_tag = self.which == "tags" and (self.how == "hang" or self.late_s > 5)
+        """Whether pods must get the last known images. Otherwise they must not, as for a slow tag."""
+        is_slow_tag = self.which == "tags" and self.how == "hang"
         return self.lasts_s == inf and self.every == 1 and not is_slow_tag
 
     def meets(self, kind: str, after_s: float, dice: random.Random) -> bool:

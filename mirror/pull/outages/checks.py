@@ -4,23 +4,14 @@ When a request to a registry fails, a check finds out whether the registry is do
 The agent probes with a request of its own, and the runtime by pulling a tag that does not exist. A pull's *symptom* is
 the way in which its request failed, such as a timeout.
 
-The runtime counts each of its probes as a failed pull, so probes should be rare. Pulls therefore share checks:
-
-- A pull can usually *join* a check that has just begun, or whose runtime probe is still running.
-- A later pull *reuses* a check that found an outage or a failing token server, if the pull has the same symptom.
-
-The longer an outage has lasted, the longer a check is reused. One that began 40 s into the outage is reused for 40 s.
-That time is at least `TAG_MOMENT_S` and at most `REUSE_S_MAX`.
-
-A check that found the agent *cut off* (only the runtime reaches the registry) is not reused. The agent would otherwise
-miss the start of a real outage. Nor is a check reused while the agent rejects the certificate, because then only the
-runtime's probe can notice the outage's end.
+A pull can *join* a check that has just begun, or whose runtime probe is still running. No pull uses an older result,
+because an outage can end for the runtime and not for the agent.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from mirror.pull.outages.verdict import Outcome
 from mirror.pull.policy import TAG_MOMENT_S
@@ -35,12 +26,6 @@ if TYPE_CHECKING:
     Symptom = tuple[Outcome, bool]
     """How a request failed, and whether it did so at the token server."""
 
-REUSE_S_MAX: Final = 300.0
-"""The longest time for which a check is reused.
-
-If an outage ends for the runtime and not for the agent, tags may be out of date for up to this long.
-"""
-
 
 @dataclass(slots=True)
 class Check:
@@ -48,9 +33,6 @@ class Check:
 
     - `agent` is the agent's probe. Its result is the failure, or None if the registry answered.
     - `runtime` is the runtime's probe, and `probe` describes the pull that the runtime makes for it.
-    - `since` is the time at which the current symptom was first seen.
-    - `symptom` is set once a pull has found an outage or a failing token server. Pulls with that symptom reuse the
-      check.
     - `is_followed_up` is whether a task has been started to evaluate both probes when they end.
     - `pulled_directly` is whether a runtime has pulled from the registry while agents got no answer. Finding that out
       is slow, so it is None until it is needed.
@@ -60,19 +42,13 @@ class Check:
     begun_at: float
     agent: asyncio.Task[UnavailableError | None]
     runtime: asyncio.Task[Result]
-    since: float
-    symptom: Symptom | None = None
     is_followed_up: bool = False
     pulled_directly: bool | None = None
 
     def applies(self, symptom: Symptom, now: float) -> bool:
         """Whether a pull that has this symptom can use this check instead of starting a new one."""
         age_s = now - self.begun_at
-        is_reusable = symptom == self.symptom and symptom[0] is not Outcome.UNTRUSTED
-        if is_reusable and age_s < min(max(self.begun_at - self.since, TAG_MOMENT_S), REUSE_S_MAX):
-            return True
-        # The check cannot be reused, so see whether the pull can join it. A finished probe of the agent is no use in
-        # two cases:
+        # A finished probe of the agent is no use in two cases:
         #
         # - The registry answered it. The agent may have been cut off since.
         # - The pull timed out. A probe that failed earlier says nothing about that timeout.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import SourceError, UnavailableError
 from mirror.core.oci import Kind
-from mirror.pull.outages.probes import Probe
+from mirror.upstream.hangs import made_up_tag
 
 if TYPE_CHECKING:
     from mirror.core.content.source import Request
@@ -31,7 +31,7 @@ async def only_runtime_reaches(registries: Registries, upstream: Upstream, outag
         return False
     # This request usually saves the runtime's probe. It also records whether a cache answers, so that this cache's
     # answer to the runtime is not taken for the registry's.
-    probe = replace(request, kind=Kind.MANIFEST, reference=Probe(repository).tag, range=None, trace=RequestTrace())
+    probe = replace(request, kind=Kind.MANIFEST, reference=made_up_tag(), range=None, trace=RequestTrace())
     try:
         await upstream.confirm(probe)
     except (SourceError, OSError) as error:

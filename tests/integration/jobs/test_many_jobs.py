@@ -147,8 +147,8 @@ async def test_all_jobs_succeed_with_a_cold_cache_and_at_the_pull_limit(lab: Lab
         assert 1 <= hub.copies(cold) < 1.05
         missed = await jobs.agent.metric("skvaller_content_bytes_total", face="client", source="upstream")
         assert missed == pytest.approx(cold.size(), abs=9000)
-        # A confirmation and a download for each object, and another request to confirm a tiny one. A tag is looked up
-        # about once a second. Docker also fetches the attestation, which has three objects.
+        # A confirmation and a download for each object, and another request to confirm a tiny one. Each job's tag is
+        # looked up too. Docker also fetches the attestation, which has three objects.
         objects = len(LAYERS) + 3 + 3 * bool(jobs.dockers)
         assert sum("sha256:" in each.path for each in hub.front.requests) <= 3 * objects
         assert sum(each.from_agent for each in hub.tokens.requests) < 10

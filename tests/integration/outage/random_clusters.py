@@ -20,7 +20,6 @@ from typing import NamedTuple
 from aiohttp import web
 
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest
-from mirror.pull.policy import TAG_MOMENT_S
 from mirror.push.archives.compression import zstd
 from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_joined, all_see
 from tests.lab import Lab, Node, PullError
@@ -196,7 +195,6 @@ class Cluster:
 
     async def web_page(self, node: Node, image: BuiltImage) -> None:
         """The registry lacks the tag for a moment, so containerd goes on to the web site."""
-        await asyncio.sleep(3 * TAG_MOMENT_S)  # agents reuse the registry's answer for a moment
         self.page = self.dice.choice(list(PAGES))
         with self.registries[image.registry].refusing(404, {}, only=".*/manifests/v1"), suppress(PullError):
             await self.pull(node, image)

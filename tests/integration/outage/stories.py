@@ -15,7 +15,6 @@ from math import inf
 
 from aiohttp import web
 
-from mirror.pull.policy import TAG_MOMENT_S
 from tests.integration.agents import all_agree, all_see_tag
 from tests.integration.ordinary import ordinary_cluster
 from tests.lab import Node, PullError
@@ -52,6 +51,8 @@ class Story:
         node.add_registry(self.registry.name, self.registry.url)
         if self.origin:
             hosts = f'server = "{self.origin.url}"\n[host."{self.registry.url}"]\n'
+            if self.trouble.is_blocked:
+                hosts = f'server = "https://127.0.0.1:9"\n[host."{self.registry.url}"]\n[host."{self.origin.url}"]\n'
             (node.certs_d / self.registry.name / "hosts.toml").write_text(hosts)
 
     async def start_pods(self, node: Node, within_s: float) -> dict[str, str]:
@@ -92,7 +93,9 @@ class Story:
 
     async def _token(self, request, served):
         if not self.trouble.at_cache and self._meets("token", request.remote):
-            return await self._fail(request)
+            if self.trouble.how != "slow":
+                return await self._fail(request)
+            await asyncio.sleep(self.trouble.late_s)
         if self.trouble.is_private and request.method == "GET" and "Authorization" not in request.headers:
             return web.json_response({"token": NOBODY})
         return await self.registry._serve_token(request, served)
@@ -138,5 +141,5 @@ async def stories_in(lab, troubles: list[Trouble], images: int, sides: list[str]
             assert len(story.held) == images
         nodes = [(await cluster.add_nodes(side=side))[0] for side in sides]
         await all_see_tag(cluster.agents, stories[-1].names[-1], published[-1].root.digest)
-        await asyncio.gather(all_agree(cluster.agents), publish(), asyncio.sleep(TAG_MOMENT_S))
+        await asyncio.gather(all_agree(cluster.agents), publish())
         yield stories, nodes

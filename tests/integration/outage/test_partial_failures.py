@@ -8,7 +8,7 @@ import json
 import pytest
 
 from mirror.prefetch.credentials import Login
-from mirror.upstream.health import WAIT_S
+from mirror.upstream.hangs import HANG_S
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined
 from tests.lab import Image
 from tests.lab.images import HERE, build
@@ -73,7 +73,6 @@ async def test_harbor_without_its_database_is_down_and_its_refusals_are_not(lab)
         for image, auth in (*setups, (deleted, SECRET)):
             await holder.pull(image, auth=auth)
         del harbor._tags["deleted/app", "v1"]
-        await asyncio.sleep(2)  # nodes share a tag's answer for a second
         assert not await gets(other, deleted, SECRET)
         assert not await gets(other, setups[1][0], (USER, "wrong"))
         assert " down " not in await other.command("status")
@@ -91,7 +90,7 @@ async def test_a_platform_that_harbor_blocks_does_not_come_from_a_peer(lab) -> N
         for image, auth in setups:
             await holder.pull(image, auth=auth)
             harbor.blocked |= image.objects() - {image.root.digest}
-        for _attempt in range(2):
+        for harbor.blocking_s in (0, 3):
             assert await asyncio.gather(*(gets(other, *setup) for setup in setups)) == [False] * 3
         harbor.blocked.clear()
         harbor.exchanges.clear()
@@ -121,13 +120,14 @@ async def test_the_block_holds_for_podman_and_for_nodes_that_pull_together_with_
         await node.pull(image.name, "skopeo", SECRET)
 
 
+@pytest.mark.release
 async def test_a_held_tag_gets_its_last_known_image_behind_harbor_but_not_behind_a_zot_that_copies(lab) -> None:
     async def held_by_harbor(agent, setups) -> None:
         assert await asyncio.gather(*(gets(agent, *setup) for setup in setups)) == [True] * 3
 
     async def copied_by_zot(agent, new: Image) -> None:
         pull = asyncio.create_task(gets(agent, new))
-        await asyncio.wait([pull], timeout=WAIT_S + 6)
+        await asyncio.wait([pull], timeout=HANG_S - 15)
         zot.is_copying = False
         assert await pull
 
@@ -140,6 +140,5 @@ async def test_a_held_tag_gets_its_last_known_image_behind_harbor_but_not_behind
         for image, auth in (*setups, (await publish(lab, zot, f"{zot.name}/app"), None)):
             await holder.pull(image, auth=auth)
         new = await publish(lab, zot, f"{zot.name}/app")
-        await asyncio.sleep(2)  # nodes share a tag's answer for a second
         harbor.registry_hangs = zot.is_copying = True
         await asyncio.gather(held_by_harbor(other, setups), copied_by_zot(other, new))

@@ -23,16 +23,27 @@ async def herd(request: pytest.FixtureRequest, lab: Lab) -> Herd:
     return Herd(registry, nodes, await start_agents(nodes, registry))
 
 
+def tag_lookups(herd: Herd) -> int:
+    heads = [each for each in herd.registry.exchanges if each.method == "HEAD" and each.path.endswith("/manifests/v1")]
+    return len([each for each in heads if each.status == 200])
+
+
 async def test_a_herd_costs_upstream_one_copy(herd: Herd) -> None:
     image = await herd.registry.publish("lib/app:v1", [30 * MEGABYTE, 20 * MEGABYTE, 10 * MEGABYTE, MEGABYTE])
     await herd.pull(image)
     assert herd.copies(image) <= 1.05
     gets = [herd.registry.requests_for(digest) for digest in image.layers()]
     assert sum(gets) <= 1.1 * len(gets) if herd.registry.login is None else sum(gets) <= NODES * len(gets)
-    heads = [each for each in herd.registry.exchanges if each.method == "HEAD" and each.path.endswith("/manifests/v1")]
-    assert len([each for each in heads if each.status == 200]) <= 2, (
-        "the tag was resolved once, or twice if a node came late"
-    )
+    assert tag_lookups(herd) == NODES, "each pull asks for its own tag"
+
+
+async def test_a_herd_with_cached_tags_asks_for_its_tag_once(lab: Lab) -> None:
+    registry = await lab.add_registry("registry.test")
+    nodes = await lab.add_nodes(NODES)
+    rule = ("--registries", f"{registry.name}={registry.url},tags=cluster,tag_ttl_s=1")
+    herd = Herd(registry, nodes, await start_agents(nodes, registry, extra=rule))
+    await herd.pull(await registry.publish("lib/app:v1", [MEGABYTE]))
+    assert tag_lookups(herd) <= 2, "once, or twice if a node came late"
 
 
 async def test_a_herd_that_knows_the_digest_costs_one_copy_as_well(herd: Herd) -> None:
@@ -90,7 +101,7 @@ async def test_a_failing_registry_gets_few_requests_during_the_backoff_and_is_us
             tasks.create_task(herd.pull(image))
             await until(requests)
             await asyncio.sleep(3)
-            assert requests() <= 3, "few requests during the backoff"
+            assert requests() <= (1 if headers else 3) * NODES, "each node keeps the backoff"
     assert herd.copies(image) <= 1.05
     assert herd.copies(image, "containerd") == 0, "the runtimes were held until it answered"
 

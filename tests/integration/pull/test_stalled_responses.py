@@ -5,7 +5,7 @@ import re
 from functools import partial
 
 from mirror.pull.oci_api.stalled_responses import REASON
-from mirror.pull.outages.probes import PREFIX
+from mirror.upstream.hangs import MADE_UP_PREFIX as PREFIX
 from tests.integration.agents import ROUTER_PORT, Agent
 from tests.lab.process import run
 from tests.lab.registry import Login

@@ -31,7 +31,7 @@ class Harbor(Imitation):
     """`harbor.corp.example`. Its projects are private, except those in `public`. A test can set these:
 
     - `database_error` is the error with which every lookup of a project fails.
-    - `blocked` has the manifests that the policy on vulnerabilities refuses.
+    - `blocked` has the manifests that the policy on vulnerabilities refuses, after `blocking_s`.
     - `registry_hangs` holds every request for a tag, as a proxy project does while its registry hangs.
     """
 
@@ -42,6 +42,7 @@ class Harbor(Imitation):
         super().__init__(host, port, storage_port)
         self.public: set[str] = set()
         self.blocked: set[Digest] = set()
+        self.blocking_s = 0.0
         self.database_error = ""
         self.registry_hangs = False
 
@@ -56,6 +57,7 @@ class Harbor(Imitation):
     async def manifest(self, request: web.Request, data: bytes, digest: Digest) -> web.Response:
         """Apply the policy, and omit the media type from a HEAD, as for a manifest that no GET has fetched yet."""
         if digest in self.blocked:
+            await asyncio.sleep(self.blocking_s)
             return refusal(412, "PROJECTPOLICYVIOLATION")
         if request.method == "HEAD":
             response = web.Response(headers={"Docker-Content-Digest": str(digest), "Content-Type": ""})

@@ -11,7 +11,7 @@ import pytest
 
 from mirror.core.tls import tls_context
 from mirror.upstream import connecting
-from mirror.upstream.connecting import ConnectTimeoutError, Dialer, DialTimeoutError, Route
+from mirror.upstream.connecting import ConnectError, ConnectTimeoutError, Dialer, DialTimeoutError, Route, is_slow
 from mirror.upstream.urls import Url
 from tests.support import simulated_time
 from tests.support.serving import HOST
@@ -21,9 +21,11 @@ from tests.unit.upstream.socket_servers import client_of, get, keeping
 def connect(monkeypatch, *, tcp_s=0, tls_s=0, tunnel_s=0, dial_s=0):
     """Connect through a proxy with TLS, in simulated time. Each step takes the given time."""
     connection = SimpleNamespace(start_tls=lambda *_: asyncio.sleep(tls_s), close=lambda: None)
+    connection.socket = SimpleNamespace(setsockopt=lambda *_: None)
+    established = SimpleNamespace(status=200), b""
     monkeypatch.setattr(Dialer, "open_socket", lambda *_: asyncio.sleep(tcp_s))
     monkeypatch.setattr(connecting, "Connection", lambda _: connection)
-    monkeypatch.setattr(connecting, "_open_tunnel", lambda *_: asyncio.sleep(tunnel_s))
+    monkeypatch.setattr(connecting, "request_head", lambda *_: asyncio.sleep(tunnel_s, established))
     route = Route(Url.parse("https://registry.test").origin, Url.parse("https://proxy.test"), tls_context())
     simulated_time.run(Dialer(None, 5.5, lambda _: dial_s).connect(route))
 
@@ -38,14 +40,15 @@ def test_each_step_of_connecting_has_its_own_time(monkeypatch, tcp_s, dial_s):
     [
         ({"tcp_s": 6}, ConnectTimeoutError),
         ({"tcp_s": 2, "dial_s": 1}, DialTimeoutError),
-        ({"tls_s": 11, "dial_s": 1}, TimeoutError),
-        ({"tunnel_s": 11}, TimeoutError),
+        ({"tls_s": 11, "dial_s": 1}, ConnectError),
+        ({"tunnel_s": 11}, ConnectError),
     ],
 )
 def test_each_step_of_connecting_times_out(monkeypatch, times, kind):
     with pytest.raises(kind) as failure:
         connect(monkeypatch, **times)
     assert failure.type is kind
+    assert not is_slow(failure.value)
 
 
 @pytest.mark.parametrize(

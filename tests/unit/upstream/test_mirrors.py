@@ -14,12 +14,14 @@ from mirror.core.oci import Repository, Tag
 from mirror.core.registry_state import State
 from mirror.upstream.bypasses import Bypasses, Cause
 from mirror.upstream.challenge import basic_header
+from mirror.upstream.connecting import ConnectTimeoutError
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.error_responses import LoginMissingError
 from mirror.upstream.health import RegistryHealth
-from mirror.upstream.late_caches import LateCacheError
+from mirror.upstream.logins import Logins
 from mirror.upstream.mirrors import MIRROR_S_MAX, Mirrors
 from mirror.upstream.prefetch_logins import USERNAME
+from mirror.upstream.sender import Sender
 from tests.support.simulated_time import run
 from tests.unit.upstream.scripted_registry import REGISTRY, REPOSITORY, wanted
 
@@ -50,7 +52,10 @@ class Hosts:
         self.asked = []
         self.health = RegistryHealth(time.monotonic)
         self.bypasses = Bypasses()
-        self.mirrors = Mirrors(registries, self.health, self.bypasses, self._ping, lambda _: keeps)
+        logins = Logins()
+        self.sender = Sender(registries, self.health, logins)
+        self.sender.ping = self._ping
+        self.mirrors = Mirrors(registries, self.health, self.bypasses, self.sender, logins, keeps=lambda _: keeps)
 
     def pull(self, request=TAG):
         """Return the endpoint that serves the request, or the error."""
@@ -60,8 +65,6 @@ class Hosts:
                 return await self.mirrors.first(request, self._ask)
             except SourceError as error:
                 return error
-            finally:
-                await self.mirrors.aclose()
 
         return run(pull())
 
@@ -144,14 +147,14 @@ def test_the_check_fails_at_a_cache_in_the_registrys_place_only_for_a_refusal(er
 def test_a_token_that_a_cache_has_seen_is_withheld_only_from_the_registry_behind_that_cache():
     hosts = Hosts(error=CHALLENGE)
     hosts.pull(replace(TAG, authorization=TOKEN))
-    assert hosts.mirrors.is_mirrors_token(REGISTRY, TOKEN)
-    assert not hosts.mirrors.is_mirrors_token("other.test", TOKEN)
+    assert hosts.sender._is_mirrors_token(REGISTRY, TOKEN)
+    assert not hosts.sender._is_mirrors_token("other.test", TOKEN)
 
 
 def test_a_registry_that_is_listed_before_a_cache_gets_its_own_token():
     hosts = Hosts(replace(ITSELF, lets_log_in=True), CHALLENGE)
     hosts.pull(replace(TAG, authorization=TOKEN))
-    assert not hosts.mirrors.is_mirrors_token(REGISTRY, TOKEN)
+    assert not hosts.sender._is_mirrors_token(REGISTRY, TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -286,28 +289,43 @@ def test_a_request_past_the_mirrors_does_not_end_a_caches_refusal():
     assert hosts.bypasses.refusing(REPOSITORY) == "cache.test"
 
 
-@pytest.mark.parametrize(
-    ("asked", "server"),
-    [
-        (TAG, CACHE),
-        (LAYER, ITSELF),
-        (replace(LAYER, authorization=PASSWORD), ITSELF),
-        (replace(LAYER, authorization=TOKEN), CACHE),
-    ],
-)
-def test_a_late_cache_is_skipped_for_a_layer_unless_the_clients_token_may_be_its_own(asked, server):
+@pytest.mark.parametrize("asked", [TAG, LAYER])
+def test_a_slow_cache_is_never_skipped(asked):
     hosts = Hosts()
     hosts.delay_s = 2 * MIRROR_S_MAX
-    assert hosts.pull(asked) == server
+    assert hosts.pull(asked) == CACHE
+    hosts.errors[CACHE] = caused_by(TimeoutError())
+    assert type(hosts.pull(asked)) is UnavailableError
+    assert not hosts.seen_by(ITSELF)
 
 
-def test_a_layer_with_the_registrys_token_skips_a_late_cache():
+@pytest.mark.parametrize(
+    ("asked", "is_skipped"),
+    [
+        (TAG, False),
+        (LAYER, True),
+        (replace(LAYER, authorization=PASSWORD), True),
+        (replace(LAYER, authorization=TOKEN), False),
+    ],
+)
+def test_a_dead_cache_is_skipped_for_a_layer_unless_the_clients_token_may_be_its_own(asked, is_skipped):
+    hosts = Hosts(error=caused_by(ConnectTimeoutError()))
+    assert (hosts.pull(asked) == ITSELF) == is_skipped
+    assert bool(hosts.seen_by(ITSELF)) == is_skipped
+
+
+def test_a_layer_with_the_registrys_token_skips_a_dead_cache():
     asked = replace(LAYER, authorization=TOKEN)
     hosts = Hosts(error=RefusedError(404))
     hosts.pull(asked)
-    hosts.errors.clear()
-    hosts.delay_s = 2 * MIRROR_S_MAX
+    hosts.errors[CACHE] = caused_by(ConnectTimeoutError())
     assert hosts.pull(asked) == ITSELF
+
+
+def test_the_host_behind_a_dead_cache_is_tested_without_the_clients_login():
+    hosts = Hosts(error=caused_by(ConnectTimeoutError()))
+    assert isinstance(hosts.pull(replace(TAG, authorization=TOKEN, is_decisive=True)), NotFoundError)
+    assert hosts.seen_by(ITSELF) == [None]
 
 
 @pytest.mark.parametrize(
@@ -343,10 +361,6 @@ def test_a_cache_with_a_certificate_for_another_name_is_skipped_if_the_agent_has
     mismatch = ssl.SSLCertVerificationError()
     mismatch.verify_code = 62
     assert (Hosts(cache, caused_by(mismatch)).pull() == ITSELF) == is_skipped
-
-
-def test_a_tag_that_times_out_at_a_cache_does_not_go_on_to_the_registry():
-    assert type(Hosts(error=caused_by(TimeoutError())).pull()) is LateCacheError
 
 
 def test_the_rule_that_keeps_refused_tags_lets_a_blocked_one_go_on_to_the_registry():

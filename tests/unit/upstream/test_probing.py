@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from types import SimpleNamespace
-
 import pytest
 
 from mirror.core.errors import RefusedError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
-from mirror.upstream.endpoints import Endpoint
 from mirror.upstream.error_responses import OutageError
-from mirror.upstream.health import WAIT_S, RegistryHealth, Server
-from mirror.upstream.prober import PROBE_S_MAX, Prober
-from tests.support import simulated_time
 from tests.support.serving import answering, scripted
 from tests.unit.upstream.scripted_registry import DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
 
@@ -37,21 +30,6 @@ async def test_an_agent_that_is_cut_off_sends_only_probes_until_one_is_answered(
         assert (await upstream.prober.probe(REPOSITORY, Tag("none")) is None) is is_answer
         assert (REGISTRY not in upstream.condition.cut_off) is is_answer
     assert [heard.path for heard in server.heard] == ["/v2/lib/app/manifests/none"]
-
-
-@pytest.mark.parametrize("down", [None, Server.REGISTRY, Server.TOKENS])
-def test_a_probe_waits_for_a_slow_link_only_while_a_server_counts_as_down(down) -> None:
-    async def slowly(*_, **__):
-        await asyncio.sleep(PROBE_S_MAX + 3)
-        challenge = {"WWW-Authenticate": 'Bearer realm="https://tokens.test/"'}
-        return SimpleNamespace(status=401, headers=challenge, close=lambda: None)
-
-    health = RegistryHealth(lambda: 0.0)
-    if down:
-        health.lasted(REGISTRY, down, WAIT_S, authenticated=True)
-    sender = SimpleNamespace(itself=lambda _: Endpoint("https://registry.test"), request=slowly)
-    prober = Prober(sender, SimpleNamespace(try_token=slowly), health)
-    assert (simulated_time.run(prober.probe(REPOSITORY, Tag("none"))) is None) is (down is not None)
 
 
 @pytest.mark.parametrize(

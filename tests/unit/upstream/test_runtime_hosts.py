@@ -16,11 +16,10 @@ from mirror.config.runtimes.podman_mirrors import read_podman_mirrors
 from mirror.config.settings.settings import load
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Repository
-from mirror.upstream import late_caches
 from mirror.upstream.endpoints import Registries
 from tests.support.serving import answering, scripted
 from tests.support.upstreams import upstream_of
-from tests.unit.upstream.scripted_layer import LAYER, REGISTRY, behind, blob, giving, read
+from tests.unit.upstream.scripted_layer import LAYER, REGISTRY, blob, giving, read
 
 PORT = 29990
 AGENT = f'{{location = "127.0.0.1:{PORT}/{REGISTRY}"}}'
@@ -42,22 +41,6 @@ async def test_a_cache_is_passed_only_if_the_runtimes_certificate_would_not_help
             [result] = await asyncio.gather(read(upstream, blob(LAYER)), return_exceptions=True)
             assert bool(upstream.bypasses.describe()) != goes_on
     assert (type(result), bool(registry.heard)) == (bytes if goes_on else NotFoundError, goes_on)
-
-
-async def test_a_cache_that_is_copying_a_layer_is_not_passed(monkeypatch) -> None:
-    monkeypatch.setattr(late_caches, "PING_AFTER_S", 0)
-    pinged = asyncio.Event()
-
-    async def copying(heard, writer) -> None:
-        if heard.path != "/v2/":
-            await pinged.wait()
-        await giving(LAYER)(heard, writer)
-        pinged.set()
-
-    async with scripted(copying) as cache, scripted(giving(LAYER)) as registry:
-        async with behind(cache.url, registry.url) as upstream:
-            assert await read(upstream, blob(LAYER)) == LAYER
-    assert registry.heard == []
 
 
 @pytest.mark.parametrize(

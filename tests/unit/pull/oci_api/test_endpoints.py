@@ -82,7 +82,7 @@ async def test_a_lagging_agent_gives_up_on_its_sources_sooner() -> None:
 
 @pytest.mark.slow
 async def test_lag_does_not_shorten_the_time_for_a_tag(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry_module, "ANSWER_S_MAX", 0.6)
+    monkeypatch.setattr(registry_module, "TAG_S_MAX", 0.6)
     app = client_registry(Source(None), Metrics().listener("client"), lag_s=0.5)
     async with serving(app) as base, aiohttp.ClientSession() as session:
         async with session.get(f"{base}/v2/app/manifests/v1?ns=registry.test") as response:

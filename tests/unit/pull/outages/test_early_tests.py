@@ -91,3 +91,16 @@ def test_no_test_begins_beside_a_request_that_would_not_wait_for_one(why) -> Non
         assert not world.requests["token"]
 
     play(scene)
+
+
+@pytest.mark.parametrize("trouble", [503, FOREVER])
+def test_a_token_server_that_refuses_the_tests_is_covered_from_the_first_pull_of_its_outage(trouble) -> None:
+    async def scene(world: World) -> None:
+        world.trouble = {"challenge": 0.3, "token": 403}.get
+        for _ in range(2):
+            assert await world.pull() == NEW
+            await asyncio.sleep(2)
+        world.trouble = {"challenge": 0.3, "token": trouble}.get
+        assert await world.pull(gets_token=False) == OLD
+
+    play(scene)

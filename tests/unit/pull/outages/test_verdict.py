@@ -50,7 +50,7 @@ def test_a_part_that_fails_only_the_agent_is_no_outage(part: str, failure: str, 
 
 def test_no_other_observation_makes_an_outage_of_a_registry_that_answers_only_the_runtime() -> None:
     for request, agent, flags in product(
-        FAILURES.values(), [None, *FAILURES.values()], product((False, True), repeat=7)
+        FAILURES.values(), [None, *FAILURES.values()], product((False, True), repeat=6)
     ):
         assert decide(failed(request, agent, Result.ANSWERED, *flags)) in {Verdict.FALL_BACK, Verdict.CUT_OFF}
 
@@ -129,11 +129,15 @@ def test_a_pull_waits_only_for_a_probe_that_can_change_its_answer() -> None:
 def test_if_probes_are_answered_only_a_failure_behind_the_login_is_an_outage(failure: str) -> None:
     seen = failed(FAILURES[failure], Outcome.ANSWERED, Result.ANSWERED)
     assert (decide(seen) is Verdict.OUTAGE) is (failure in {"eof", "5xx", "hang"})
-    assert (decide(replace(seen, answers_others=True)) is Verdict.OUTAGE) is (failure in {"eof", "5xx"})
+
+
+def test_no_result_of_the_probes_makes_an_outage_of_a_slow_answer() -> None:
+    for agent, runtime, flags in product([None, *Outcome], [None, *Result], product((False, True), repeat=2)):
+        assert decide(failed(Outcome.SLOW, agent, runtime, *flags)) is not Verdict.OUTAGE
 
 
 @pytest.mark.slow
 def test_no_observation_makes_an_outage_of_a_failure_that_has_not_lasted() -> None:
     failures = [*FAILURES.values(), Outcome.RATE_LIMIT]
-    for last, agent, runtime, flags in product(failures, Outcome, Result, product((False, True), repeat=7)):
+    for last, agent, runtime, flags in product(failures, Outcome, Result, product((False, True), repeat=6)):
         assert decide(replace(failed(last, agent, runtime, *flags), has_lasted=False)) is not Verdict.OUTAGE
