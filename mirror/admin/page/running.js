@@ -37,7 +37,7 @@ export function coverageProblems(report) {
 
 function unreportedText({ unreported_nodes: nodes }) {
   if (!nodes.count) return "";
-  return `These nodes do not report their containers: ${namesText(nodes)}. Run \`skvaller doctor\` there. An agent sees only the containers of containerd and Docker.`;
+  return `These nodes do not report their containers: ${namesText(nodes)}. Run \`skvaller doctor\` there. An agent sees only containerd and Docker, and reports up to 256 images.`;
 }
 
 /** Below the tiles, say why the check is incomplete, and why the savings may be low. */
@@ -60,6 +60,7 @@ export function showRunning(place, report, filter) {
     summaryText(report),
     report.joining ? "The agent is still joining the cluster, and may not know all nodes." : "",
     unreportedText(report),
+    report.covered ? "`skvaller images --at-risk` also tests that each node's runtime uses the mirror." : "",
     ...report.space.map((each) => each.summary),
     ...[...report.gaps.filter((gap) => gap.level === "hint"), ...report.hints].map((each) => `${each.what} ${each.remedy}`),
     ...report.not_checked.map((each) => `${each.what}: ${namesText(each)}.`),

@@ -47,6 +47,7 @@ async def test_other_reports_ask_only_this_node_and_those_that_failed_the_last_c
     assert ((await scene.report())["covered"], scene.tested) == (1, ["me"])
     await scene.run("images", "--at-risk")
     assert (await scene.report())["covered"] == 0
+    assert (await scene.report())["result"] == "not_covered"
     scene.outcomes.clear()
     assert (await scene.report())["covered"] == 1
     scene.tested.clear()
