@@ -71,3 +71,14 @@ def test_a_failure_after_an_expired_one_is_a_new_outage() -> None:
         clock.now += passed_s
         condition.report("docker.io", State.DOWN, "503")
         assert condition.status("docker.io").lasted_s == lasted_s
+
+
+def test_a_rate_limit_for_tags_is_remembered_after_the_next_pull_has_worked() -> None:
+    clock = Clock(1000.0)
+    condition = RegistryHealth(clock)
+    condition.tag_limited("a", "429")
+    condition.download_limited("b", "429")
+    condition.resolved("a")
+    assert (condition.status("a").state, condition.limited_tags()) == (State.UP, ["a"])
+    clock.now += LATELY_S
+    assert condition.limited_tags() == []

@@ -175,5 +175,6 @@ def test_one_429_for_another_tag_does_not_shorten_the_wait() -> None:
         asyncio.get_running_loop().call_later(5, world.fails, None)
         assert await world._resolve(replace(V1, reference=Tag("v2"))) == LEFT
         assert await world.pull() == NEW
+        assert world.condition.limited_tags() == [REGISTRY]
 
     play(scene, challenge="")
