@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, Final, Protocol
@@ -228,11 +228,15 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """An object's media type, digest and size in bytes. The size is None if the source did not report it."""
+    """An object's media type, digest and size in bytes. The size is None if the source did not report it.
+
+    `mirror_url` names the host that resolved a tag to this object, if that was a mirror and not the registry.
+    """
 
     media_type: str
     digest: Digest
     size: int | None
+    mirror_url: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -101,18 +101,18 @@ def test_a_verification_from_a_clock_that_is_hours_ahead_is_the_last_known_but_n
     this = cluster_tags(node)
     known = this.known(REPOSITORY, TAG, NOW)
     assert (known.last, known.fresh(NOW, 300)) == (NEW, None)
-    this.verified(REPOSITORY, TAG, NEW, NOW, 60)
+    this.verified(REPOSITORY, TAG, NEW, NOW, 60, mirror_url="")
     assert len(node.keys) == 2, "pulls do not each publish a key until then"
 
 
 def test_a_recent_verification_by_any_node_is_not_published_again(node: FakeNode) -> None:
     this = cluster_tags(node)
     node.keys = {verified(OLD, NOW - 5)}
-    this.verified(REPOSITORY, TAG, OLD, NOW, 60)
+    this.verified(REPOSITORY, TAG, OLD, NOW, 60, mirror_url="")
     assert node.keys == {verified(OLD, NOW - 5)}
-    this.verified(REPOSITORY, TAG, OLD, NOW + 60, 60)
+    this.verified(REPOSITORY, TAG, OLD, NOW + 60, 60, mirror_url="")
     assert node.keys == {verified(OLD, NOW - 5), verified(OLD, NOW + 60)}
-    this.verified(REPOSITORY, TAG, NEW, NOW + 61, 60)
+    this.verified(REPOSITORY, TAG, NEW, NOW + 61, 60, mirror_url="")
     assert node.keys == {verified(OLD, NOW - 5), verified(NEW, NOW + 61)}, (
         "a node keeps only its own latest verification"
     )
@@ -120,14 +120,14 @@ def test_a_recent_verification_by_any_node_is_not_published_again(node: FakeNode
 
 def test_a_delayed_older_answer_does_not_replace_a_newer_one(node: FakeNode) -> None:
     this = cluster_tags(node)
-    this.verified(REPOSITORY, TAG, NEW, NOW + 0.4, 60)
-    this.verified(REPOSITORY, TAG, OLD, NOW - 0.1, 60)
+    this.verified(REPOSITORY, TAG, NEW, NOW + 0.4, 60, mirror_url="")
+    this.verified(REPOSITORY, TAG, OLD, NOW - 0.1, 60, mirror_url="")
     assert node.keys == {verified(NEW, NOW)}
 
 
 def test_a_verification_is_withdrawn_when_another_node_has_a_newer_digest(node: FakeNode) -> None:
     this = cluster_tags(node)
-    this.verified(REPOSITORY, TAG, OLD, NOW, 60)
+    this.verified(REPOSITORY, TAG, OLD, NOW, 60, mirror_url="")
     this.tidy(NOW + 1)
     assert node.keys == {verified(OLD, NOW)}
     node.keys.add(verified(NEW, NOW + 2))
@@ -142,15 +142,15 @@ def test_an_invalidation_outranks_a_clock_that_is_ahead_until_the_registry_is_as
     this = cluster_tags(node)
     this.invalidate(REPOSITORY, TAG, NOW)
     assert this.known(REPOSITORY, TAG, NOW).fresh(NOW, 300) is None
-    this.verified(REPOSITORY, TAG, NEW, NOW + 31, 60)
+    this.verified(REPOSITORY, TAG, NEW, NOW + 31, 60, mirror_url="")
     assert this.known(REPOSITORY, TAG, NOW + 31).fresh(NOW + 31, 300) == NEW
 
 
 def test_a_verification_after_an_invalidation_is_published_at_once(node: FakeNode) -> None:
     this = cluster_tags(node)
-    this.verified(REPOSITORY, TAG, OLD, NOW, 60)
+    this.verified(REPOSITORY, TAG, OLD, NOW, 60, mirror_url="")
     this.invalidate(REPOSITORY, TAG, NOW + 1)
-    this.verified(REPOSITORY, TAG, OLD, NOW + 2, 60)
+    this.verified(REPOSITORY, TAG, OLD, NOW + 2, 60, mirror_url="")
     assert this.known(REPOSITORY, TAG, NOW + 2).fresh(NOW + 2, 300) == OLD
 
 
@@ -161,7 +161,7 @@ def test_a_nodes_verifications_are_limited_and_expire_after_a_day(
     monkeypatch.setattr(node, "keys_in_group", lambda _: [])  # each tag is new, and the fake would search all keys
     this = cluster_tags(node)
     for number in range(cluster_tags_module.VERIFIED_MAX + 2):
-        this.verified(REPOSITORY, Tag(f"v{number}"), OLD, NOW, 60)
+        this.verified(REPOSITORY, Tag(f"v{number}"), OLD, NOW, 60, mirror_url="")
     assert len(node.keys) == cluster_tags_module.VERIFIED_MAX
     this.tidy(NOW + VERIFIED_S_MAX + 10)
     assert node.keys == set()
