@@ -133,7 +133,8 @@ class Pod:
             path = Path(volume["hostPath"]["path"])
             if volume["hostPath"]["type"] == "DirectoryOrCreate":
                 path.mkdir(parents=True, exist_ok=True)
-            assert path.is_dir(), f"a kubelet would not start the pod without {path}"
+            exists = path.is_file() if volume["hostPath"]["type"] == "File" else path.is_dir()
+            assert exists, f"a kubelet would not start the pod without {path}"
             return str(path)
         directory = self._node.directory / f"volume-{volume['name']}"
         directory.mkdir()

@@ -97,10 +97,18 @@ def test_a_directory_that_the_platform_replaces_is_seen_through_its_parent(value
 @pytest.mark.parametrize("values", ["hosts.certsDir=/etc/cri/conf.d/hosts", "hosts.enabled=false"])
 def test_the_kubelet_has_to_create_nothing_in_the_read_only_etc_of_talos(values: str) -> None:
     mounted = {path for path in node_paths(f"--set={values}").values() if path.startswith("/etc")}
-    assert mounted <= {"/etc/ssl/certs", "/etc/pki", "/etc/containerd", "/etc/cri/conf.d/hosts"}
+    assert mounted <= {"/etc/ssl/certs", "/etc/pki", "/etc/containerd", "/etc/cri/conf.d/hosts", "/etc/hosts"}
 
 
 def test_the_nodes_directories_give_way_to_the_users_mounts_and_its_cas_can_be_left_out() -> None:
     own = "--set=extraVolumeMounts[0].name=own,extraVolumeMounts[0].mountPath=/etc/containerd/certs.d"
     paths = node_paths("--set=hosts.enabled=false,trustNodeCas=false", own)
-    assert not [path for path in paths.values() if path.startswith("/etc")]
+    assert [path for path in paths.values() if path.startswith("/etc")] == ["/etc/hosts"]
+
+
+def test_the_agent_resolves_names_with_the_nodes_own_hosts_file_unless_the_user_mounts_another() -> None:
+    """The kubelet gives a container a copy from the time of its start, unless the container mounts this path."""
+    assert node_paths()["/etc/hosts"] == "/etc/hosts"
+    assert "/etc/hosts" not in node_paths(
+        "--set=extraVolumeMounts[0].name=own,extraVolumeMounts[0].mountPath=/etc/hosts"
+    )
