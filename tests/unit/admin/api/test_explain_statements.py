@@ -31,7 +31,13 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, *
     world.policy = Policy({REPOSITORY.registry: RegistryPolicy(**rules)})
     fact = SimpleNamespace(origin=Origin.REGISTRY, at_ms=time.time() * 1000)
     known = SimpleNamespace(
-        meaning=fact, answer=fact, last=ROOT, recalled=False, is_withheld=False, fresh=lambda *_: ROOT
+        meaning=fact,
+        is_only_at_other_mirrors=False,
+        answer=fact,
+        last=ROOT,
+        recalled=False,
+        is_withheld=False,
+        fresh=lambda *_: ROOT,
     )
     explainer = replace(
         world.explainer,
