@@ -3,7 +3,10 @@
 #
 #     [[settings.container-registry.mirrors]]
 #     registry = "*"
-#     endpoint = ["http://127.0.0.1:29990"]
+#     endpoint = ["http://127.0.0.1:990"]
+#
+# Also set the chart value ports.client to 990. Such an entry cannot name the agent's certificate, and no ordinary user can
+# take a port below 1024 while the agent is down. An existing entry with port 29990 keeps working without that value.
 #
 # "*" does not cover a registry that has an entry in settings.container-registry.credentials (except docker.io). Add a
 # mirror entry with the name of each such registry.

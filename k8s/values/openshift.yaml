@@ -6,11 +6,14 @@
 #     metadata: {name: skvaller}
 #     spec:
 #       imageTagMirrors:
-#         - {source: docker.io, mirrors: ["127.0.0.1:29996"]}
+#         - {source: docker.io, mirrors: ["127.0.0.1:996"]}
 #
 # Add an ImageDigestMirrorSet with the same list as imageDigestMirrors. The port uses plain HTTP, so also add
-# 127.0.0.1:29996 to spec.registrySources.insecureRegistries of the Image object named `cluster`. OpenShift applies this
+# 127.0.0.1:996 to spec.registrySources.insecureRegistries of the Image object named `cluster`. OpenShift applies this
 # to one node after another. CRI-O falls back to the registry when no agent answers.
+#
+# Also set the chart value registryPorts to [docker.io=996]. No ordinary user can take a port below 1024 while the agent is
+# down. Existing sets with port 29996 keep working without that value.
 #
 # With push.enabled, the chart creates both sets for skvaller.internal and push.registries, with NeverContactSource. Add
 # 127.0.0.1:29990 to the insecure registries too. OpenShift may drain each node when these sets change. Do not list a

@@ -6,6 +6,7 @@ process (`mirror.core.new_certificate`).
 
 from __future__ import annotations
 
+import ctypes
 import os
 import ssl
 import subprocess
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 CHILD_S_MAX: Final = 60.0
 """How long the child process may take. It needs about 0.1 s of CPU, of which a starting node can be very short."""
+_MFD_CLOEXEC: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +39,15 @@ class KeyPair:
             child = subprocess.run(command, capture_output=True, text=True, check=False, timeout=CHILD_S_MAX)  # noqa: S603
         except subprocess.TimeoutExpired:
             raise OSError(f"cannot make a TLS key within {CHILD_S_MAX:g} s") from None
-        certificate, footer, key = child.stdout.partition(f"{ssl.PEM_FOOTER}\n")
-        if child.returncode or not key:
+        if child.returncode or not child.stdout:
             cause = child.stderr.strip().rpartition("\n")[2] or f"exit status {child.returncode}"
             raise OSError(f"cannot make a TLS key: {cause}")
+        return cls.parse(child.stdout)
+
+    @classmethod
+    def parse(cls, text: str) -> KeyPair:
+        """Split a text that has the certificate, and then the key. `server_context` checks them."""
+        certificate, footer, key = text.partition(f"{ssl.PEM_FOOTER}\n")
         return cls(certificate + footer, key)
 
     def server_context(self) -> ssl.SSLContext:
@@ -51,8 +58,16 @@ class KeyPair:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.num_tickets = 0  # no client resumes a session
-        with os.fdopen(os.memfd_create("key"), "w") as file:  # `ssl` reads keys only from paths
+        with os.fdopen(_memory_file(), "w") as file:  # `ssl` reads keys only from paths
             file.write(self.certificate + self.key)
             file.flush()
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
         return context
+
+
+def _memory_file() -> int:
+    """Return the descriptor of a new memfd. Portable builds of Python lack `os.memfd_create`. Raises `OSError`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"skvaller-key", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor

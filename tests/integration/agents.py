@@ -8,7 +8,8 @@ import re
 import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +18,14 @@ import aiohttp
 from gossip import ClusterSecret, Config
 from gossip import Node as GossipNode
 from mirror.commands.demo.scene import Agent as DemoAgent
+from mirror.config.runtimes.agent_key import HOSTS, PATH
 from mirror.config.runtimes.containerd import ConfigureOptions, configure
+from mirror.config.runtimes.hosts_toml import certificate_of
+from mirror.core.key_pair import KeyPair
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.keys import group_of
 from tests.lab import Image, Lab, Node, Registry
-from tests.lab.process import Process
+from tests.lab.process import CommandError, Process
 from tests.waiting import HANG_S, until
 
 ROOT = Path(__file__).parent.parent.parent
@@ -31,6 +35,13 @@ MIRROR_PORT = 29989
 READY_TIMEOUT_S = 60.0
 POLL_S = 0.02
 SECRET = bytes(range(64, 112))
+
+
+@cache
+def shared_key() -> str:
+    """The text of a key file. One key for all nodes saves a process for each."""
+    pair = KeyPair.generate(HOSTS)
+    return pair.certificate + pair.key
 
 
 class Agent:
@@ -54,6 +65,8 @@ class Agent:
         store = ("--store", "containerd", "--containerd-socket", node.socket)
         secret_file = node.directory / "secret"
         secret_file.write_bytes(SECRET)
+        self.key_file = node.directory / "epoch.tls"
+        self.key_file.write_text(shared_key())
         self._command: list[str | Path] = [
             *within,
             *COMMAND,
@@ -74,6 +87,9 @@ class Agent:
         await self.process.stop()
         self.process = self._process(code)
         await self.start(within_s)
+        default = self.node.certs_d / "_default" / "hosts.toml"
+        if code != ROOT and default.exists() and certificate_of(default.read_text()):
+            await self.configure_containerd()  # as that version's pod or service does at its start
 
     def _process(self, code: Path) -> Process:
         # PYTHONSAFEPATH keeps the working directory off the import path, where it would take precedence over `code`.
@@ -143,7 +159,11 @@ class Agent:
 
     async def configure_containerd(self) -> None:
         """Write the hosts.toml files as `skvaller configure` does, without the cost of starting Python for it."""
-        changes = configure(ConfigureOptions(self.node.certs_d))
+        certificate = None
+        with suppress(CommandError):  # the agent does not run yet
+            answer = await self.node.run("curl", "--silent", "-X", "POST", f"http://127.0.0.1:{CLIENT_PORT}{PATH}")
+            certificate = json.loads(answer)["certificate"] if "certificate" in answer else ""  # as the last release
+        changes = configure(ConfigureOptions(self.node.certs_d, certificate=certificate))
         assert not any(change.failed for change in changes), changes
 
 

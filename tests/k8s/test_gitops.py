@@ -37,7 +37,7 @@ async def cleanup_hook(certs: Path, answer_readiness, *, applied_whole: bool):
         environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         if applied_whole:
             environment[variable["name"]] = marker["data"][source["key"]]
-        script = container["args"][0].replace("sleep 5", "sleep 0.1")
+        script = container["args"][0].replace("sleep 5", "sleep 0.1").replace("/var/lib/skvaller", str(certs))
         process = await asyncio.create_subprocess_exec(
             *container["command"], script, env=environment, stdout=asyncio.subprocess.PIPE, start_new_session=True
         )
@@ -64,8 +64,9 @@ async def test_after_an_uninstall_the_hook_cleans_up_once_no_agent_is_ready(tmp_
         configured.append(any(tmp_path.glob("*/hosts.toml")))
         return web.Response(status=200 if len(configured) <= 2 else 503)
 
+    (key := tmp_path / "epoch.tls").touch()
     async with cleanup_hook(tmp_path, ready_twice, applied_whole=False):
-        await until(lambda: len(configured) >= 4, 60)
+        await until(lambda: len(configured) >= 4 and not key.exists(), 60)
     assert configured[:4] == [True, True, True, False]
 
 

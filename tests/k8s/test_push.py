@@ -13,9 +13,11 @@ from pathlib import Path
 import pytest
 
 from mirror.cli import make_parser
+from mirror.config.runtimes.hosts_toml import certificate_of
 from mirror.config.settings.settings import load
 from tests.k8s.chart_objects import container, environment, objects
 from tests.k8s.tools import CHART, ROOT, helm
+from tests.support.ports import free_port
 from tests.waiting import until
 
 AGENT = "http://127.0.0.1:29990"
@@ -54,7 +56,7 @@ def test_between_two_pods_only_the_pushed_names_stay_and_have_no_fallback(tmp_pa
 async def test_the_hosts_container_follows_the_agents_list_except_for_the_registry_of_its_image(tmp_path: Path) -> None:
     values = "push.enabled=true,push.registries={*.example.com},hosts.registries={eu.example.com}"
     hosts = container("hosts", f"--set=hosts.certsDir={tmp_path},{values}")
-    assert {"name": "state", "mountPath": "/var/lib/skvaller", "readOnly": True} in hosts["volumeMounts"]
+    assert {"name": "state", "mountPath": "/var/lib/skvaller"} in hosts["volumeMounts"]
     script = hosts["args"][0].replace("/var/lib/skvaller", str(tmp_path))
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     process = await asyncio.create_subprocess_exec(*hosts["command"], script, env=environment)
@@ -67,6 +69,30 @@ async def test_the_hosts_container_follows_the_agents_list_except_for_the_regist
         process.terminate()
         await process.wait()
     assert servers(tmp_path) == dict.fromkeys(("skvaller.internal", "eu.example.com", "us.example.com"), AGENT)
+
+
+async def test_the_hosts_container_replaces_a_lost_key_and_pushed_names_keep_it_between_two_pods(
+    tmp_path: Path,
+) -> None:
+    hosts = container(
+        "hosts", f"--set=hosts.certsDir={tmp_path},push.enabled=true,ports.client={(port := free_port())}"
+    )
+    script = hosts["args"][0].replace("/var/lib/skvaller", str(tmp_path)).replace("sleep 5", "sleep 0.5")
+    environment = {each["name"]: each["value"].replace("/var/lib/skvaller", str(tmp_path)) for each in hosts["env"]}
+    environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    key, file, done = tmp_path / "epoch.tls", tmp_path / "skvaller.internal" / "hosts.toml", tmp_path / "configured"
+    script = script.replace("/run/skvaller/startup/configured", str(done))
+    process = await asyncio.create_subprocess_exec(*hosts["command"], script, env=environment)
+    try:
+        await until(done.exists)
+        first = certificate_of(file.read_text())
+        key.unlink()
+        await until(lambda: certificate_of(file.read_text()) != first)
+    finally:
+        process.terminate()
+        await process.wait()
+    assert servers(tmp_path) == {"skvaller.internal": f"https://127.0.0.1:{port}"}
+    assert key.read_text().startswith(certificate_of(file.read_text()))
 
 
 def test_a_node_can_pull_the_next_agent_from_a_registry_that_also_takes_pushes(tmp_path: Path) -> None:

@@ -119,6 +119,10 @@
 - name: SKVALLER_CACHE_AUTH_FILE
   value: /etc/skvaller/cache/.dockerconfigjson
 {{- end }}
+{{- if not .Values.encrypt }}
+- name: SKVALLER_ENCRYPT
+  value: "false"
+{{- end }}
 {{- if .Values.peerTlsSecret }}
 - name: SKVALLER_PEER_CERTIFICATE
   value: /etc/skvaller/tls/tls.crt

@@ -23,7 +23,7 @@ from mirror.config.installation.detection import inspect_machine
 from mirror.config.runtimes import docker
 from mirror.config.runtimes.atomic_files import Action, FileTextError, read, rehearsal
 from mirror.config.runtimes.docker_engine import HOSTS_TOML_SINCE, SOCKET, Docker
-from mirror.config.runtimes.hosts_toml import has_referrers
+from mirror.config.runtimes.hosts_toml import certificate_of, has_referrers, with_tls
 from mirror.config.settings.store_choice import CONTAINERD
 from mirror.core.oci import DOCKER_HUB
 
@@ -51,7 +51,7 @@ def is_docker_host(node: NodeFacts) -> bool:
     return node.docker.alone or not (node.docker.machine.kubelet or node.runtime.serves_pods)
 
 
-async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | None:
+async def gather_docker(agent_url: str, agent: Agent | None, certificate: str | None) -> DockerFacts | None:
     """Inspect Docker and run a test pull; None if this machine has no Docker."""
     try:
         machine = await asyncio.to_thread(inspect_machine)
@@ -67,11 +67,13 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
         ports = list(agent["registry_ports"].values())
         referrers = await asyncio.to_thread(machine.knows_referrers)
         with rehearsal():
-            changes = docker.configure(machine.docker_config, agent_url, ports, referrers=referrers)
+            changes = docker.configure(
+                machine.docker_config, agent_url, ports, referrers=referrers, certificate=certificate
+            )
         outdated = tuple(
             each
             for each in changes
-            if _matters(each, agent_url, referrers=referrers) and not _is_pushed(each, agent_url)
+            if _matters(each, agent_url, certificate, referrers=referrers) and not _is_pushed(each, agent_url)
         )
         asked = await _probe(agent_url, f"{name}{secrets.token_hex(8)}:probe")
     except (AgentError, FileTextError, OSError) as error:
@@ -79,18 +81,21 @@ async def gather_docker(agent_url: str, agent: Agent | None) -> DockerFacts | No
     return DockerFacts(machine, asked, outdated=outdated)
 
 
-def _matters(change: Change, agent_url: str, *, referrers: bool) -> bool:
+def _matters(change: Change, agent_url: str, certificate: str | None, *, referrers: bool) -> bool:
     """Whether a change that `skvaller configure` would make means that the hosts.toml file is out of date.
 
     Most changes do. But if the command would merely edit an existing file (`CHANGED`, without a `detail`), the operator
-    may have run it with other flags, such as `--mode`. So such an edit counts only in two cases:
+    may have run it with other flags, such as `--mode`. So such an edit counts only in three cases:
 
     - The file does not list the agent as a mirror.
+    - It lacks the agent's `certificate`, or has another.
     - The mirror's capability "referrers" is wrong. It should be present exactly if `referrers` is true.
     """
     if change.action is Action.CHANGED and not change.detail:
         text = read(change.path) or ""
-        return agent_url not in text or has_referrers(text, agent_url) != referrers
+        if certificate not in {None, certificate_of(text)}:
+            return True
+        return agent_url.removeprefix("http:") not in text or has_referrers(text, agent_url) != referrers
     return change.action is not Action.UNCHANGED
 
 
@@ -100,7 +105,8 @@ def _is_pushed(change: Change, agent_url: str) -> bool:
     Such a file is never reported as out of date, because Docker's own settings for that registry do not apply.
     """
     with suppress(FileTextError, OSError):
-        return f'\nserver = "{agent_url}"\n' in (read(change.path) or "")
+        text = read(change.path) or ""
+        return any(f'\nserver = "{url}"\n' in text for url in (agent_url, with_tls(agent_url)))
     return False
 
 

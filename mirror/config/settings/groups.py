@@ -21,7 +21,7 @@ _GROUPS: Final = {
     "Prefetching": "prefetch_*",
     "Pushed images": "push_*",
     "CI jobs": "job_*",
-    "Security": "commands_need_secret peer_* page_* verify",
+    "Security": "commands_need_secret encrypt peer_* page_* verify",
     "Logging": "log_*",
     "Tuning": "*",
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ import pytest
 
 from tests.integration.install.docker_hosts import join, two_hosts
 from tests.integration.install.machines import MEGABYTE, SKVALLER, files, refused, works
+from tests.integration.security.other_user import AS_OTHER_USER
 from tests.lab.docker import CLASSIC, CONTAINERD_STORE
 from tests.lab.pods import SLEEP
 from tests.lab.registry import Login
@@ -67,7 +69,7 @@ async def test_hosts_with_the_classic_store_share_images_of_docker_hub(lab: Lab)
         assert "Run `systemctl reload docker`" in said
         assert await first.run(MIRRORS) == "[]\n", "Docker is reloaded only if asked"
         merged = json.loads(first.path("/etc/docker/daemon.json").read_text())
-        assert merged == settings | {"registry-mirrors": ["http://127.0.0.1:29996"]}
+        assert merged == settings | {"registry-mirrors": ["http://127.0.0.1:996"]}
         assert PROOF in await first.run(f"{SKVALLER} install --reload-docker")
         assert PROOF in await join(second, first, "--reload-docker")
         assert "for Docker Hub only" in await first.run("skvaller doctor")
@@ -80,6 +82,13 @@ async def test_hosts_with_the_classic_store_share_images_of_docker_hub(lab: Lab)
         await images_survive_the_registry_and_restarts(hub, first, second)
 
         await second.run("systemctl stop skvaller && docker rmi app:v1 && docker pull app:v1")
+        listen = "python3 -c 'import socket; socket.create_server((\"127.0.0.1\", 996))'"
+        assert "PermissionError" in await refused(second, f"{shlex.join(AS_OTHER_USER)} {listen}")
+
+        await first.run("skvaller install --reload-docker --registry-ports docker.io=29996")  # as earlier releases did
+        assert "Docker sends its password" in await refused(first, "skvaller doctor")
+        assert PROOF in await first.run("skvaller install --reload-docker")
+        assert await first.run(MIRRORS) == "[http://127.0.0.1:996/]\n"
         await uninstalling_restores(first, before)
 
 
@@ -92,6 +101,7 @@ async def test_hosts_with_the_containerd_store_share_images_of_every_registry(la
         said = await first.run(f"{SKVALLER} install")
         assert PROOF in said
         assert "daemon.json" not in said
+        assert '[host."https://127.0.0.1:29990"]' in first.path("/etc/docker/certs.d/_default/hosts.toml").read_text()
         assert PROOF in await join(second, first)
         assert "The agent shares Docker's images." in await first.run("skvaller doctor")
 

@@ -188,5 +188,6 @@ async def test_docker_runs_the_second_build(lab: Lab, tmp_path: Path, token_requ
                     docker rm run
                 done""")
             assert [line for line in said.splitlines() if line.startswith("ran ")] == [f"ran {build}"] * 2
+        assert 'reason="tls"' not in await machine.run(f"curl --silent http://{node.address}:29994/metrics")
     assert token_requests
     assert not [each for each in token_requests if "skvaller-push" in each]

@@ -232,6 +232,8 @@ async def test_agents_that_met_through_a_lease_survive_their_seed_and_the_api_se
         return cluster.certs() == before
 
     await until(as_before, 10)
+    for each in cluster.nodes:
+        assert "epoch.tls" not in await each.inside("ls", "/var/lib/skvaller")
 
 
 async def test_pods_start_without_a_pull_after_prefetch_and_a_new_node_is_warm_before_its_first_pod(
@@ -413,7 +415,7 @@ async def test_a_name_that_a_pattern_covers_does_not_fall_back_while_the_agents_
     await cluster.install(**{"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"} | values)
     await cluster.rolled_out()
     await cluster.load(pushed, theirs.name)
-    await until(lambda: '\nserver = "http://127.0.0.1:29990"' in file.read_text())
+    await until(lambda: '\nserver = "https://127.0.0.1:29990"' in file.read_text())
 
     real.forget()
     await other.node.pull(theirs.name)

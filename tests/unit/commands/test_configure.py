@@ -44,7 +44,7 @@ def test_the_user_is_told_to_restart_containerd_unless_the_caller_does_it(tmp_pa
     monkeypatch.setattr(configure, "CERTS_DIR", tmp_path / "certs.d")
     monkeypatch.setattr(configure, "_containerd_version", lambda _: (1, 7, 24))
     (tmp_path / "config.toml").write_text("version = 2\n")
-    enable_containerd_mirror(MIRROR, tmp_path / "no.sock", will_restart=will_restart)
+    enable_containerd_mirror(MIRROR, tmp_path / "no.sock", {}, "", will_restart=will_restart)
     assert (tmp_path / "certs.d" / "_default" / "hosts.toml").exists()
     assert ("Restart containerd" in capsys.readouterr().err) is not will_restart
 
@@ -72,7 +72,7 @@ def test_enabling_fails_if_the_nodes_containerd_disagrees(tmp_path, monkeypatch,
     install_containerd(tmp_path, monkeypatch, dump)
     text = "version = 3\n" + f'[plugins."{IMAGES}".registry]\nconfig_path = "{tmp_path}/certs.d"\n' * is_set
     configure.CONFIG.write_text(text)
-    changes, _ = enable_containerd_mirror(MIRROR, tmp_path / "no.sock")
+    changes, _ = enable_containerd_mirror(MIRROR, tmp_path / "no.sock", {}, "")
     assert [reason in change.detail for change in changes if change.failed] == [True]
     assert (configure.CONFIG.read_text(), (tmp_path / "conf.d").exists()) == (text, False)
 
@@ -80,7 +80,7 @@ def test_enabling_fails_if_the_nodes_containerd_disagrees(tmp_path, monkeypatch,
 @pytest.mark.parametrize(("dump", "version"), [(REJECTS, "1.7.24"), ("kill -9 $$", "2.1.4")])
 def test_another_containerd_or_one_that_cannot_run_is_no_judge(tmp_path, monkeypatch, dump, version):
     install_containerd(tmp_path, monkeypatch, dump, version)
-    changes, _ = enable_containerd_mirror(MIRROR, tmp_path / "no.sock")
+    changes, _ = enable_containerd_mirror(MIRROR, tmp_path / "no.sock", {}, "")
     assert {change.action for change in changes} == {Action.CREATED}
 
 
@@ -88,9 +88,9 @@ def test_containerd_is_not_restarted_with_files_that_it_rejects(tmp_path, monkey
     (socket := tmp_path / "containerd.sock").touch()
     os.utime(socket, (0, 0))
     install_containerd(tmp_path, monkeypatch, REJECTS, "1.7.24")
-    assert enable_containerd_mirror(MIRROR, socket)[1]
+    assert enable_containerd_mirror(MIRROR, socket, {}, "")[1]
     install_containerd(tmp_path, monkeypatch, REJECTS)
-    assert not enable_containerd_mirror(MIRROR, socket)[1]
+    assert not enable_containerd_mirror(MIRROR, socket, {}, "")[1]
 
 
 def test_a_pod_that_cannot_see_an_import_uses_the_configured_directory_and_edits_nothing(tmp_path, monkeypatch, capsys):

@@ -1,0 +1,40 @@
+"""The doctor names each entry that another program could answer, or whose certificate is outdated."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from mirror.admin.doctor.facts import PodmanMirror
+from mirror.admin.doctor.findings import Level
+from mirror.admin.doctor.impostors import check_impostors
+from mirror.config.runtimes.podman import Review
+from tests.unit.admin.doctor.healthy_node import URL, WELL, hosts_file
+
+CHECKED = replace(hosts_file("https://127.0.0.1:29990"), certificate="ours")
+LOW = "http://127.0.0.1:990"
+
+
+def podman(port: int, *, is_insecure: bool) -> dict:
+    mirror = PodmanMirror("docker.io", "docker.io", f"127.0.0.1:{port}", is_insecure)
+    return {"podman": (mirror,), "podman_review": Review("skvaller configure", has_other_certificate=True)}
+
+
+@pytest.mark.parametrize(
+    ("changes", "levels"),
+    [
+        ({"hosts": (CHECKED,)}, [Level.OK]),
+        ({"hosts": (CHECKED, hosts_file(URL))}, [Level.WARNING]),
+        ({"hosts": (replace(CHECKED, certificate="earlier"),)}, [Level.PROBLEM]),
+        ({"hosts": (CHECKED,), "tls": {"certificate": ""}}, [Level.PROBLEM]),
+        ({"hosts": (hosts_file(URL),), "tls": {"certificate": "", "encrypt": False}}, []),
+        ({"hosts": (hosts_file(LOW),), "agent_url": LOW}, []),
+        (podman(29996, is_insecure=True), [Level.WARNING]),
+        (podman(996, is_insecure=True), []),
+        (podman(29996, is_insecure=False), [Level.PROBLEM]),
+    ],
+)
+def test_an_entry_needs_the_agents_certificate_or_a_port_below_1024(changes, levels):
+    facts = replace(WELL, **{"hosts": (), "tls": {"certificate": "ours", "encrypt": True}} | changes)
+    assert [each.level for each in check_impostors(facts)] == levels
