@@ -452,3 +452,13 @@ def test_a_foreign_file_in_place_of_the_signature_settings_leaves_podman_unconfi
     assert "zz-skvaller.yaml" in change.detail
     assert cleanup(conf) == []
     assert tree(tmp_path) == before
+
+
+def test_the_insecure_target_of_a_redirect_gets_no_second_table_which_podman_would_reject() -> None:
+    document = {"registry": [{"prefix": "corp.test", "location": "cache.test:5000", "insecure": True}]}
+    ports = [RegistryPort("cache.test:5000", 29996)]
+    names = ["corp.test", "cache.test:5000"]
+    text, skipped = text_with_mirror([document], "http://127.0.0.1:29990", names, Mode.PREPEND, ports)
+    [table] = tomllib.loads(text)["registry"]
+    assert (table["prefix"], table["mirror"][0]["location"]) == ("corp.test", "127.0.0.1:29996")
+    assert list(skipped) == ["cache.test:5000"]
