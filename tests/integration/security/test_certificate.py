@@ -19,6 +19,7 @@ from mirror.core.key_pair import KeyPair
 from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, Agent, shared_key
 from tests.integration.ordinary import LAST_RELEASE, code_of
 from tests.integration.security.other_user import AS_OTHER_USER
+from tests.lab.process import run
 from tests.lab.registry import Login
 from tests.waiting import until
 
@@ -137,6 +138,21 @@ async def test_podman_sends_no_request_to_a_program_on_the_port_of_a_killed_agen
         await scene.configure()
         await scene.pull(["podman"])
         assert "/v2/" in heard()
+
+
+async def test_containerd_finishes_a_layer_from_the_registry_if_the_agent_is_killed_inside_tls(lab):
+    scene = await start(lab)
+    await scene.configure()
+    image = await scene.registry.publish("team/large:v1", [30_000_000])
+    slow = ("dev", scene.node.link, "root", "tbf", "rate", "16mbit", "burst", "64kb", "latency", "100ms")
+    await run("tc", "qdisc", "add", *slow)
+    pull = asyncio.create_task(scene.node.pull(image.name))
+    await until(lambda: any(each.stat().st_size > 100_000 for each in scene.node.content_dir.glob("ingest/*/data")))
+    assert await scene.agent.metric("skvaller_content_bytes_total", face="client") > 100_000
+    await scene.agent.process.kill()
+    assert not pull.done()
+    await run("tc", "qdisc", "del", "dev", scene.node.link, "root")
+    await pull
 
 
 async def test_a_lost_or_expired_key_and_deleted_files_cost_no_pull(lab):
