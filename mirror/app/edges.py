@@ -51,7 +51,7 @@ def create_link(agent: Agent, client: PeerClient) -> PeerLink:
     mac = PeerMac(*agent.secret.derive_all(KEY_LABEL)) if agent.secret else None
     rng = random.Random()  # noqa: S311 (spreads load)
     ranking = PeerRanking(agent.settings.zone, rng, time.monotonic, client.deadlines.health)
-    return PeerLink(agent.cluster, ranking, client, mac)
+    return PeerLink(agent.cluster, ranking, client, mac, agent.identity)
 
 
 def create_upstream(agent: Agent, link: PeerLink, create: Callable[..., Upstream]) -> Upstream:

@@ -1,4 +1,4 @@
-"""Measures the cost of TLS between nodes, by sending a 1 GB blob through two real agents with and without it.
+"""Measures the cost of TLS between nodes, by sending a 1 GB blob through two real agents with and without `encrypt`.
 
     python -m tests.benchmark.peer_tls [--rounds N]
 
@@ -20,7 +20,7 @@ from tests.benchmark.small_cluster import ASKED, HOLDER, PATH, agents, warm
 
 
 def certificates(directory: Path) -> dict[str, Path]:
-    """Create a certificate, and return the settings that turn on TLS between agents."""
+    """Create a certificate, and return the settings that turn on mutual TLS between agents."""
     files = {f"peer-{name}": directory / f"{name}.pem" for name in ("certificate", "key", "authority")}
     authority = trustme.CA()
     issued = authority.issue_cert("peer")
@@ -43,7 +43,7 @@ def main(rounds: int) -> None:
         client, content = compile_c("download", directory), directory / "content"
         digest = make_blob(content, GIGABYTE, 1)
         pairs = {}
-        for port, name, flags in ((10_000, "http", {}), (10_100, "https", certificates(directory))):
+        for port, name, flags in ((10_000, "http", {"encrypt": "false"}), (10_100, "https", {})):
             (directory / name).mkdir()
             (directory / name / f"content{HOLDER}").symlink_to(content)
             pairs[name] = stack.enter_context(agents(directory / name, ROOT, port, count=2, pairs=1, settings=flags))

@@ -308,11 +308,16 @@ async def start_agent(
 
 @asynccontextmanager
 async def scene(directory: Path):
-    """Start the registry and both agents, and wait until the agents see each other."""
+    """Start the registry and both agents, and wait until the agents see each other.
+
+    Only one agent encrypts what it serves, so that pulls reach the calls of both the plain and the encrypted path.
+    """
     registry = Registry()
     server = await asyncio.start_server(registry.serve, HOST, 0, limit=1 << 20)
     registry.port = server.sockets[0].getsockname()[1]
-    keeper = await start_agent("keeper", directory / "keeper", registry, None, layout_dir=str(directory / "keeper"))
+    keeper = await start_agent(
+        "keeper", directory / "keeper", registry, None, layout_dir=str(directory / "keeper"), encrypt="false"
+    )
     runtime = await start_agent(
         "runtime",
         directory / "runtime",

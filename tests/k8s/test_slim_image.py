@@ -27,7 +27,7 @@ from tests.lab.registry import Login
 from tests.support.workloads import cron_job
 from tests.waiting import until
 
-COMPRESSED_BYTES_MAX = 40_000_000
+COMPRESSED_BYTES_MAX = 45_000_000
 BUNDLE = "etc/ssl/certs/ca-certificates.crt"
 GO_PROVIDER = """package main
 

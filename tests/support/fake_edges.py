@@ -152,7 +152,7 @@ class FakeClient:
         await self.knock(url, connect_s)
         try:
             async with asyncio.timeout(None if is_patient else self.deadlines.health.timing.first_bytes_s):
-                return await call(self._apps[urlsplit(url).port], method, path, headers)
+                return await call(self._apps[urlsplit(url).port], method, path, headers, urlsplit(url).scheme)
         except TimeoutError as error:
             raise LateError("it did not answer") from error
 
@@ -167,10 +167,12 @@ class FakeClient:
         return None
 
 
-async def call(app: ASGIApp, method: str, path: str, headers: Mapping[str, str]) -> MemoryResponse:
+async def call(
+    app: ASGIApp, method: str, path: str, headers: Mapping[str, str], scheme: str = "http"
+) -> MemoryResponse:
     """Send a request to an app, and return the response once its head has come. The caller closes it."""
     raw_path, _, query = path.partition("?")
-    scope = {"type": "http", "http_version": "1.1", "method": method, "scheme": "http", "client": ("127.0.0.1", 1)}
+    scope = {"type": "http", "http_version": "1.1", "method": method, "scheme": scheme, "client": ("127.0.0.1", 1)}
     scope |= {"path": unquote(raw_path), "raw_path": raw_path.encode(), "query_string": query.encode()}
     scope |= {"headers": [(name.lower().encode(), value.encode()) for name, value in headers.items()]}
     response = MemoryResponse(app, scope | {"server": ("127.0.0.1", 1)})

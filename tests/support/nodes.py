@@ -17,6 +17,7 @@ import time
 from collections.abc import AsyncGenerator, Coroutine, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
@@ -39,6 +40,7 @@ from mirror.p2p.cluster.keys import content_key
 from mirror.p2p.coordination import claims
 from mirror.p2p.peers.deadlines import Deadlines
 from mirror.p2p.peers.health import TIMING, Health, Timing
+from mirror.p2p.peers.identity import Identity
 from mirror.pull.policy import Policy
 from mirror.upstream.endpoints import Registries
 from tests.support import simulated_time
@@ -49,6 +51,10 @@ T = TypeVar("T")
 SECRET = ClusterSecret(b"a secret of at least thirty-two bytes, for tests")
 PEER_PORT = 20000
 """The first member's peer port. Nothing listens there: it only tells the members' URLs apart."""
+
+
+_identity = cache(Identity.generate)
+"""All nodes share one key, because making one takes a process."""
 
 
 def run(scene: Coroutine[Any, Any, T]) -> T:
@@ -148,7 +154,8 @@ class Cluster:
         metrics = Metrics()
         live = LiveSettings(settings, lambda: settings, None, metrics.live())
         live.registries = hosts or live.registries
-        membership = create_membership(settings)
+        is_pinned = settings.encrypt and not settings.peer_tls
+        membership = create_membership(settings, _identity() if is_pinned else None)
         membership = replace(membership, node=FakeGossip(membership.node.config, self.members), secret=SECRET)
         store = MemoryStore() if store is None else store
         guard = create_guard(settings)
@@ -172,7 +179,7 @@ class Cluster:
         port = port or PEER_PORT + len(self.members)
         if app is not None:
             self.apps[port] = app
-        return FakeGossip(create_membership(self._settings(name, port, flags)).node.config, self.members)
+        return FakeGossip(create_membership(self._settings(name, port, flags), None).node.config, self.members)
 
     def _settings(self, name: str, peer_port: int, flags: Mapping[str, object]) -> Any:
         home = self.directory / name

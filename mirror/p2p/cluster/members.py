@@ -32,10 +32,14 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The member that a request is meant for. `epoch` identifies one run of its agent, and changes at each restart."""
+    """The member that a request is meant for. `epoch` identifies one run of its agent, and changes at each restart.
+
+    `pin` is the hash that its certificate must have (`mirror.p2p.peers.identity`), or "" if it has announced none.
+    """
 
     name: str
     epoch: str
+    pin: str = ""
 
 
 class Index(Protocol):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.source import read_all
 from mirror.core.errors import UnavailableError
+from mirror.core.http_server.tls_transport import ONLY_PLAIN, Schemes
 from mirror.p2p.peers.connection import LateBodyError, UnreachableError
 from mirror.p2p.peers.headers import MAC_HEADER
 from mirror.p2p.peers.probes import Paths
@@ -20,8 +21,10 @@ from mirror.p2p.peers.sample import SAMPLE_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from mirror.p2p.cluster.encryption import PlainRequests
     from mirror.p2p.cluster.members import Holder, Members
     from mirror.p2p.peers.client import PeerClient, PeerResponse
+    from mirror.p2p.peers.identity import Identity
     from mirror.p2p.peers.mac import PeerMac
     from mirror.p2p.peers.ranking import PeerRanking
 
@@ -34,13 +37,17 @@ class PeerLink:
 
     - `name` is this node's name.
     - `mac` signs and verifies requests. It is None in a cluster without a secret.
-    - `tls` has this node's certificates, for both directions.
+    - `identity` is the key of this node's peer port. It is None if encryption is off, or if `tls` replaces it.
+    - `tls` has the operator's certificates for both directions, if `peer_certificate` is set.
     - `ranking` orders the members by their health and load, and `paths` probes those that answer late.
     """
 
-    def __init__(self, members: Members, ranking: PeerRanking, client: PeerClient, mac: PeerMac | None) -> None:
+    def __init__(
+        self, members: Members, ranking: PeerRanking, client: PeerClient, mac: PeerMac | None, identity: Identity | None
+    ) -> None:
         self.name = members.me().name
         self.mac = mac
+        self.identity = identity
         self.tls = client.tls
         self.ranking = ranking
         self.paths = Paths(self, members, client.deadlines)
@@ -52,6 +59,14 @@ class PeerLink:
         """Stop probing, and close the idle connections."""
         await self.paths.aclose()
         await self._client.aclose()
+
+    def schemes(self, plain: PlainRequests) -> Schemes:
+        """Return what this node's peer port serves. `mirror.p2p.cluster.encryption` has the table."""
+        if self.tls is not None:
+            return Schemes.only_tls(self.tls.server_context())
+        if (identity := self.identity) is not None:
+            return Schemes(lambda: identity.context, plain.are_needed)
+        return ONLY_PLAIN
 
     def received_bytes(self) -> int:
         """Return how many bytes have arrived from all peers together."""
@@ -88,7 +103,15 @@ class PeerLink:
         connected = partial(self.paths.connected, holder.target.name)
         accepted = partial(self.paths.accepted, holder.target.name)
         return await self._client.ask(
-            holder.url, method, path, headers, connect_s, connected=connected, accepted=accepted, is_patient=is_patient
+            holder.url,
+            method,
+            path,
+            headers,
+            connect_s,
+            pin=holder.target.pin,
+            connected=connected,
+            accepted=accepted,
+            is_patient=is_patient,
         )
 
     async def ask_part(self, holder: Holder, path: str, *, anyway: bool = False) -> bytes:

@@ -1,4 +1,4 @@
-"""Optional mutual TLS between peers, with certificates that can be renewed without a restart.
+"""Mutual TLS between peers with the operator's own CA, in place of pinned keys. Renewals need no restart.
 
 All members have certificates from one CA, which serves only this cluster. Any certificate from that CA is accepted as a
 member's, whatever name it has. Every request also carries the MAC of the cluster secret.

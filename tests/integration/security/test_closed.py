@@ -117,7 +117,7 @@ async def test_garbage_on_the_gossip_and_peer_ports_is_dropped(pair: tuple[Lab, 
     rng = random.Random(5)
     greeting = bytes([255, 0, 0, 0, 0, 0, 0, 0, 1, 127, 3])
     for port in (29991, 29992, 29993):
-        for start in (b"", b"GET / HTTP/1.1\r\n\r\n", greeting, greeting + bytes(53)):
+        for start in (b"", b"\x16\x03\x01", b"GET / HTTP/1.1\r\n\r\n", greeting, greeting + bytes(53)):
             reader, writer = await asyncio.open_connection(lab.node(1).address, port)
             writer.write(start + rng.randbytes(50_000))
             with suppress(TimeoutError, ConnectionError):
@@ -130,7 +130,9 @@ async def test_garbage_on_the_gossip_and_peer_ports_is_dropped(pair: tuple[Lab, 
 
 @asynccontextmanager
 async def peer_session(node: Node) -> AsyncGenerator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(f"http://{node.address}:29991") as session:
+    async with aiohttp.ClientSession(
+        f"https://{node.address}:29991", connector=aiohttp.TCPConnector(ssl=False)
+    ) as session:
         yield session
 
 

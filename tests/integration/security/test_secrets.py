@@ -1,4 +1,4 @@
-"""Real agents keep private layers from other projects, and report members that communicate without TLS."""
+"""Real agents keep private layers from other projects, and report members that lack a certificate."""
 
 from __future__ import annotations
 
@@ -80,17 +80,17 @@ async def test_a_private_layer_is_served_to_no_other_project_in_flight_or_during
         assert await status(one, "alice/app/manifests/v1", BOB) == 200
 
 
-async def test_a_node_with_tls_reports_a_member_without_in_its_log_in_status_and_in_doctor(lab: Lab) -> None:
+async def test_a_node_with_a_ca_reports_a_member_without_in_its_log_in_status_and_in_doctor(lab: Lab) -> None:
     plain, secure = await lab.add_machines(2)
     tls = [word for name, file in certificates(lab.directory).items() for word in (f"--{name}", file)]
     first = await start(plain, flags(plain, "oci-layout"))
     agent = await start(secure, [*flags(secure, "oci-layout"), *tls], plain)
 
     async def has_logged() -> bool:
-        return f"downloads from {plain.name} do not use TLS" in agent.process.log()
+        return f"{plain.name} cannot download from this node" in agent.process.log()
 
     await until(has_logged)
-    assert "TLS" not in first.process.log()
+    assert "peer_certificate" not in first.process.log()
     for command in ("status", "doctor"):
         line = f"{shlex.join([*COMMAND, command])}; true"
         printed = await secure.run("sh", "-c", line, environment={"PYTHONPATH": str(ROOT)})

@@ -178,6 +178,6 @@ def test_a_report_renders_as_text_json_and_svg() -> None:
 
 
 def test_simulated_members_have_the_attributes_and_the_times_of_an_agent() -> None:
-    agent, simulated = gossip_config(Settings(), (), None), Config("node", **AGENT_SETTINGS)
+    agent, simulated = gossip_config(Settings(), (), None, "pin"), Config("node", **AGENT_SETTINGS)
     assert simulated.attributes.keys() == agent.attributes.keys()
     assert all(getattr(simulated, name) == getattr(agent, name) for name in Config.__slots__ if name.endswith("_s"))
