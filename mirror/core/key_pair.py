@@ -34,7 +34,8 @@ class KeyPair:
     def generate(cls, hosts: Iterable[str] = ()) -> KeyPair:
         """Make a P-256 key, and a certificate for `hosts` that never expires. Blocks. Raises `OSError`."""
         # -P keeps the program's directory off the import path, where its neighbours would hide other modules.
-        command = [sys.executable, "-P", str(Path(__file__).with_name("new_certificate.py")), *hosts]
+        program = Path(__file__).with_stem("new_certificate")  # the slim image has only .pyc files
+        command = [sys.executable, "-P", str(program), *hosts]
         try:
             child = subprocess.run(command, capture_output=True, text=True, check=False, timeout=CHILD_S_MAX)  # noqa: S603
         except subprocess.TimeoutExpired:

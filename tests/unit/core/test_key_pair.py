@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import py_compile
 import ssl
 import subprocess
 import sys
 from datetime import UTC, datetime
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 from cryptography import x509
 
+from mirror.core import key_pair
 from mirror.core.key_pair import KeyPair
 
 pytestmark = pytest.mark.slow
@@ -41,3 +44,10 @@ def test_a_failure_of_the_child_names_its_cause(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with pytest.raises(OSError, match="cannot make a TLS key: ImportError: the library is damaged"):
         KeyPair.generate()
+
+
+def test_a_key_is_made_in_an_installation_that_has_only_bytecode(tmp_path) -> None:
+    for name in ("key_pair", "new_certificate"):
+        py_compile.compile(str(Path(key_pair.__file__).with_stem(name)), str(tmp_path / f"{name}.pyc"))
+    script = "import key_pair; key_pair.KeyPair.generate().server_context()"
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True)
