@@ -51,7 +51,7 @@ def test_a_dry_run_predicts_the_changes_to_containerds_configuration(
     if text is not None:
         put(tmp_path, "etc/config.toml", text)
     documents = [(file, {"version": 2})] if text else []
-    check(tmp_path, partial(enable, file, documents, version, tmp_path / "certs.d"))
+    check(tmp_path, partial(enable, file, documents, version, tmp_path / "certs.d", lambda: ""))
     check(tmp_path, partial(disable, file))
 
 
