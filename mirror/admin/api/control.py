@@ -9,8 +9,9 @@ Only the operator can call these routes (`mirror.admin.api.access`), and the cal
 `commands_need_secret` is off, the routes that affect all agents require proof that the caller can read the secret
 (`mirror.admin.api.command_auth`).
 
-Any web page could make a browser send these requests, so a request with an Origin header is refused. An error is
-`{"error": "<one sentence>"}` with status 400 or 403.
+Any web page could make a browser send these requests, so a request with an Origin header is refused. Likewise, any
+registry could name one of these routes as its token server, and the runtime would post a form to it as root. So a
+request with a body is refused too. An error is `{"error": "<one sentence>"}` with status 400 or 403.
 """
 
 from __future__ import annotations
@@ -134,7 +135,7 @@ def _parse_both(text: str) -> tuple[Repository, Tag | None, Digest | None]:
 def command_endpoint(
     parameter: str, endpoint: Callable[[Request], Awaitable[Response]]
 ) -> Callable[[Request], Awaitable[Response]]:
-    """Wrap an endpoint so that it refuses requests from browsers and returns errors as JSON.
+    """Wrap an endpoint so that it refuses requests from browsers and runtimes, and returns errors as JSON.
 
     A `PermissionError` becomes status 403, and a `ValueError` becomes 400. `parameter` names the query parameter, and
     is put in front of the message of a `ValueError`. Pass "" if the endpoint has several parameters.
@@ -143,6 +144,8 @@ def command_endpoint(
     async def answer(request: Request) -> Response:
         if "origin" in request.headers:
             return as_json({"error": "this is for programs on this machine, not for web pages"}, 403)
+        if request.headers.get("content-length", "0") != "0" or "transfer-encoding" in request.headers:
+            return as_json({"error": "a command has no body: put its parameters in the URL"}, 403)
         try:
             return await endpoint(request)
         except PermissionError as error:

@@ -127,6 +127,16 @@ async def test_invalidate_refuses_bare_digests_and_invalid_names(
     assert agent.cluster.invalidated == []
 
 
+@pytest.mark.parametrize("chunked", [None, True])
+async def test_a_runtime_that_is_sent_here_for_a_token_does_not_change_the_switch(agent: Agent, chunked) -> None:
+    form = {"grant_type": "password", "username": "tenant", "password": "any", "client_id": "containerd-client"}
+    async with aiohttp.ClientSession() as session:
+        async with session.post(f"{agent.url}/-/mirroring?on=false", data=form, chunked=chunked) as response:
+            assert response.status == 403
+        async with session.get(f"{agent.url}/-/mirroring") as response:
+            assert (await response.json())["here"]
+
+
 async def test_browser_requests_and_invalid_values_do_not_change_the_switch(agent: Agent) -> None:
     async with aiohttp.ClientSession() as session:
         for query, headers, status in (
