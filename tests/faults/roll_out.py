@@ -196,6 +196,7 @@ async def in_step(*, disk_full: bool = False) -> None:
             transfers.put_nowait(transfer)
             if disk_full:
                 transfer._file.write_from = AsyncMock(side_effect=WriteError(errno.ENOSPC, "full"))
+                transfer._file.write = AsyncMock(return_value=False)
             return run_ahead(transfer)
 
         with (
@@ -351,7 +352,7 @@ CASES = {
     "nobody has it, one after the other": partial(together, held=False, spread_s=SPREAD_S),
     "one node has it, and two know no pieces": partial(together, held=True, old=2),
     "nobody has it, and two know no pieces": partial(together, held=False, old=2),
-    "nobody has it, and nodes speak TLS": partial(together, held=False, tls=True),
+    "nobody has it, and nodes have a CA": partial(together, held=False, tls=True),
     "the node that leads knows no pieces": led_by_older,
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
