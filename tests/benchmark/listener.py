@@ -29,7 +29,8 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
         async with cluster_in(Path(directory), FakeRegistry(objects={})) as cluster:
             for number, url in enumerate(peers_urls):
                 cluster.join(f"peer-{number}", port=urlsplit(url).port).holds = lambda _key: True
-            store = MemoryStore() if peers_urls else OciLayout(layout, 10**12, guard=DiskGuard())
+            # No runtime commits the blobs, so the agent must not expect that.
+            store = MemoryStore(answering_since=None) if peers_urls else OciLayout(layout, 10**12, guard=DiskGuard())
             node = await cluster.add(store=store, real_link=True, spool_bytes_max=0)
             server = HttpServer(node.client_app, "127.0.0.1", port, 1, observer=None)
             server.bind()

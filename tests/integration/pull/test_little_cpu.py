@@ -23,7 +23,7 @@ import asyncio, sys, time
 from mirror.core.http_server.watchdog import Watchdog
 
 async def main():
-    Watchdog(asyncio.get_running_loop(), [], print).start()
+    Watchdog(asyncio.get_running_loop(), [], print, lambda _lag_s: None).start()
     print(flush=True)
     await asyncio.to_thread(input)
     while True:
