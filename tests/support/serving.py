@@ -80,7 +80,7 @@ class Scripted:
 
 
 @asynccontextmanager
-async def scripted(script: Script, host: str = HOST) -> AsyncGenerator[Scripted]:
+async def scripted(script: Script, host: str = HOST, *, tls: ssl.SSLContext | None = None) -> AsyncGenerator[Scripted]:
     """Run a server whose `script` writes raw responses, including ones that no real registry can be made to send."""
     heard: list[Heard] = []
     tasks: set[asyncio.Task[None]] = set()
@@ -103,7 +103,7 @@ async def scripted(script: Script, host: str = HOST) -> AsyncGenerator[Scripted]
                 await writer.wait_closed()
 
     port = free_port()
-    server = await asyncio.start_server(answer, host, port)
+    server = await asyncio.start_server(answer, host, port, ssl=tls)
     try:
         yield Scripted(f"http://{host}:{port}", heard)
     finally:
