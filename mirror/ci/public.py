@@ -107,7 +107,7 @@ class PublicSource:
         # `mirror.pull.sources` suspects a peer of wrong bytes if this node's runtime does not store that peer's blob. A
         # job's blobs never reach this node's runtime, so innocent peers would be blamed. `all_or_nothing` marks the
         # request as one from such a client, which turns that check off.
-        request = replace(request, authorization=None, protection="", all_or_nothing=True)
+        request = replace(request, authorization=None, own_key="", all_or_nothing=True)
         try:
             request = request.by_digest(await self._digest(request))
             await self._require_proof(request)

@@ -57,7 +57,7 @@ class LayoutPuller:
         """Whether the store has every object of the image."""
         repository, reference = parse_image_name(image)
         root = self._last_digest(repository, reference)
-        objects = await image_objects(self._store, root) if root else None
+        objects = await image_objects(self._store, root, repository) if root else None
         return objects is not None and all([await self._holds(repository, digest) for digest in objects])
 
     async def _holds(self, repository: Repository, digest: Digest) -> bool:

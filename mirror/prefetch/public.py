@@ -1,7 +1,7 @@
 """Checks whether an image is public, because automatic prefetching registers only public images with the runtime.
 
-The check is an anonymous request to the registry. An image is treated as private if its registry is protected
-(`authorize = "upstream"`), or if the agent always sends that registry the operator's headers or client certificate.
+The check is an anonymous request to the registry. An image is treated as private if the agent always sends that
+registry the operator's headers or client certificate.
 """
 
 from __future__ import annotations
@@ -39,9 +39,6 @@ class PublicImages:
 
     def check_rules(self, repository: Repository, reference: Reference) -> None:
         """Raise `NotFoundError` unless the operator's rules allow fetching the image automatically."""
-        registry = repository.registry
-        if self._policy().is_protected(registry):
-            raise NotFoundError(f"{registry} is protected")
         if not self._policy().mirrors(repository, reference):
             raise NotFoundError(f"{repository} is not mirrored")
 

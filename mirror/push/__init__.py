@@ -72,6 +72,5 @@ Otherwise they gossip reports about themselves, so a lost message or a restart n
 
 The copies are not in containerd's content store. A client names a layer's digest only after it has sent the layer, so
 the layer has to be a file of ours first, and writing it to containerd as well would take several times as long. A
-directory also works without containerd, and keeps pushed blobs apart from those of protected registries (registries
-whose images are served only to authorized clients).
+directory also works without containerd, and keeps pushed blobs apart from those of private images.
 """

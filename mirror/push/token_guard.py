@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mirror.pull.token_relay import TokenRelay
+from mirror.pull.token_relay import Realm, TokenRelay
 from mirror.push.token import PREFIX, has_token, without_token
 
 if TYPE_CHECKING:
@@ -35,9 +35,9 @@ class TokenGuard(TokenRelay):
     def _shows_realm(self, registry: str, challenge: Challenge | None) -> bool:
         return False
 
-    async def _relay(self, http: Request, form: list[tuple[str, str]], registry: str, realm: str) -> Response:
+    async def _relay(self, http: Request, form: list[tuple[str, str]], realm: Realm) -> Response:
         query = http.query_params.multi_items()
         if PREFIX not in f"{form} {query}" and not any(map(has_token, http.headers.getlist("authorization"))):
-            return await super()._relay(http, form, registry, realm)
+            return await super()._relay(http, form, realm)
         query = [(name, value) for name, value in query + form if name in {"service", "scope"} and PREFIX not in value]
-        return await self._fetch(registry, realm, query, None)
+        return await self._fetch(realm, query, None)

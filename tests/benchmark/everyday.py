@@ -1,6 +1,7 @@
 """Everyday pulls from a distant registry, with and without the mirror.
 
     python -m tests.benchmark.everyday [--ms 20,100] [--runs 3] [--scenes one,small,ordinary] [--against COMMIT]
+        [--private]
 
 Each side has two nodes of the ordinary cluster, and the sides take turns. Every packet to the registry, its token
 server and its blob store is delayed. Before a pull, the registry closes all connections, as if the agent had been idle.
@@ -25,7 +26,7 @@ from tests.integration.ordinary import CHECKOUT, NO_MIRROR, OrdinaryCluster
 from tests.lab import Lab
 from tests.lab.control_group import cpu_s
 from tests.lab.fetch_containerd import fetch, version
-from tests.lab.hosted_registry import HostedRegistry
+from tests.lab.hosted_registry import LOGIN, HostedRegistry
 from tests.lab.images import build_attested
 
 LAYERS_KB = 3400, 1800, 1, 1, 1, 1, 1, 90, 700, 5000, 30, 200
@@ -74,7 +75,7 @@ async def create_scenes(
     return {f"{len(images)} {kind} images, new": (0, images), f"{len(images)} {kind}, second node": (1, images)}
 
 
-async def pull(cluster: OrdinaryCluster, number: int, images: list[str]) -> tuple[float, float]:
+async def pull(cluster: OrdinaryCluster, number: int, images: list[str], *, is_private: bool) -> tuple[float, float]:
     """Pull images at once on one node. Return the seconds, and the CPU seconds of the node's agent."""
 
     def used_s() -> float:
@@ -84,7 +85,9 @@ async def pull(cluster: OrdinaryCluster, number: int, images: list[str]) -> tupl
     for server in (cluster.registry.front, cluster.registry.tokens, cluster.registry.blobs):
         await server.start()
     began, used_before = time.monotonic(), used_s()
-    await asyncio.gather(*(cluster.nodes[number].pull(each, timeout_s=600) for each in images))
+    await asyncio.gather(
+        *(cluster.nodes[number].pull(each, auth=LOGIN if is_private else None, timeout_s=600) for each in images)
+    )
     seconds = time.monotonic() - began
     await asyncio.sleep(TAIL_S)
     return seconds, used_s() - used_before
@@ -103,10 +106,12 @@ async def measure(round_trip_ms: float, options: argparse.Namespace) -> None:
                 for kind in options.scenes.split(","):
                     sides = list(clusters)
                     sides = sides[run % len(sides) :] + sides[: run % len(sides)]
+                    if options.private:
+                        registry.hide(f"lib/{kind}{run}")
                     scenes = await create_scenes(lab, registry, kind, f"lib/{kind}{run}", options.images)
                     for scene, (number, images) in scenes.items():
                         for side in sides:
-                            seconds, used_s = await pull(clusters[side], number, images)
+                            seconds, used_s = await pull(clusters[side], number, images, is_private=options.private)
                             results[scene][side].append((seconds, used_s))
                             print(f"{scene}, {side}: {seconds:.2f} s, {used_s:.2f} CPU-s", flush=True)
                             loads.append(os.getloadavg()[0])
@@ -128,6 +133,7 @@ if __name__ == "__main__":
     )
     parser.add_argument("--images", type=int, default=30, help="how many small images are pulled at once [%(default)s]")
     parser.add_argument("--against", metavar="COMMIT", help="also pull with this commit's agents")
+    parser.add_argument("--private", action="store_true", help="the images need a login, which each pull has")
     parser.add_argument("--containerd", help="bookworm, trixie, forky or newest [the lab's default]")
     arguments = parser.parse_args()
     if not set(arguments.scenes.split(",")) <= set(KINDS):

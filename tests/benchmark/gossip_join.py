@@ -117,8 +117,13 @@ async def hold(publish_port: int, router_port: int, members: int, keys_per_membe
         print(json.dumps(measured.figures()), flush=True)
 
 
-async def feed(node: Node, members: int, keys_per_member: int, distinct: int) -> None:
-    """Feed member records and snapshots to a node. The messages that it would forward are discarded."""
+async def feed(
+    node: Node, members: int, keys_per_member: int, distinct: int, more: list[list[bytes]] | None = None
+) -> None:
+    """Feed member records and snapshots to a node. The messages that it would forward are discarded.
+
+    `more` has further keys for each member. It is emptied, so that the node alone keeps them.
+    """
     rng = random.Random(1)
     keys = [content_key(rng) for _ in range(distinct)]
     feeder = Sender("feeder", EPOCH)
@@ -126,7 +131,8 @@ async def feed(node: Node, members: int, keys_per_member: int, distinct: int) ->
         record = {"attributes": dict(AGENT_SETTINGS["attributes"]), "server_key": node.me.server_key}
         member = Member(f"member{number:04}", EPOCH, "127.0.0.1", NOBODY_PORT, NOBODY_PORT, **record)
         node._replica.receive(feeder, Members((Claim(member),)), node._now())
-        adds = tuple(enumerate((keys[key] for key in sample(rng, distinct, keys_per_member)), 1))
+        own = [keys[key] for key in sample(rng, distinct, keys_per_member)]
+        adds = tuple(enumerate(own + (more.pop() if more else []), 1))
         node._replica.receive(feeder, Deltas((Snapshot(member.name, EPOCH, len(adds), adds),)), node._now())
         await asyncio.sleep(0)
 

@@ -20,7 +20,7 @@ from mirror.core.http_server.listener import HttpServer
 from mirror.stores.oci_layout import OciLayout
 from tests.support.fake_edges import MemoryStore
 from tests.support.fakes import FakeRegistry
-from tests.support.nodes import cluster_in
+from tests.support.nodes import OPEN, cluster_in
 
 
 async def main(port: int, layout: Path, *peers_urls: str) -> None:
@@ -31,7 +31,7 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
                 cluster.join(f"peer-{number}", port=urlsplit(url).port).holds = lambda _key: True
             # No runtime commits the blobs, so the agent must not expect that.
             store = MemoryStore(answering_since=None) if peers_urls else OciLayout(layout, 10**12, guard=DiskGuard())
-            node = await cluster.add(store=store, real_link=True, spool_bytes_max=0)
+            node = await cluster.add(store=store, policy=OPEN, real_link=True, spool_bytes_max=0)
             server = HttpServer(node.client_app, "127.0.0.1", port, 1, observer=None)
             server.bind()
             gc.freeze()  # as an agent does

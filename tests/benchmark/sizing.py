@@ -1,6 +1,6 @@
 """Measures the total memory of one agent process for each cluster size.
 
-    python -m tests.benchmark.sizing [--cluster NODESxOBJECTS ...] [--running IMAGES]
+    python -m tests.benchmark.sizing [--cluster NODESxOBJECTS ...] [--running IMAGES] [--private REPOSITORIESxSECRETS]
 
 The agent has all features on, and no running containerd. It is fed the records and sets of the other members as gossip
 would deliver them, but those members do not run. So only memory is measured. `idle --agents` measures the cost of
@@ -9,6 +9,9 @@ running gossip with real agents, and `skvaller simulate` does for larger cluster
 
 With `--running`, the objects form that many images on each node. Each cluster is then measured without and with the
 keys that say which images run, followed by the CPU time for checking those images. Their manifests are in memory.
+
+With `--private`, each cluster is measured without and with the links and grants of that many repositories. A node has
+one repository for every `OBJECTS_PER_REPOSITORY` objects. No two nodes have the same versions, which is the worst case.
 """
 
 from __future__ import annotations
@@ -34,6 +37,10 @@ from mirror.admin.coverage.report import COUNT_INTERVAL_S
 from mirror.app.coverage import create_coverage
 from mirror.app.lifecycle import LISTING_S_MAX, run_agent
 from mirror.config.settings.settings import load
+from mirror.p2p.cluster.grants import ANYBODY, OWNERS, SAVE_S
+from mirror.p2p.cluster.keys import GRANT, LINK, REPOSITORY_ID_BYTES
+from mirror.p2p.cluster.links import OBJECT_ID_BYTES
+from mirror.p2p.cluster.password_hashes import HASH_BYTES
 from tests.benchmark.figures import figure, memory_bytes
 from tests.benchmark.gossip_join import feed
 from tests.support.ports import free_ports
@@ -48,11 +55,13 @@ LIMIT_BYTES: Final = 512 * 2**20
 """The chart's memory limit."""
 PULLED_S_MAX: Final = 7 * 86400
 """The nodes have pulled their images at random seconds of this period."""
+OBJECTS_PER_REPOSITORY: Final = 20
+SECRETS_PER_REPOSITORY: Final = 3
 SETTLE_S: Final = 2.0
 LISTENERS: Final = ("client", "peer", "publish", "router", "metrics")
 
 
-async def measure(nodes: int, objects: int, directory: Path, images: int, *, advertised: bool) -> None:
+async def measure(nodes: int, objects: int, directory: Path, images: int, *, advertised: bool, private: str) -> None:
     """Run the agent, feed it the other members, and print its memory."""
     ports = dict(zip((f"{listener}_port" for listener in LISTENERS), free_ports(len(LISTENERS)), strict=True))
     secret = directory / "secret"
@@ -102,7 +111,9 @@ async def measure(nodes: int, objects: int, directory: Path, images: int, *, adv
             await asyncio.sleep(0)
         uses.tell([each.use for each in held] if advertised else None)
     else:
-        await feed(node, nodes - 1, objects, objects * VARIETY)
+        more = private_keys(nodes - 1, objects, *map(int, private.split("x"))) if private else None
+        await feed(node, nodes - 1, objects, objects * VARIETY, more)
+        await asyncio.sleep(2 * SAVE_S)
     gc.collect()
     await asyncio.sleep(SETTLE_S)
     pairs = node.gauges().pairs
@@ -114,6 +125,27 @@ async def measure(nodes: int, objects: int, directory: Path, images: int, *, adv
         await measure_report(report)
     os.kill(os.getpid(), signal.SIGTERM)
     await agent
+
+
+def private_keys(members: int, objects: int, repositories: int, secrets: int) -> list[list[bytes]]:
+    """Return the links and grants that each member advertises."""
+    rng = random.Random(1)
+    ids = [rng.randbytes(REPOSITORY_ID_BYTES) for _ in range(repositories)]
+    passwords = [rng.randbytes(HASH_BYTES) for _ in range(secrets)]
+    keys = [
+        [
+            LINK + each + rng.randbytes(OBJECTS_PER_REPOSITORY * OBJECT_ID_BYTES)
+            for each in rng.sample(ids, min(objects // OBJECTS_PER_REPOSITORY, repositories))
+        ]
+        for _ in range(members)
+    ]
+    date = int(time.time() * 1000).to_bytes(6)
+    for each in ids:
+        answers = {ANYBODY: b"n"} | dict.fromkeys(rng.sample(passwords, SECRETS_PER_REPOSITORY), b"y")
+        for client, answer in answers.items():
+            for owner in rng.sample(keys, min(OWNERS, members)):
+                owner.append(GRANT + each + client + date + answer)
+    return keys
 
 
 async def measure_report(report) -> None:
@@ -129,18 +161,21 @@ async def measure_report(report) -> None:
     figure("memory after the report", memory_bytes() / 1e6, "MB")
 
 
-def main(clusters: list[str], running: int) -> None:
+def main(clusters: list[str], running: int, private: str) -> None:
     for cluster in clusters:
         command = [sys.executable, "-m", "tests.benchmark.sizing", "--one", cluster, f"--running={running}"]
         subprocess.run(command, check=True)
         if running:
             subprocess.run([*command, "--advertised"], check=True)
+        if private:
+            subprocess.run([*command, f"--private={private}"], check=True)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cluster", nargs="+", default=CLUSTERS, help="default: %(default)s")
     parser.add_argument("--running", type=int, default=0, metavar="IMAGES", help="the running images on each node")
+    parser.add_argument("--private", default="", metavar="REPOSITORIESxSECRETS", help="for example 2000x300")
     parser.add_argument("--advertised", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--one", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -149,6 +184,7 @@ if __name__ == "__main__":
 
         with tempfile.TemporaryDirectory(prefix="skvaller-sizing-") as work:
             nodes, objects = options.one.split("x")
-            uvloop.run(measure(int(nodes), int(objects), Path(work), options.running, advertised=options.advertised))
+            extras = {"advertised": options.advertised, "private": options.private}
+            uvloop.run(measure(int(nodes), int(objects), Path(work), options.running, **extras))
     else:
-        main(options.cluster, options.running)
+        main(options.cluster, options.running, options.private)

@@ -2,7 +2,6 @@
 
 from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
 from mirror.p2p.cluster.keys import UseFlag
-from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.page.browser import visiting
 from tests.page.thousand import simulated_agent
 from tests.support.running_images import ARM, Scene
@@ -11,7 +10,7 @@ from tests.support.serving import serving
 
 async def test_running_images_at_risk_come_first_with_their_remedies(tmp_path, screenshots):
     scene = Scene()
-    scene.policy = Policy({"corp.test": RegistryPolicy(authorize=Authorize.UPSTREAM)})
+    scene.without_cover = {"corp.test"}
     everywhere, old = scene.build("registry.test/cilium/cilium"), scene.build("registry.test/team/shop:1.4")
     for number in range(12):
         scene.add(f"node-{number:02}", everywhere.running())
@@ -22,7 +21,7 @@ async def test_running_images_at_risk_come_first_with_their_remedies(tmp_path, s
         assert "1 of 3 running images can be pulled without their registry" in await visit.text("#running")
         missing, protected, single, safe = await visit.page.locator("#running tbody tr").all_inner_texts()
         assert f"skvaller prefetch registry.test/team/shop@{old.use.digest} --nodes '<i>arm</i>' --wait" in missing
-        assert "corp.test is protected" in protected
+        assert "no agent has seen corp.test accept a password" in protected
         assert "depends on one node" in single
         assert safe.count("node-00, node-01, node-02 and 9 more") == 2
         assert not await visit.page.get_by_text("they lower the savings").is_visible()

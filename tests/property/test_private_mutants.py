@@ -29,54 +29,38 @@ class Mutant(NamedTuple):
     after: str
 
 
+CHECK = "mirror/pull/access/check.py"
 MUTANTS = (
     Mutant(
-        "the rules of other members are ignored",
-        "mirror/pull/policy.py",
-        "self.own | self.others",
-        "self.own",
+        "the registry is not asked",
+        CHECK,
+        "client.shown is Shown.AGENT or self.open.is_unchecked(repository):\n            return Admitted",
+        "True:\n            return Admitted",
     ),
     Mutant(
-        "members do not publish their rules",
-        "mirror/p2p/cluster/protection_exchange.py",
-        "self._node.add(key)",
+        "one admitted client opens the repository for all",
+        CHECK,
+        "return (repository, client.hashes[0]) in admitted",
+        "return any(each == repository for each, _ in admitted)",
+    ),
+    Mutant(
+        "an outage admits every password",
+        CHECK,
+        "return client.shown is Shown.PASSWORD and self._is_known(repository, client) is True",
+        "return client.shown is Shown.PASSWORD",
+    ),
+    Mutant("a refusal leaves the grant", CHECK, "self._grants.refuse(repository, client.hashes)", "pass"),
+    Mutant(
+        "an accepted password gets no grant",
+        CHECK,
+        "self._grants.allow(repository, client.hashes, client.since)",
         "pass",
     ),
     Mutant(
-        "a rule does not cover other ports",
-        "mirror/p2p/cluster/protection.py",
-        "    host, _ = _split(registry)\n",
-        "    host = registry\n",
-    ),
-    Mutant(
-        "a requesting peer need not enforce the rule",
-        "mirror/pull/admission.py",
-        "not Protection.parse(request.protection).covers(registry)",
-        "False",
-    ),
-    Mutant(
-        "the uploader ignores the rules of the requesting peer",
-        "mirror/pull/provenance.py",
-        "return own | Protection.parse(request.protection) if request.protection else own",
-        "return own",
-    ),
-    Mutant(
-        "members that do not check origins are still used as sources",
-        "mirror/p2p/peers/source.py",
-        "if not (holder.protects or all((protection.covers(each.registry) for each in repositories))):",
-        "if False:",
-    ),
-    Mutant(
-        "the registry is not asked to authorize clients",
-        "mirror/pull/authorization.py",
-        "        if not self._policy().is_protected(repository.registry):\n            return",
-        "        if True:\n            return",
-    ),
-    Mutant(
-        "one authorized client opens the image for all",
-        "mirror/pull/authorization.py",
-        "        if authorization is None:\n            return _ANONYMOUS",
-        "        if True:\n            return _ANONYMOUS",
+        "a stored object is served under any name",
+        "mirror/pull/access/provenance.py",
+        "repository in origins or any(",
+        "True or any(",
     ),
 )
 

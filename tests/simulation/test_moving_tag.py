@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("_no_pauses")
 
 
 @pytest.fixture
-def world(tmp_path):
+async def world(tmp_path):
     return World(1, tmp_path)
 
 

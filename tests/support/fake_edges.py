@@ -17,6 +17,7 @@ from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind, Repository, manifest_media_type
 from mirror.p2p.cluster.keys import group_of
 from mirror.p2p.peers.connection import LateError, UnreachableError
+from mirror.stores.origin_changes import OriginChanges
 from mirror.upstream.source import Upstream
 
 
@@ -28,11 +29,13 @@ class MemoryStore:
     answering_since: float | None = 0.0
     objects: dict[Digest, bytes] = field(default_factory=dict, repr=False)
     came_from: dict[Digest, set[Repository]] = field(default_factory=dict)
+    origin_changes: OriginChanges = field(default_factory=OriginChanges, repr=False)
 
     def put(self, repository: Repository, data: bytes) -> Digest:
         digest = Digest.of(data)
         self.objects[digest] = data
         self.came_from.setdefault(digest, set()).add(repository)
+        self.origin_changes.add_object(digest)
         return digest
 
     async def resolve(self, request: Request) -> Descriptor:
@@ -46,6 +49,11 @@ class MemoryStore:
 
     async def origins(self, digest: Digest) -> frozenset[Repository]:
         return frozenset(self.came_from.get(digest, ()))
+
+    async def record_origins(self, listed):
+        for digest in listed.keys() & self.objects.keys():
+            self.came_from.setdefault(digest, set()).update(listed[digest])
+        return {digest: await self.origins(digest) for digest in listed}
 
     async def referring(self, subject: Digest) -> dict[Digest, bytes]:
         return {}
@@ -76,6 +84,8 @@ class FakeUpstream(Upstream):
 
     async def authorize(self, request):
         return await getattr(self._registry(), "authorize", self._registry().resolve)(request)
+
+    prove = authorize
 
     async def list(self, request):
         return await getattr(self._registry(), "list", self._refuse)(request)
@@ -128,6 +138,9 @@ class FakeGossip(Node):
     def group_changes(self) -> int:
         nodes = self._all if self._heard is None else [self]
         return self._hearings + sum(Node.group_changes.fget(each) for each in nodes)
+
+    def groups_grown_since(self, changes: int) -> list[bytes]:
+        return sorted({group for each in self._all for group in Node.groups(each)})
 
     async def ask(self, name: str, payload: bytes, timeout_s: float) -> bytes:
         await asyncio.sleep(0)

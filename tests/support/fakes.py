@@ -199,9 +199,21 @@ class _Anonymous:
         return "anonymous"
 
 
+class Everything:
+    """A container that has every item."""
+
+    def __contains__(self, _item) -> bool:
+        return True
+
+
 def herd_of(downloader, upstream, index, claims, pace, **changes) -> Herd:
     """A `Herd` for tests of that class. `changes` replace single arguments."""
-    arguments = {"peers": NoSlowPeers(), "transfers": NoRelays(), "tokens": _Anonymous(), "hands_over": lambda _: True}
+    arguments = {
+        "peers": NoSlowPeers(),
+        "transfers": NoRelays(),
+        "tokens": _Anonymous(),
+        "open_repositories": Everything(),
+    }
     return Herd(downloader, upstream, index, claims, pace, **arguments | changes)
 
 
@@ -273,7 +285,15 @@ class FakeCluster:
         node = self.node(name)
         claims = self.claims_of(name, closed.__contains__)
         peers = NoSlowPeers(is_dead=out_of_reach.__contains__)
-        return herd_of(node, _Uplink(self, name), node, claims, pace_of(), peers=peers, hands_over=lambda _: hands_over)
+        return herd_of(
+            node,
+            _Uplink(self, name),
+            node,
+            claims,
+            pace_of(),
+            peers=peers,
+            open_repositories=Everything() if hands_over else (),
+        )
 
     async def pull(self, name: str, request: Request = REQUEST) -> Content:
         """Open the blob, and serve it to other nodes while it arrives."""

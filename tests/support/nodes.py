@@ -41,7 +41,7 @@ from mirror.p2p.coordination import claims
 from mirror.p2p.peers.deadlines import Deadlines
 from mirror.p2p.peers.health import TIMING, Health, Timing
 from mirror.p2p.peers.identity import Identity
-from mirror.pull.policy import Policy
+from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from mirror.upstream.endpoints import Registries
 from tests.support import simulated_time
 from tests.support.fake_edges import FakeClient, FakeGossip, FakeUpstream, MemoryResponse, MemoryStore, call
@@ -49,6 +49,8 @@ from tests.support.fake_edges import FakeClient, FakeGossip, FakeUpstream, Memor
 T = TypeVar("T")
 
 SECRET = ClusterSecret(b"a secret of at least thirty-two bytes, for tests")
+OPEN = Policy({"*": RegistryPolicy(authorize=Authorize.OPEN)})
+"""The rules for scenes that are not about who may pull."""
 PEER_PORT = 20000
 """The first member's peer port. Nothing listens there: it only tells the members' URLs apart."""
 
@@ -98,9 +100,8 @@ class Node:
         self.gossip.add(content_key(digest))
 
     def set_policy(self, policy: Policy) -> None:
-        """Replace the operator's rules, as a reload does, and publish them."""
+        """Replace the operator's rules, as a reload does."""
         self.agent.live._policy = policy
-        self.agent.policy()
 
     @asynccontextmanager
     async def serving_peers(self) -> AsyncGenerator[None]:
@@ -142,6 +143,7 @@ class Cluster:
         policy: Policy | None = None,
         timing: Timing = TIMING,
         real_link: bool = False,
+        secret: ClusterSecret = SECRET,
         hosts: Registries | None = None,
         **flags: object,
     ) -> Node:
@@ -156,7 +158,7 @@ class Cluster:
         live.registries = hosts or live.registries
         is_pinned = settings.encrypt and not settings.peer_tls
         membership = create_membership(settings, _identity() if is_pinned else None)
-        membership = replace(membership, node=FakeGossip(membership.node.config, self.members), secret=SECRET)
+        membership = replace(membership, node=FakeGossip(membership.node.config, self.members), secret=secret)
         store = MemoryStore() if store is None else store
         guard = create_guard(settings)
         agent = assemble_agent(live, settings, metrics, store, membership, guard=guard, stopping=lambda: False)
@@ -180,6 +182,13 @@ class Cluster:
         if app is not None:
             self.apps[port] = app
         return FakeGossip(create_membership(self._settings(name, port, flags), None).node.config, self.members)
+
+    def leave(self, member: FakeGossip) -> None:
+        """Remove a member, with its keys."""
+        changes = member.group_changes
+        self.members.remove(member)
+        for each in self.members:
+            each._hearings += changes + 1  # the sum of the members' counters must not fall
 
     def _settings(self, name: str, peer_port: int, flags: Mapping[str, object]) -> Any:
         home = self.directory / name

@@ -108,6 +108,8 @@ class Scene:
         self.holder_errors, self.asked = {}, []
         self.uses.tell([])
         self.silent_caches = {}
+        self.is_linked = True
+        self.without_cover = set()
         assessor = Assessor(
             self.node,
             self.manifests,
@@ -115,6 +117,8 @@ class Scene:
             self.pushed.get,
             lambda _: self.obstacle,
             silent_caches=self.silent_caches,
+            has_cover=lambda repository: repository.registry not in self.without_cover,
+            is_linked=lambda *_: self.is_linked,
             ask_holder=self._ask_holder,
         )
         self.login_files = LoginFiles(lambda: self.settings, Registries({}))

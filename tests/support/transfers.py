@@ -14,9 +14,11 @@ def spool_in(directory: Path, bytes_max: int) -> Spool:
     return Spool(directory, bytes_max, DiskGuard())
 
 
-def transfers_of(spool: Spool, store, blame=lambda *_: None, *, pieces=lambda: False) -> Transfers:
+def transfers_of(
+    spool: Spool, store, blame=lambda *_: None, *, pieces=lambda: False, may_share=lambda *_: True
+) -> Transfers:
     """`Transfers` that report wrong bytes to the function `blame`."""
-    return Transfers(spool, store, SimpleNamespace(blame=blame), pieces=pieces)
+    return Transfers(spool, store, SimpleNamespace(blame=blame), may_share=may_share, pieces=pieces)
 
 
 def availability_of(pieces=lambda *_: None, holds=lambda _digest: True) -> Availability:

@@ -22,7 +22,8 @@ def answer_logins(settings: Settings, policy: Callable[[], Policy]) -> Answer:
     """Return the handler of `/-/api/logins`.
 
     For each of the `SETTINGS` that is set, `files` lists the file's hosts, with their paths if they have any.
-    Those of protected registries, where the agent does not log in, are under `protected`, and the others under `open`.
+    Those of registries with `authorize = "upstream"`, where the agent does not log in, are under `protected`, and the
+    others under `open`.
     """
 
     async def answer(_query: object) -> object:
@@ -31,7 +32,7 @@ def answer_logins(settings: Settings, policy: Callable[[], Policy]) -> Answer:
             if file := getattr(settings, setting):
                 scopes = found[setting] = {"open": [], "protected": []}
                 for scope in await in_thread_or_here(list_scopes, file, setting):
-                    scopes["protected" if policy().is_protected(scope.partition("/")[0]) else "open"].append(scope)
+                    scopes["protected" if policy().forbids_logins(scope.partition("/")[0]) else "open"].append(scope)
         return {"files": found}
 
     return answer

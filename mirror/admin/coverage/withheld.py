@@ -1,7 +1,7 @@
 """Finds out whether the holders of an image's objects serve them under the image's name.
 
-While any registry is protected, a node serves an object only under the names that it came from
-(`mirror.pull.provenance`). The index does not have those names, so the holders are asked.
+That is certain if some node links the object to the image's repository. Without a link, a holder serves the object
+only if it has it from a public image (`mirror.pull.access.provenance`). So the holders of these few objects are asked.
 
 A pull tries `CANDIDATES_MAX` holders at random. If there are no more, one that serves the object is enough. Otherwise
 a quarter of a sample must serve it. The sample is the same in every report and on every node, so the result does not

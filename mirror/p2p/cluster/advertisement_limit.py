@@ -14,7 +14,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from gossip.state.or_set import KEYS_PER_OWNER_MAX
+from mirror.p2p.cluster.grants import GRANT_KEYS_MAX
 from mirror.p2p.cluster.images_in_use import USES_MAX
+from mirror.p2p.cluster.links import LINK_KEYS_MAX
 from mirror.p2p.cluster.tags import VERIFIED_MAX
 
 if TYPE_CHECKING:
@@ -25,9 +27,9 @@ SPARE_KEYS: Final = 1024
 images. Only pushed images can need more, and a node whose keys no longer fit stops accepting copies of them
 (`mirror.push.reports`).
 """
-ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - USES_MAX - SPARE_KEYS
+ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - USES_MAX - LINK_KEYS_MAX - GRANT_KEYS_MAX - SPARE_KEYS
 """The maximum number of keys that a node advertises for its store. The rest of gossip's limit for one member is
-reserved for verified tags, the images that the node's containers use, and `SPARE_KEYS`.
+reserved for verified tags, the images that the node's containers use, links, grants and `SPARE_KEYS`.
 """
 
 

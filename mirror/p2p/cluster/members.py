@@ -24,8 +24,6 @@ class Holder:
     zone: str
     suspect: bool = False
     """Whether the member may be down, because gossip ranks it last."""
-    protects: bool = True
-    """Whether the member enforces other members' protection rules (`mirror.p2p.cluster.protection`)."""
     pieces: bool = False
     """Whether the member exchanges pieces (`mirror.p2p.pieces`)."""
 

@@ -20,6 +20,8 @@ class Response:
     def __init__(self, connection: socket.socket) -> None:
         self.status = 0
         self.headers: dict[str, str] = {}
+        self.head = ""
+        """The head in its own case, whereas `headers` are in lower case."""
         self._connection = connection
         self._buffered = b""
 
@@ -27,7 +29,8 @@ class Response:
         while b"\r\n\r\n" not in self._buffered:
             await self._buffer()
         head, _, self._buffered = self._buffered.partition(b"\r\n\r\n")
-        status_line, *lines = head.decode().lower().split("\r\n")
+        self.head = head.decode()
+        status_line, *lines = self.head.lower().split("\r\n")
         self.status, self.headers = int(status_line.split()[1]), dict(line.split(": ", 1) for line in lines)
 
     async def read(self, size: int) -> bytes:

@@ -7,6 +7,8 @@ request. It checks the length and the start of each object, but not the zeros th
 from __future__ import annotations
 
 import asyncio
+import json
+import re
 import shutil
 import time
 from contextlib import suppress
@@ -20,6 +22,7 @@ from tests.benchmark.slow_motion.registry import Blob, Image, Rate
 
 AGENT, REGISTRY = ("127.0.0.1", 29990), (HUB_ADDRESS, registry.PORT)
 HEADERS = "User-Agent: containerd/v2.1.0", f"Accept: {registry.INDEX}, {registry.MANIFEST}, */*"
+LOGIN = "Authorization: Basic dGVhbTp3b3Jk"
 STORE_BYTES_PER_S = 1e9
 """How fast the runtime stores one layer."""
 BREAKS_MAX = 3
@@ -41,10 +44,12 @@ class Pull:
         self._link, self._content_dir = link, content_dir
         self._servers = [REGISTRY] if direct else [AGENT, REGISTRY]
         self._headers = list(HEADERS)
+        self._login: list[str] = []
         self._slots = asyncio.Semaphore(3)
 
     async def run(self, image: Image) -> None:
         began = time.monotonic()
+        self._login = [LOGIN] * image.is_private
         try:
             async with asyncio.timeout(PULL_S_MAX), asyncio.TaskGroup() as layers:
                 await self._ask_in_turn(f"manifests/{image.tag}", image.index, None)
@@ -89,8 +94,7 @@ class Pull:
             line = f"{'GET' if file else 'HEAD'} {path}"
             async with request(self._link, server, line, *self._headers, *rest) as response:
                 if response.status == 401:
-                    async with request(self._link, REGISTRY, "GET /token"):
-                        self._headers = [*HEADERS, f"Authorization: Bearer {self._link.address}"]
+                    self._headers = [*HEADERS, f"Authorization: Bearer {await self._log_in(response)}"]
                 elif response.status == 307:
                     path = response.headers["location"]
                 elif response.status != (206 if rest else 200):
@@ -100,6 +104,17 @@ class Pull:
                 else:
                     return await _store(response, blob, file) if file else None
         raise ConnectionError(f"the status is {response.status}")
+
+    async def _log_in(self, challenge: Response) -> str:
+        """Return a token from the realm that a challenge names, which for a private image is the agent's."""
+        own = re.search(r'realm="http://127.0.0.1:\d+([^"]+)"', challenge.head)
+        line = f"GET {own[1] if own else '/token'}?scope=repository:{registry.REPOSITORY}:pull"
+        async with request(self._link, AGENT if own else REGISTRY, line, *self._login) as response:
+            if response.status == 307:  # the agent leaves this login to the runtime
+                return await self._log_in(response)
+            if response.status != 200:
+                raise ConnectionError(f"the status of the token request is {response.status}")
+            return json.loads(await response.read(int(response.headers["content-length"])))["token"]
 
 
 async def _store(response: Response, blob: Blob, file: BinaryIO) -> None:

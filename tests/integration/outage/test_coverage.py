@@ -56,6 +56,8 @@ async def test_exactly_the_covered_images_arrive_in_an_outage_and_all_do_after_t
         assert [(name, PLATFORM) in covered for name in WITHOUT_CONTAINER] == [False, is_held, False]
         assert await story.pull_in_an_outage(before, check_screens=True) == covered
 
+        # No agent has seen the secret of the private image from before the agents.
+        await story.agents[0].node.pull("registry.test/private/old:1", auth=LOGIN)
         with suppress(CommandError):  # only the moved tag needs a disk below prefetch_disk_percent_max
             await run_printed_remedy(reporter)
         left = {row["name"] for row in await story.report(reporter) if not row["covered"]}

@@ -295,10 +295,14 @@ async def test_every_node_names_a_cache_that_works_only_for_the_runtime_and_the_
         auths.write_text(json.dumps({"auths": {f"{lab.gateway}:{files[0].hosts[0].port}": login}}))
         site.servers.private.cert_pem.write_to_path(ca)
         rules.write_text(f'[registries."{lab.gateway}:{files[1].registry.port}"]\nca_file = "{ca}"\n')
-        await site.restart(2, "--registry-auth-file", auths, "--config", rules)
+        for number in range(len(site.agents)):  # a holder finds out that anybody may pull the images
+            await site.restart(number, "--registry-auth-file", auths, "--config", rules)
 
         async def survives(file: HostsFile, image: str) -> None:
-            assert (await site.check(site.agents[2], file, image))["code"] == 0
+            async def is_covered() -> bool:
+                return (await site.check(site.agents[2], file, image))["code"] == 0
+
+            await until(is_covered)
             file.hosts[0].is_down = True
             assert await site.start_pod(site.agents[2].node, file) == image
 

@@ -44,6 +44,7 @@ async def test_listed_images_get_their_own_logins_and_outlive_the_node_that_fetc
 
     moved = await cloud.publish("team/job:latest", [4000])
     await old.node.pull(moved.name, auth=LOGIN)
+    await old.node.pull(tool.name, auth=LOGIN)  # the copy has given no pod a grant
     for registry in registries:
         await registry.stop()
     await new.start()

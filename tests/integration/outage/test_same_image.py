@@ -16,7 +16,7 @@ import signal
 import socket
 import ssl
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
@@ -60,7 +60,7 @@ class Hub:
         self._writers, self._direct, self._tasks = [], [], []
 
     async def start(self) -> None:
-        names = ",".join(f"DNS:{name}" for name in HUB_NAMES)
+        names = ",".join(f"DNS:{name}" for name in HUB_NAMES) + f",IP:{self.lab.gateway}"
         for ca in ("usual", "other"):
             await run(
                 *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
@@ -457,7 +457,7 @@ async def only_the_mirror_survives_an_outage(both: Comparison) -> None:
 @pytest.mark.timeout(900)
 async def test_a_pull_gives_the_same_image_as_without_the_mirror(lab: Lab) -> None:
     require("iptables", "openssl", "ss")
-    registry = await lab.add_registry("docker.io", LOGIN)
+    registry = await lab.add_registry("docker.io", replace(LOGIN, token_server=f"https://{lab.gateway}"))
     async with AsyncExitStack() as stack:
         hub = Hub(lab, registry, stack)
         await hub.start()

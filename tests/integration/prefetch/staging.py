@@ -7,7 +7,7 @@ from mirror.prefetch.staging import RuntimeStager
 
 
 def stager_of(node, registry, is_needed=lambda _image: None):
-    return RuntimeStager(node.socket, None, OwnClient(registry.url, None, before=None), "k8s.io", is_needed)
+    return RuntimeStager(node.socket, None, OwnClient(registry.url, "own key", None, before=None), "k8s.io", is_needed)
 
 
 async def snapshots(node, snapshotter="overlayfs", namespace="k8s.io"):

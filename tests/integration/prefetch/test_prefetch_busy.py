@@ -139,7 +139,7 @@ async def test_layers_are_unpacked_while_others_arrive_and_a_pull_waits_for_one_
             await asyncio.Event().wait()
 
     stager = staging.RuntimeStager(
-        node.socket, None, OwnClient(registry.url, None, withhold_the_upper_layer), "k8s.io", None
+        node.socket, None, OwnClient(registry.url, "own key", None, withhold_the_upper_layer), "k8s.io", None
     )
     async with client.connect(node.socket) as containerd, asyncio.TaskGroup() as tasks:
         monkeypatch.setattr(layer_unpacking, "STALL_S", 600.0)

@@ -72,13 +72,12 @@ async def test_nodes_that_run_the_old_image_have_the_new_one_unpacked_before_the
         await pulling
 
         async def followed() -> bool:
-            return await agents[1].metric("skvaller_prefetches_total", result="pulled") == 2
+            return await agents[1].metric("skvaller_prefetches_total", result="pulled") == 3
 
         await until(followed, WITHIN_S)
-        assert await staged(second) == sorted(image.pinned for image in new[1:])
+        assert await staged(second) == sorted(image.pinned for image in new)
         # Behind so slow a leader, the follower may ask the registry for a sample. It has no login, and gets nothing.
         assert {each.status for each in private.exchanges if each.client.endswith(second.address)} <= {401}
-        assert not new[0].objects() & second.content(), "nothing of a protected registry"
         assert not any([await has(second, name) for image in new for name in (image.name, image.pinned)])
         assert await staged(first) == [], "its own pods pull them"
         received = await agents[1].metric("skvaller_content_bytes_total", face="client")
@@ -86,13 +85,13 @@ async def test_nodes_that_run_the_old_image_have_the_new_one_unpacked_before_the
         await asyncio.sleep(1.5)  # nodes share a registry's answer for one second
         with pytest.raises(PullError, match=r"401|authorization|denied"):
             await second.pull(new[2].name)
-        for image in new[1:]:
+        for image in new:
             await second.pull(image.name, auth=AUTH)
         assert await second.ctr("snapshots", "ls") == snapshots, "nothing was left to unpack"
         assert await agents[1].metric("skvaller_content_bytes_total", face="client") < received + 10_000
-        for registry, image in zip(registries[1:], new[1:], strict=True):
+        for registry, image in zip(registries, new, strict=True):
             assert registry.bytes_sent() < 1.01 * image.size()
-        assert await agents[1].metric("skvaller_rollout_guesses_total", result="hit") == 2
+        assert await agents[1].metric("skvaller_rollout_guesses_total", result="hit") == 3
 
         async def released() -> bool:
             return await staged(second) + await leases(second) == []

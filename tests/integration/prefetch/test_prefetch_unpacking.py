@@ -39,7 +39,9 @@ MEGABYTE = 1_000_000
 
 
 def puller_of(node, registry, namespace="k8s.io"):
-    return RuntimePuller(node.socket, None, OwnClient(registry.url, None, before=None), lambda: None, namespace)
+    return RuntimePuller(
+        node.socket, None, OwnClient(registry.url, "own key", None, before=None), lambda: None, namespace
+    )
 
 
 async def is_empty(node):
@@ -80,7 +82,9 @@ async def test_a_staged_image_stays_while_it_is_needed_and_leaves_nothing_behind
     async with client.connect(node.socket) as containerd:  # an attempt of long ago has left the lowest layer
         lease, lowest = lease_name(image.pinned), next(iter(image.layers()))
         await containerd.create_passing_lease("k8s.io", lease, {}, time.time() + 600)
-        async with OwnClient(registry.url, None, before=None).connect(parse_image_name(image.name)[0], None) as agent:
+        async with OwnClient(registry.url, "own key", None, before=None).connect(
+            parse_image_name(image.name)[0], None
+        ) as agent:
             new = client.NewContent("layer", lowest, image.layers()[lowest], {})
             await containerd.write("k8s.io", lease, new, partial(agent.read, lowest))
     async with unpacking.connect(node.socket, "k8s.io") as unpacker:  # and it crashed while it unpacked that layer
@@ -178,7 +182,7 @@ async def test_a_snapshotter_that_is_only_installed_changes_nothing(lab: Lab) ->
     await node.ready()
     image = await registry.publish("lib/app:v1", [1000, 2000, 3000])
     before_the_pull = set()
-    own = OwnClient(registry.url, None, before=None)
+    own = OwnClient(registry.url, "own key", None, before=None)
     await RuntimePuller(node.socket, None, own, lambda: before_the_pull.update(node.content())).pull(image.name, None)
     assert before_the_pull == image.objects(), "containerd's own pull would fetch three layers at a time"
 
@@ -257,7 +261,9 @@ async def test_the_disk_of_the_snapshots_is_not_filled_beyond_the_limit(lab: Lab
     scene.limits.prefetch_disk_percent_max = 75
     # The machine's own disk may be fuller than the limit, so the content counts as being on another empty one.
     async with own_disk_for_snapshots(node, 400) as disk, tmpfs(tmp_path / "content", 100) as content:
-        scene.images = RuntimePuller(node.socket, content, OwnClient(registry.url, None, before=None), lambda: None)
+        scene.images = RuntimePuller(
+            node.socket, content, OwnClient(registry.url, "own key", None, before=None), lambda: None
+        )
         async with scene.working():
             scene.wishes.add(JobRequest("registry.test/lib/inflating:v1", Source.COMMAND))
             peak = 0.0

@@ -73,7 +73,9 @@ class Row:
         async def serve(request, served):
             form, header = await request.post(), request.headers.get("Authorization", "")
             if password := Login.parse(header).password if header.startswith("Basic ") else form.get("password"):
-                self.passwords.append(password)
+                # Behind a cache, the check whether an image is public has the agent's login for the registry itself.
+                is_own_check = request.host != self.host and password == f"registry_auth_file for {request.host}"
+                self.passwords += [] if is_own_check else [password]
             if request.path == "/token":  # the registry behind all rows knows only one login
                 login = Login(*LOGIN) if password and password.endswith(self.host) else Login("any", "wrong")
                 headers = {"Authorization": login.header} if password else {}
@@ -152,6 +154,8 @@ class Row:
     def requests_past_cache(self) -> list:
         """On a busy machine a lookup can take so long that it starts an outage probe, which may ask the registry."""
         requests = self.registry.requests if self.kind == "cache" else []
+        if self.login != "none":  # after the cache's refusal, an agent asks without a login whether the image is public
+            requests = [each for each in requests if not is_anonymous_check(each)]
         if self.was_slow and any(probes.PREFIX in each.path for each in requests):
             return [each for each in requests if probes.PREFIX not in each.path and not each.path.startswith("/token")]
         return requests
@@ -159,6 +163,11 @@ class Row:
     def has_sent(self, digest) -> bool:
         sent = (each.path for each in self.server.requests if each.method == "GET" and each.status in {200, 307})
         return any(path.endswith(str(digest)) for path in sent)
+
+
+def is_anonymous_check(request) -> bool:
+    is_manifest = request.method == "HEAD" and "/manifests/sha256:" in request.path
+    return (is_manifest and request.status != 200) or request.path.startswith("/token") or "/tags/list" in request.path
 
 
 async def check_own_requests(rows: list[Row], agents) -> None:

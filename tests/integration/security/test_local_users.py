@@ -9,7 +9,7 @@ from tests.integration.security.other_user import AS_OTHER_USER
 from tests.lab.process import CommandError
 from tests.waiting import until
 
-VIEWS = ("images", "running", "pulls", "image-pulls", "status", "private-images", "transfers", "events", "find?what=l")
+VIEWS = ("images", "running", "pulls", "image-pulls", "status", "transfers", "events", "find?what=l")
 
 
 async def request(node, method: str, path: str, user=AS_OTHER_USER) -> str:

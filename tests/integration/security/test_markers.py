@@ -10,7 +10,6 @@ from itertools import product
 import pytest
 
 from mirror.config.settings.settings import Settings
-from mirror.core.oci import Digest
 from tests.integration.security.all_hosts import AllHosts, image
 from tests.integration.security.markers import Marker, encoded_login, markers_in
 from tests.integration.security.proxied_agent import HTTP_PORTS, PORTS, ProxiedAgent
@@ -117,14 +116,11 @@ async def test_an_anonymous_client_gets_no_protected_byte_on_any_port_even_after
     first = ProxiedAgent(hosts, tmp_path / "first", **without_rule)
     later = ProxiedAgent(hosts, tmp_path / "later", **without_rule, seeds=first.seed)
     jobs = ProxiedAgent(hosts, tmp_path / "jobs", **settings, seeds=first.seed, job_registries=",".join(REGISTRIES))
-    for text in map(str, range(4000)):  # the rule takes a moment to arrive, in an index as large as that of ten nodes
-        write(jobs.directory / "layout_dir/blobs/sha256" / Digest.of(text.encode()).hex, text)
 
     with first, jobs, later:
         for agent in (first, jobs, later):
             assert agent.pull("protected.test", "plain", Marker("client", "protected.test"))
         await until((first.directory / "epoch_file.met").exists)
-        await until(lambda: "protected.test" in first.get("/-/api/settings")[1])
         for agent in (first, jobs, later):
             assert not leaking_ports(agent), agent.directory.name
         for agent in (later, first):
@@ -136,7 +132,7 @@ async def test_an_anonymous_client_gets_no_protected_byte_on_any_port_even_after
 
 
 @pytest.mark.parametrize("repository", ["large", pytest.param("basic_large", marks=pytest.mark.release)])
-async def test_the_login_of_a_lookup_fetches_only_a_layer_that_a_peer_is_sending(hosts, settings, tmp_path, repository):
+async def test_the_login_of_a_lookup_serves_only_its_own_client(hosts, settings, tmp_path, repository):
     holder = ProxiedAgent(hosts, tmp_path / "holder", **settings, upload_rate=100_000)
     node = ProxiedAgent(hosts, tmp_path / "node", **settings, seeds=holder.seed)
 
@@ -151,9 +147,9 @@ async def test_the_login_of_a_lookup_fetches_only_a_layer_that_a_peer_is_sending
             login = holder.resolve(registry, repository, Marker("client", registry))
             assert holder.get(f"/v2/{repository}/{layer}?ns={registry}", login)[0] == 200
             await until(lambda path=layer: "holder" in node.run("find", path.removeprefix("blobs/")).split())
-            node.resolve(registry, repository, Marker("client", registry))
-        assert get_anonymously("private.test") == (200, 401)
-        assert get_anonymously("protected.test") == (401, 401)
+            login = node.resolve(registry, repository, Marker("client", registry))
+            assert get_anonymously(registry) == (401, 401)
+            assert node.get(f"/v2/{repository}/{layer}?ns={registry}", login)[0] == 200
         record_api(node)
     hosts.record("the log", log := (node.directory / "log").read_text())
     assert "from holder and the registry" in log

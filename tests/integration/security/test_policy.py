@@ -45,7 +45,7 @@ async def test_every_node_serves_a_private_image_only_to_clients_that_the_regist
     registry = await lab.add_registry("private.test", ALICE)
     image = await registry.publish("team/app:v1", [MEGABYTE, 9 * MEGABYTE])
     one, two, three = nodes = await lab.add_nodes(3)
-    agents = await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
+    agents = await start_agents(nodes, registry)
     await one.pull(image.name, via="cri", auth=RIGHT)
     assert one.content() == image.objects()
     await all_see_image(agents, image, "n1")
@@ -79,7 +79,7 @@ async def test_a_private_image_pulled_by_all_at_once_leaves_the_registry_about_o
     registry = await lab.add_registry("private.test", ALICE)
     image = await registry.publish("team/app:v1", [9 * MEGABYTE, 30 * MEGABYTE])
     nodes = await lab.add_nodes(4)
-    await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
+    await start_agents(nodes, registry)
     await asyncio.gather(*(node.pull(image.name, via="cri", auth=RIGHT) for node in nodes))
     for node in nodes:
         assert node.content() == image.objects()
@@ -93,7 +93,7 @@ async def test_a_wrong_password_for_a_basic_auth_registry_is_tried_only_once(lab
     registry = await lab.add_registry("private.test", Login(*RIGHT, scheme="basic"))
     image = await registry.publish("team/app:v1", [MEGABYTE])
     _, two = nodes = await lab.add_nodes(2)
-    agents = await start_agents(nodes, registry, extra=set_for(registry, "authorize=upstream"))
+    agents = await start_agents(nodes, registry)
     await agents[0].pull(image, auth=RIGHT)
     with pytest.raises(PullError):
         await two.pull(image.name, via="cri", auth=WRONG)
@@ -130,16 +130,15 @@ async def test_a_private_digest_in_another_registrys_name_is_refused_whatever_th
     registry = await lab.add_registry(name, ALICE)
     image = await registry.publish("team/app:v1", [MEGABYTE, 9 * MEGABYTE])
     nodes = await lab.add_nodes(2)
-    places = f"{registry.name}={registry.url},authorize=upstream evil.test=http://{lab.gateway}:7000,{rules}"
+    places = f"{registry.name}={registry.url} evil.test=http://{lab.gateway}:7000,{rules}"
     places += f" {registry.address}={registry.url},{rules}"
     agents = await start_agents(nodes, extra=("--registries", places))
     await agents[0].pull(image, auth=RIGHT)
     jobs = await add_job_agent(lab, agents, places)
     (layer, size), *_ = image.layers().items()
     async with registry_that_says_yes(lab.gateway, 7000, listing(layer, size)) as asked:
-        await nodes[0].ctr("content", "fetch", "--hosts-dir", str(nodes[0].certs_d), "evil.test/x/y:v1")
-        assert "distribution.source.evil.test=x/y" in await nodes[0].ctr("content", "ls", f"digest=={layer}")
-        assert not any(str(layer) in each for each in asked), "containerd had the layer, and labelled it anyway"
+        # containerd adds this label to a stored layer even if the pull that lists it then fails.
+        await nodes[0].ctr("content", "label", str(layer), "containerd.io/distribution.source.evil.test=x/y")
         for node in (*nodes, jobs.node):
             for digest in image.objects():
                 for kind in ("manifests", "blobs"):
@@ -166,20 +165,20 @@ async def test_a_public_image_of_a_protected_registry_needs_no_credentials_and_f
     assert two.content() == image.objects()
     asked = [(each.method, each.path) for each in registry.exchanges]
     assert asked == [("HEAD", "/v2/lib/app/manifests/v1")] * requests, "anonymously, with a token if necessary"
-    assert await agents[1].metric("skvaller_requests_total", face="client", status="4xx") == 0
+    assert await agents[1].metric("skvaller_requests_total", face="client", status="4xx") == requests - 1
 
 
-async def test_a_protected_image_is_refused_while_the_registry_is_down_unless_unreachable_is_open(lab: Lab) -> None:
-    registry = await lab.add_registry("registry.test")
+async def test_a_stranger_is_refused_while_the_registry_is_down_unless_unreachable_is_open(lab: Lab) -> None:
+    registry = await lab.add_registry("registry.test", ALICE)
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     one, two, three = nodes = await lab.add_nodes(3)
-    agents = await start_agents(nodes[:2], registry, extra=set_for(registry, "authorize=upstream"))
-    await agents[0].pull(image)
+    agents = await start_agents(nodes[:2], registry)
+    await agents[0].pull(image, auth=RIGHT)
     await registry.stop()
     with pytest.raises(PullError):
         await two.pull(image.name, via="cri")
     seeds = ("--seeds", f"{one.address}:29993")
-    rules = set_for(registry, "authorize=upstream,unreachable=open")
+    rules = set_for(registry, "unreachable=open")
     third = await start_agents_beside(three, registry, *seeds, *rules)
     await all_see_image([*agents, third], image, "n1")
     await three.pull(image.name, via="cri")

@@ -66,6 +66,7 @@ class Careless(NamedTuple):
     agents: list[Agent]
     pod: Node
     """The machine of a job agent, which lacks the rule too."""
+    has_last_release: bool
 
 
 @stores
@@ -129,7 +130,7 @@ async def careless(lab: Lab, request: pytest.FixtureRequest, tmp_path: Path) -> 
             await agent.configure_containerd()
     jobs = await add_job_agent(lab, agents[::2], f"{place} {evil}")
     async with registry_that_says_yes(lab.gateway, 7000, {}):
-        yield Careless(store, image, nodes, agents, jobs.node)
+        yield Careless(store, image, nodes, agents, jobs.node, released)
 
 
 @pytest.mark.parametrize(
@@ -146,7 +147,8 @@ async def test_a_rule_that_one_node_lacks_is_kept_by_all(careless: Careless) -> 
             assert await got(node, careless.image, "private.test") == set(), place
             assert await got(node, careless.image, "evil.test", "x/y") == set(), place
     log = (careless.nodes[1].directory / "agent.log").read_text()
-    assert re.search(r"private\.test: protected here because the rules of n[13](, n[13])? say so", log)
+    has_adopted = re.search(r"private\.test: protected here because the rules of n[13](, n[13])? say so", log)
+    assert bool(has_adopted) is careless.has_last_release, "0.15.0 needs the rule, and learns it from the others"
 
 
 async def test_a_careless_start_logs_what_is_exposed_without_revealing_secrets(lab: Lab) -> None:

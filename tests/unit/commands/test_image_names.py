@@ -83,6 +83,7 @@ async def ask(
         is_pushed=lambda _registry: False,
         registries=plain_registries(),
         is_recalled=lambda _digest: False,
+        is_open=lambda _repository: True,
     )
     known = KnownObjects(node, journal, transfers)
     search = Search(node, cluster, known, Scene().coverage.holders, list)

@@ -125,7 +125,7 @@ async def test_adding_and_removing_a_hosts_file_takes_effect(stage: Stage) -> No
         await until(lambda: len(stage.live.registries.endpoints("docker.io")) == 1)
 
 
-async def test_credentials_in_a_hosts_file_are_not_sent_to_a_protected_registry(stage: Stage) -> None:
+async def test_credentials_in_a_hosts_file_are_not_sent_with_authorize_upstream(stage: Stage) -> None:
     file = stage.hosts / "registry.corp" / "hosts.toml"
     file.parent.mkdir()
     headers = '.header]\nauthorization = "Basic secret"\nX-Key = "1"\n'
@@ -136,9 +136,8 @@ async def test_credentials_in_a_hosts_file_are_not_sent_to_a_protected_registry(
         await until(lambda: len(stage.live.registries.endpoints("registry.corp")) == 3)
         assert [each.headers for each in stage.live.registries.endpoints("registry.corp")] == [both] * 3
         stage.write('[registries."*.corp"]\nauthorize = "upstream"\n')
-        await until(lambda: stage.live.policy.is_protected("registry.corp"))
-        mirror, itself = stage.live.registries.endpoints("registry.corp")
-    assert (mirror.headers, itself.headers) == (both, (("X-Key", "1"),))
+        await until(lambda: stage.live.policy.forbids_logins("registry.corp"))
+        assert [each.headers for each in stage.live.registries.endpoints("registry.corp")] == [both[1:]] * 3
 
 
 async def test_certificates_that_are_renewed_are_read_again(stage: Stage, tmp_path: Path) -> None:

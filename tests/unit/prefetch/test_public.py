@@ -7,7 +7,7 @@ import pytest
 from mirror.core.errors import NotFoundError, RefusedError, UnavailableError
 from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest, parse_image_name
 from mirror.prefetch.public import PublicImages
-from mirror.pull.policy import Authorize, Policy, RegistryPolicy
+from mirror.pull.policy import Policy, RegistryPolicy
 from mirror.upstream.endpoints import Endpoint
 
 IMAGE = parse_image_name("registry.test/lib/app:v1")
@@ -57,13 +57,12 @@ async def test_an_image_that_needs_credentials_is_not_public(registry):
 @pytest.mark.parametrize(
     ("policy", "endpoint"),
     [
-        (Policy({"registry.test": RegistryPolicy(authorize=Authorize.UPSTREAM)}), None),
         (Policy({"registry.test": RegistryPolicy(exclude=("lib/*",))}), None),
         (Policy(mirroring=False), None),
         (None, Endpoint("https://registry.test", headers=(("Authorization", "Basic YQ=="),))),
         (None, Endpoint("https://registry.test", client_certificates=(("agent.pem", None),))),
     ],
-    ids=["protected", "not mirrored", "the kill switch", "a header of the operator's", "a certificate"],
+    ids=["not mirrored", "the kill switch", "a header of the operator's", "a certificate"],
 )
 async def test_the_registry_is_not_asked_if_the_rules_forbid_the_image(policy, endpoint):
     registry = Registry()

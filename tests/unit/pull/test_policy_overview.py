@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mirror.p2p.cluster.protection import Protection
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from mirror.pull.policy_overview import effective_rules
 from mirror.upstream.endpoints import FOR_ALL, Endpoint, ExistingHosts, Registries
 
 
 def test_the_effective_rules_are_listed_for_each_registry() -> None:
-    own = {"registry.corp": RegistryPolicy(authorize=Authorize.UPSTREAM), "open.corp": RegistryPolicy()}
-    policy = Policy(own, others=Protection.of([("open.corp", True), ("quay.io", True)]))
+    own = {"registry.corp": Authorize.UPSTREAM, "open.corp": Authorize.OPEN}
+    policy = Policy({name: RegistryPolicy(authorize=rule) for name, rule in own.items()})
     rules = {each["registry"]: each for each in effective_rules(policy, {"docker.io": ["X-Api-Key"]})}
-    assert {name: (each["authorize"], each["protected_by_others"]) for name, each in rules.items()} == {
-        "*": ("open", False),
-        "docker.io": ("open", False),
-        "open.corp": ("upstream", True),
-        "quay.io": ("upstream", True),
-        "registry.corp": ("upstream", False),
+    assert {name: each["authorize"] for name, each in rules.items()} == {
+        "*": "default",
+        "docker.io": "default",
+        "open.corp": "open",
+        "registry.corp": "upstream",
     }
     assert rules["docker.io"]["credentials"] == ["X-Api-Key"]
 

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from mirror.admin.doctor.checks import check_private
 from mirror.admin.doctor.cluster_checks import check_cut_off, check_upstream
 from mirror.config.settings.registry_table import combine, read_tables, split_words
 from mirror.core.oci import Digest
@@ -46,12 +45,6 @@ def test_following_the_advice_changes_only_that_rule(tables, registry, table, fl
 def test_the_log_of_a_deleted_tag_names_the_pattern():
     known = SimpleNamespace(last=Digest.of(b""), recalled=False)
     assert '[registries."*.test"]' in judge_deletion(known, lambda _: 1, policy_of({"*.test": KEEP}), "hub.test").reason
-
-
-def test_the_warning_about_private_images_names_the_pattern():
-    agent = {"registries": effective_rules(policy_of({"*.test": KEEP}), {})}
-    [finding] = check_private(replace(WELL, agent=agent, unprotected={"hub.test": "hub.test/shop"}))
-    assert '[registries."*.test"]\nauthorize' in finding.remedy
 
 
 @pytest.mark.parametrize(

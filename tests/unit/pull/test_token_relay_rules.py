@@ -1,4 +1,4 @@
-"""Which challenge a client gets, and who answers its token request. Time is simulated, and the servers are fakes."""
+"""Which challenge a client of a public repository gets, and who answers its token request. The servers are fakes."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ from starlette.datastructures import Headers
 from gossip import ClusterSecret
 from mirror.core.errors import UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
-from mirror.pull.policy import Authorize, Policy, Refused, RegistryPolicy
+from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.pull.token_relay import REDIRECT_AFTER_S, TokenRelay
 from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header
 from mirror.upstream.prefetch_logins import USERNAME
@@ -40,7 +40,7 @@ class Agent:
     has the login of each request to that server, and `seen` has the Authorization header that last reached the port.
     """
 
-    def __init__(self, *, keeps=False, protects=False, has_ca=False, prefetches=False, secret=None, itself=""):
+    def __init__(self, *, keeps=False, has_ca=False, prefetches=False, secret=None, itself=""):
         self.refusal = [BEARER]
         self.status = 200
         self.anonymous = None
@@ -59,10 +59,9 @@ class Agent:
             has_mirrors=lambda _: self.has_cache,
         )
         rules = {"refused": Refused.KEEP} if keeps else {}
-        if protects:
-            rules["authorize"] = Authorize.UPSTREAM
         policy = Policy({"registry.test": RegistryPolicy(**rules)})
-        self._app = TokenRelay(secret, upstream, lambda: policy).in_front_of(self._refuse, itself)
+        all_public = SimpleNamespace(guards=lambda _: False, has_cover=lambda _: True)
+        self._app = TokenRelay(secret, upstream, lambda: policy, all_public).in_front_of(self._refuse, itself)
 
     async def pull(self, *headers, query="ns=registry.test"):
         """Return the headers of the refusal."""
@@ -138,7 +137,6 @@ def log_in(agent, *clients):
     [
         ({}, [BEARER]),
         ({}, [BASIC]),
-        (KEEPS | {"protects": True}, [BEARER]),
         (HAS_CA, [BASIC]),
         (PREFETCHES, [BASIC]),
         (KEEPS, [NEGOTIATE]),

@@ -165,7 +165,7 @@ async def test_a_cancelled_copy_leaves_no_file(directory, tmp_path, monkeypatch,
         return SimpleNamespace(holder="n1", descriptor=SimpleNamespace(size=len(NEW)), body=body)
 
     fetcher = Fetcher(None, None, directory, SimpleNamespace(open=open_at_holder), None)
-    copying = asyncio.create_task(fetcher.gather(NAME.repository, Digest.of(NEW), lambda _: None))
+    copying = asyncio.create_task(fetcher.gather(NAME.repository, Digest.of(NEW), lambda _: None, admit=None))
     await until(lambda: thread.reached.is_set() and (step == "committing" or broke_off.is_set()))
     copying.cancel()
     if step != "committing":

@@ -13,7 +13,7 @@ from mirror.core.oci import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFES
 from mirror.stores import TagRemoved, TagSet
 from mirror.stores.containerd.api.images_pb2 import GetImageResponse, Image, ListImagesResponse
 from mirror.stores.containerd.client import Containerd
-from mirror.stores.containerd.names import ImageNames, read_sources, tag_records
+from mirror.stores.containerd.names import ImageNames, tag_records
 from mirror.stores.tags import TagRecord, changes
 from tests.waiting import until
 
@@ -101,22 +101,6 @@ def test_a_tag_that_one_of_two_namespaces_loses_is_still_there() -> None:
     assert changes(both, one) == []
 
 
-def test_the_sources_of_an_object_are_read_from_its_labels() -> None:
-    labels = {
-        "containerd.io/distribution.source.docker.io": "library/nginx,library/debian",
-        "containerd.io/distribution.source.10.77.0.1:5000": "lib/app",
-        "containerd.io/distribution.source.": "x",
-        "containerd.io/distribution.source.bad host": "x",
-        "containerd.io/gc.ref.content.l.0": f"sha256:{'0' * 64}",
-        "containerd.io/uncompressed": f"sha256:{'0' * 64}",
-    }
-    assert set(read_sources(labels)) == {
-        NGINX,
-        Repository("docker.io", "library/debian"),
-        Repository("10.77.0.1:5000", "lib/app"),
-    }
-
-
 @pytest.mark.parametrize("iterations", range(6))
 async def test_a_cancellation_that_arrives_with_an_event_is_not_lost(iterations: int) -> None:
     happened, listed = asyncio.Event(), asyncio.Event()
@@ -132,7 +116,7 @@ async def test_a_cancellation_that_arrives_with_an_event_is_not_lost(iterations:
             async for _ in batches:
                 listed.set()
 
-    names = ImageNames(Path("unused"), ("k8s.io",), 3600, Mock())
+    names = ImageNames(Path("unused"), ("k8s.io",), 3600, Mock(), Mock())
     following = asyncio.create_task(follow())
     await listed.wait()
     happened.set()

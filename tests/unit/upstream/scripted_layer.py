@@ -37,9 +37,9 @@ async def read(upstream: Upstream, request: Request) -> bytes:
     return await read_all(content.body, 100_000_000)
 
 
-def behind(cache: str, registry: str, *, is_protected: bool = False) -> Upstream:
+def behind(cache: str, registry: str) -> Upstream:
     """The registry, and before it a cache that containerd's own files name."""
     registries = Registries({})
     taken = ExistingHosts((Endpoint(cache, lets_log_in=True),), Endpoint(registry))
-    registries.replace({}, {REGISTRY: taken}, lambda _: is_protected)
+    registries.replace({}, {REGISTRY: taken})
     return upstream_of(registries)

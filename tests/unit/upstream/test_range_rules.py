@@ -31,7 +31,7 @@ async def test_a_registry_without_redirects_gets_ranges_only_on_request(
     registry = Registry(pause_s=0.02)
     path = registry.put(16_000_000, 1)
     async with await asyncio.start_server(registry.serve, HOST, 0) as server:
-        rules = f"{NAME}=http://{HOST}:{server.sockets[0].getsockname()[1]}{rule}"
+        rules = f"{NAME}=http://{HOST}:{server.sockets[0].getsockname()[1]},authorize=open{rule}"
         flags = {"registry_connections": connections} if connections else {}
         async with agents(tmp_path, registries=rules, **flags) as [agent]:
             url = f"http://{HOST}:{agent.settings.client_port}/v2/{REPOSITORY}/{path}?ns={NAME}"

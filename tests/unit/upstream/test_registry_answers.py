@@ -286,14 +286,6 @@ async def test_a_token_of_the_registry_is_not_shown_to_a_cache() -> None:
     assert [heard.headers.get("Authorization") for heard in first.heard] == [None, None]
 
 
-async def test_a_closed_cache_is_skipped_for_a_protected_registry() -> None:
-    request = blob(LAYER, authorization="Bearer b")
-    async with scripted(wanting("Bearer a", PAGE)) as cache, scripted(wanting("Bearer b", giving(LAYER))) as registry:
-        async with behind(cache.url, registry.url, is_protected=True) as upstream:
-            assert await read(upstream, request) == LAYER
-    assert [heard.headers.get("Authorization") for heard in cache.heard] == [None]
-
-
 # Redirects and headers
 
 

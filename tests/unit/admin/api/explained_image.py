@@ -107,6 +107,7 @@ class World:
         self.policy = Policy()
         node = Node(Config(name="here"), group_of=group_of)
         cluster = Cluster(node)
+        self.is_open = True
         self.explainer = Explainer(
             self.store,
             self.in_flight,
@@ -123,6 +124,7 @@ class World:
             is_pushed=lambda _registry: False,
             registries=plain_registries(),
             is_recalled=lambda _digest: False,
+            is_open=lambda _repository: self.is_open,
         )
         self.known = KnownObjects(node, self.journal, transfers=[])
 

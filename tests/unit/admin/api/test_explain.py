@@ -25,7 +25,7 @@ from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.peers.headers import Load
 from mirror.pull.oci_api.endpoints import create_registry
-from mirror.pull.policy import Authorize, Policy, RegistryPolicy
+from mirror.pull.policy import Policy, RegistryPolicy
 from tests.support.serving import answering, scripted, serving
 from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, FakeSource, World, plain_registries
 
@@ -131,7 +131,7 @@ async def test_the_last_known_digest_is_used_if_the_registry_fails(failure: Sour
         (Policy({"registry.test": RegistryPolicy(mirror=False)}), {"aside"}, False),
         (Policy({"registry.test": RegistryPolicy(exclude=("*:v1",))}), {"aside"}, False),
         (Policy({"registry.test": RegistryPolicy(exclude=("*:v2",))}), {"store", "upstream"}, False),
-        (Policy({"registry.test": RegistryPolicy(authorize=Authorize.UPSTREAM)}), {"store", "upstream"}, True),
+        (Policy(), {"store", "upstream"}, True),
     ],
 )
 async def test_the_explanation_reflects_the_registry_rules(policy: Policy, sources: set[str], protected: bool) -> None:
@@ -139,6 +139,7 @@ async def test_the_explanation_reflects_the_registry_rules(policy: Policy, sourc
     world.upstream.tags["v1"] = ROOT
     world.store.objects[ROOT] = MANIFEST
     world.policy = policy
+    world.is_open = not protected
     explanation = await world.explainer.explain(REPOSITORY, Tag("v1"))
     assert {each.source for each in explanation.parts} == sources
     assert explanation.protected == protected

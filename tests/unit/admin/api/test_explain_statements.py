@@ -11,13 +11,13 @@ from mirror.core.errors import RefusedError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
 from mirror.p2p.cluster.tag_precedence import Origin
-from mirror.pull.policy import Authorize, Deleted, Policy, Refused, RegistryPolicy, Tags
+from mirror.pull.policy import Deleted, Policy, Refused, RegistryPolicy, Tags
 from mirror.upstream.error_responses import LoginMissingError, OutageError
 from tests.support.pull_history import REPOSITORY, History
 from tests.unit.admin.api.explained_image import CONFIG, LAYER, MANIFEST, ROOT, World, plain_registries
 
 
-async def explain(history, failure, *, shows=True, gone=False, recalled=False, **rules):
+async def explain(history, failure, *, shows=True, gone=False, recalled=False, is_open=True, **rules):
     async def shows_repository(*_):
         return shows
 
@@ -44,6 +44,7 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, *
         journal=history.journal,
         knowledge=SimpleNamespace(known=lambda *_: known),
         is_recalled=lambda _: recalled,
+        is_open=lambda _: is_open,
         copies=lambda _: 1,
         registries=plain_registries(
             condition=history.health,
@@ -64,7 +65,7 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, *
         (State.UP, None, {"tags": Tags.CLUSTER}, "reuses that answer"),
         (State.DOWN, OutageError("down"), {}, "a pull that needs this object fails"),
         (State.DOWN, OutageError("down"), {"tags": Tags.NEVER}, "does not get this digest"),
-        (State.DOWN, OutageError("down"), {"authorize": Authorize.UPSTREAM}, "is protected, so a pull fails"),
+        (State.DOWN, OutageError("down"), {"is_open": False}, "only clients that the registry accepted"),
         (State.DOWN, OutageError("down"), {"recalled": True}, "this image was recalled"),
         (State.CUT_OFF, OutageError("down"), {}, "asks it directly"),
     ],

@@ -1,4 +1,4 @@
-"""While a registry is protected, the check asks the holders whether they serve an image's objects under its name."""
+"""The check asks the holders whether they serve an object under an image's name, if no link shows that."""
 
 import asyncio
 import math
@@ -12,7 +12,6 @@ from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.p2p.cluster.keys import content_key
 from mirror.p2p.peers.source import CANDIDATES_MAX
-from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.support.running_images import AMD, Scene
 
 pytestmark = pytest.mark.simulated_time
@@ -24,7 +23,7 @@ WITHHOLDS, IS_DOWN = NotFoundError("withheld"), UnavailableError("down")
 def cluster(errors):
     """A scene with a holder of one image for each error, which the holder raises for the image's last layer."""
     scene = Scene()
-    scene.policy = Policy({"corp.test": RegistryPolicy(authorize=Authorize.UPSTREAM)})
+    scene.is_linked = False
     scene.image = image = scene.build(APP)
     for number, error in enumerate(errors):
         scene.add(f"n{number}", image.running())
@@ -60,9 +59,9 @@ async def test_an_image_is_covered_only_if_a_pull_finds_a_holder_that_serves_it(
     assert {await check(scene) for _ in range(5)} == {result}
 
 
-async def test_no_holder_is_asked_unless_a_registry_is_protected():
+async def test_no_holder_is_asked_about_a_linked_object():
     scene = cluster([WITHHOLDS] * 2)
-    scene.policy = Policy()
+    scene.is_linked = True
     assert (await check(scene), scene.asked) == ((None, 0), [])
 
 
@@ -145,3 +144,9 @@ async def test_a_lasting_node_that_withholds_a_layer_is_no_lasting_copy(lasting,
     scene = cluster([None, WITHHOLDS, None])
     scene.configure(prefetch_copies=2, prefetch_copies_nodes=(lasting,))
     assert await check(scene) == result
+
+
+async def test_an_image_that_no_client_may_pull_in_an_outage_is_not_covered():
+    scene = cluster([None, None])
+    scene.without_cover = {"r.test"}
+    assert await check(scene) == ("no_grant", 1)

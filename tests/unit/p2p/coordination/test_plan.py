@@ -116,7 +116,6 @@ ROWS = {
     "unless its bytes are wrong": (
         {}, [*TO_CLAIMING, Given(Small("x/y", b"[]"))], State.WAITING, [Note(StepKind.CORRUPT, "peer"), Sleep],
     ),
-    "or it is private": ({"wanted": {"is_public": False}}, [*TO_CLAIMING, Given(SMALL)], State.FALLBACK, ESCAPE),
     "a short outage is waited out": ({}, [*TO_CLAIMING, Closed(5.0, False)], State.WAITING, [Sleep(5.0)]),
     "a long one is not": ({}, [*TO_CLAIMING, Closed(7.0, False)], State.FAILED, [Fail]),
     "a rate limit gets more patience": (

@@ -1,0 +1,201 @@
+"""Shares which repositories the stored objects belong to.
+
+A *link* says that a node holds an object, and has it from a repository or has an image of that repository which lists
+it. The store records this as the object's origins, so a link lasts as long as the object.
+
+containerd fetches a shared base layer only for the first image. With the links of all members, every holder of that
+layer can serve it for the other images too (`mirror.pull.access.provenance`).
+
+An image's author can list any digest. A link needs the image and the object on the same node, and there containerd
+gives a stored object to any pod whose image lists it, without any mirror. A layout gives nothing to its clients in that
+way, so it reports only imported images, and not pulled ones (`mirror.stores.origin_changes`).
+
+A key is `Y<repository's id><object's id>...`, with the objects in order. So a node needs about one key for each of its
+repositories, and nodes with the same images share it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import UnavailableError
+from mirror.core.threads import in_thread
+from mirror.p2p.cluster.keys import LINK, REPOSITORY_ID_BYTES, repository_group, repository_id
+from mirror.stores import ContentAdded, ContentRemoved, TagSet
+from mirror.stores.inventory import take_inventory
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from gossip import Node
+    from mirror.core.oci import Digest, Repository
+    from mirror.stores import Store, StoreEvent
+
+LINK_KEYS_MAX: Final = 2048
+"""The maximum number of keys that a node advertises. It still applies the links that it leaves out."""
+OBJECT_ID_BYTES: Final = 12
+"""How much of a digest a link has. To forge one, a tenant would need an object whose digest begins alike."""
+OBJECTS_PER_KEY_MAX: Final = 80
+"""Gossip limits a key to 1,024 bytes."""
+GATHER_S: Final = 0.05
+"""How long changes are collected. containerd labels an object within milliseconds of its arrival."""
+PAUSE_S: Final = 1.0
+"""The pause after a change of the keys, which only a new image ends early. A shorter one adds gossip to a rollout."""
+STEP_OBJECTS: Final = 512
+"""The number of objects that are handled before other tasks may run."""
+
+log = logging.getLogger("mirror.cluster")
+
+
+class Links:
+    """The links of all members. Pass the store's events to `heard`, and keep `run` running.
+
+    `images` has one manifest of each repository on this node, and `has_new_images` is set when it gains a repository.
+    """
+
+    def __init__(self, node: Node, store: Store) -> None:
+        self._node = node
+        self._store = store
+        self._origins: dict[Digest, tuple[Repository, ...]] = {}
+        self._objects: dict[Repository, set[bytes]] = {}
+        self._keys: dict[Repository, list[bytes]] = {}
+        self._key_count = 0
+        self._changed: dict[Repository, None] = {}  # the repositories whose keys are outdated
+        self.images: dict[Repository, Digest] = {}
+        self.has_new_images = asyncio.Event()
+
+    def here(self, digest: Digest) -> Sequence[Repository]:
+        """Return the origins of an object on this node, as last read."""
+        return self._origins.get(digest, ())
+
+    async def read_again(self, digest: Digest) -> frozenset[Repository]:
+        """Return the origins of an object as the store has them now. Raises `UnavailableError`."""
+        origins = await self._store.origins(digest)
+        if origins != set(self.here(digest)):
+            self._store.origin_changes.add_object(digest)
+        return origins
+
+    def has(self, repository: Repository, digest: Digest) -> bool:
+        """Whether any member links an object to a repository."""
+        if repository in self.here(digest):
+            return True
+        wanted = _object_id(digest)
+        return any(_lists(key, wanted) for key in self._keys_of(repository_id(repository)))
+
+    def is_held(self, identity: bytes) -> bool:
+        """Whether any member has an object of the repository with this id."""
+        return any(self._keys_of(identity))
+
+    def heard(self, event: StoreEvent) -> None:
+        """Follow a change of the store."""
+        if isinstance(event, ContentAdded | ContentRemoved):
+            self._store.origin_changes.add_object(event.digest)
+        elif isinstance(event, TagSet):
+            self.note_image(event.repository, event.digest)
+
+    async def run(self) -> None:
+        """Keep the origins and this node's keys in step with the store, until cancelled."""
+        changes = self._store.origin_changes
+        while True:
+            await changes.has_any.wait()
+            await asyncio.sleep(GATHER_S)
+            images, objects = changes.take()
+            try:
+                await self._update(images, objects)
+            except (UnavailableError, OSError) as error:
+                log.debug("the origins of objects cannot be read now: %s", error)
+                for repository, root in images:
+                    changes.add_image(repository, root)
+                for digest in objects:
+                    changes.add_object(digest)
+                await asyncio.sleep(PAUSE_S)
+            await self._pause()
+
+    async def _pause(self) -> None:
+        changes = self._store.origin_changes
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PAUSE_S):
+                while not changes.images:
+                    await changes.has_any.wait()
+                    await asyncio.sleep(GATHER_S)
+
+    async def _update(self, images: Sequence[tuple[Repository, Digest]], objects: Sequence[Digest]) -> None:
+        listed: dict[Digest, set[Repository]] = {digest: set() for digest in objects}
+        for repository, root in images:
+            inventory = await in_thread(take_inventory, root, self._store.blob_file)
+            for digest in (root, *inventory.parts):
+                listed.setdefault(digest, set()).add(repository)
+        for digest, origins in listed.items():
+            origins.update(self.here(digest))  # a further label may have made the store's record unclear
+        recorded = await self._store.record_origins(listed)
+        for number, digest in enumerate(listed, 1):
+            self._set(digest, recorded.get(digest, frozenset()))
+            if number % STEP_OBJECTS == 0:
+                await asyncio.sleep(0)
+        for repository, root in images:
+            self.note_image(repository, root)
+        await self._publish()
+
+    def note_image(self, repository: Repository, root: Digest) -> None:
+        """Record a manifest of a repository that this node has, or is about to copy."""
+        if repository not in self.images:
+            self.has_new_images.set()
+        self.images[repository] = root
+
+    def _set(self, digest: Digest, origins: frozenset[Repository]) -> None:
+        before = frozenset(self._origins.pop(digest, ()))
+        if origins:
+            self._origins[digest] = tuple(origins)
+        for repository in before - origins:
+            self._objects[repository].discard(_object_id(digest))
+        for repository in origins - before:
+            self._objects.setdefault(repository, set()).add(_object_id(digest))
+        self._changed.update(dict.fromkeys(sorted(before ^ origins, key=str)))
+
+    async def _publish(self) -> None:
+        """Replace the keys of the changed repositories. One that does not fit is tried again with the next change."""
+        for repository in list(self._changed):
+            prefix = LINK + repository_id(repository)
+            keys = [prefix + each for each in _pack(sorted(self._objects[repository]))]
+            before = self._keys.pop(repository, [])
+            self._key_count -= len(before)
+            if self._key_count + len(keys) <= LINK_KEYS_MAX:
+                del self._changed[repository]
+            else:
+                keys = []
+            for key in keys:
+                self._node.add(key)
+            for key in before:
+                if key not in keys:
+                    self._node.remove(key)
+            if keys:
+                self._keys[repository] = keys
+                self._key_count += len(keys)
+            if not self._objects[repository]:
+                del self._objects[repository]
+                self.images.pop(repository, None)
+            await asyncio.sleep(0)
+
+    def _keys_of(self, identity: bytes) -> Iterator[bytes]:
+        prefix = LINK + identity
+        return (key for key in self._node.keys_in_group(repository_group(prefix)) if key.startswith(prefix))
+
+
+def _object_id(digest: Digest) -> bytes:
+    return bytes.fromhex(digest.hex[: 2 * OBJECT_ID_BYTES])
+
+
+def _lists(key: bytes, wanted: bytes) -> bool:
+    starts = range(len(LINK) + REPOSITORY_ID_BYTES, len(key), OBJECT_ID_BYTES)
+    return wanted in key and any(key.startswith(wanted, start) for start in starts)
+
+
+def _pack(objects: list[bytes], bit: int = 8 * OBJECT_ID_BYTES - 1) -> Iterable[bytes]:
+    """Join sorted ids into parts that fit a key. They are split by their bits, so a new one changes only one part."""
+    if len(objects) <= OBJECTS_PER_KEY_MAX:
+        return [b"".join(objects)] if objects else []
+    low = sum(not int.from_bytes(each) >> bit & 1 for each in objects)
+    return [*_pack(objects[:low], bit - 1), *_pack(objects[low:], bit - 1)]

@@ -1,0 +1,285 @@
+"""Finds out which repositories are public, and whether a public image is blocked.
+
+Only an anonymous request shows that, and many clients send a login for public images too. So the agent repeats a
+request anonymously (`mirror.upstream.anonymous`), and publishes the answer as the grant for `ANYBODY`. It does so in
+the background:
+
+- after a login has got a manifest, if the last answer is old, or if a public repository has a new manifest;
+- after a public repository has refused a client, and at most once a minute after a 404;
+- for each stored repository without an answer of today, which covers images from before the agent.
+
+Nodes wait a random time first, and the first answer spares the others their requests.
+
+**A pull by digest** of a public image would never reach the registry. So it waits up to `WAIT_S` for the same request,
+and a refusal is passed on. The answer is advertised, also if it comes late: `B<hash>` for `YES_S` after a yes, and
+`b<hash>` for `BLOCKED_S` after a refusal. The hash covers the repository and the digest.
+
+The same task checks which private repositories the nodes' own identity may pull from. Those are open in an outage,
+because the kubelet gives that identity to every pod.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.background_tasks import BackgroundTasks
+from mirror.core.content.source import Request
+from mirror.core.errors import Code, RefusedError, SourceError, error_body
+from mirror.core.expiring_cache import expiring_cache
+from mirror.core.oci import ACCEPT, Digest, Kind
+from mirror.p2p.cluster.grants import ANYBODY, NODES, RENEWAL_S, REPOSITORIES_MAX
+from mirror.p2p.cluster.keys import content_key
+from mirror.pull.policy import Refused
+from mirror.upstream.anonymous import Visibility, ask_anonymously
+from mirror.upstream.challenge import Challenge, read_claims
+from mirror.upstream.error_responses import causes
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Callable, Hashable
+    from contextlib import AbstractAsyncContextManager
+
+    from cachetools import TTLCache
+
+    from gossip import Node
+    from mirror.core.oci import Reference, Repository
+    from mirror.p2p.cluster.links import Links
+    from mirror.pull.access.open_repositories import OpenRepositories
+    from mirror.upstream.source import Upstream
+
+    NodeLogin = Callable[[Repository], AbstractAsyncContextManager[str | None]]
+    """Yields an Authorization header for the nodes' own identity, or None if it has no login for the repository."""
+
+WAIT_S: Final = 2.0
+"""How long a pull of a public image by digest waits for the registry."""
+YES_S: Final = 60.0
+"""How long the cluster serves a public digest without asking again."""
+BLOCKED_S: Final = 3600.0
+"""How long a refused digest stays refused while its registry is slow or down."""
+KEYS_MAX: Final = 256
+"""The maximum number of these answers that an agent advertises. The oldest is withdrawn first."""
+PULL_S: Final = 600.0
+"""How long a runtime's GET of a manifest counts as part of the pull that it began with a HEAD."""
+PODMAN_PULL_S: Final = 3.0
+"""The same after podman's request for a tag. It is short, because podman begins a pull by digest with a GET too."""
+JUST_ANSWERED_S: Final = 3.0
+"""An answer for a repository that is this recent belongs to the same pull, and is not checked again."""
+PAUSE_S: Final = 60.0
+"""The pause after a check, before the next one for a repository that still has no recent answer."""
+STORED_S: Final = 86400.0
+"""The age at which the answer for a stored repository is renewed without any pull."""
+STORED_RETRY_S: Final = 600.0
+"""How often the stored repositories are reviewed, and how long after a check without an answer the next one follows."""
+SPREAD_S: Final = 0.05
+"""The longest wait before a check, for each member. The whole wait is at most `SPREAD_S_MAX`."""
+SPREAD_S_MAX: Final = 20.0
+CHECKS_MAX: Final = 256
+"""The maximum number of running checks. Clients could otherwise name endless digests."""
+
+_YES: Final = b"B"
+_BLOCKED: Final = b"b"
+
+
+class PublicRepositories:
+    """Runs the checks that the module describes. The owner must call `aclose`."""
+
+    def __init__(
+        self, node: Node, upstream: Upstream, links: Links, open_repositories: OpenRepositories, rng: random.Random
+    ) -> None:
+        self._node = node
+        self._upstream = upstream
+        self._links = links
+        self._open = open_repositories
+        self._grants = open_repositories.grants
+        self._policy = open_repositories.policy
+        self._rng = rng
+        self._tasks = BackgroundTasks()
+        self._running: dict[tuple[Repository, Reference | None], asyncio.Task[RefusedError | None]] = {}
+        self._paused: TTLCache[Hashable, None] = expiring_cache(PAUSE_S)
+        self._pulls: TTLCache[Hashable, None] = expiring_cache(PULL_S)  # both by repository
+        self._podman_pulls: TTLCache[Hashable, None] = expiring_cache(PODMAN_PULL_S)
+        self._expiries: dict[bytes, asyncio.TimerHandle] = {}  # by advertised key, the oldest first
+
+    async def aclose(self) -> None:
+        """Cancel the running checks."""
+        await self._tasks.aclose()
+        for timer in self._expiries.values():
+            timer.cancel()
+
+    # Pulls by digest.
+
+    async def check_pull(self, request: Request, *, is_download: bool) -> None:
+        """Raise `RefusedError` if the registry blocks a manifest that the cluster would serve."""
+        repository = request.repository
+        if request.kind is not Kind.MANIFEST or (is_download and self._continues_pull(request)):
+            return
+        if not is_download:
+            self._pulls[repository] = None
+        wanted = _hash(repository, request.digest)
+        if not self._is_advertised(content_key(request.digest)) or self._is_advertised(_YES + wanted):
+            return
+        if self._keeps(repository):
+            return
+        health = self._upstream.condition
+        if not health.is_down(repository.registry) and (check := self._start_for_pull(request)):
+            await asyncio.wait([check], timeout=WAIT_S)
+            if check.done() and not check.cancelled() and (refusal := check.result()):
+                raise RefusedError(refusal.status, refusal.headers, refusal.body)
+        if self._is_advertised(_BLOCKED + wanted) and not self._is_advertised(_YES + wanted):
+            body = error_body(Code.DENIED, f"{repository.registry} last refused {request.digest}")
+            raise RefusedError(403, (("Content-Type", "application/json"),), body)
+
+    def tag_resolved(self, request: Request) -> None:
+        """Record that a pull by tag has begun, so that its downloads of manifests need no check."""
+        pulls = self._podman_pulls if request.all_or_nothing else self._pulls
+        pulls[request.repository] = None
+
+    def _continues_pull(self, request: Request) -> bool:
+        pulls = self._podman_pulls if request.all_or_nothing else self._pulls
+        return request.repository in pulls
+
+    def _start_for_pull(self, request: Request) -> asyncio.Task[RefusedError | None] | None:
+        key = request.repository, request.reference
+        if key not in self._running and len(self._running) < CHECKS_MAX:
+            self._running[key] = self._tasks.start(self._check(request.repository, request.reference, request))
+            self._running[key].add_done_callback(lambda _: self._running.pop(key))
+        return self._running.get(key)
+
+    # Checks in the background.
+
+    def served_to_login(self, request: Request) -> None:
+        """Check a repository, if that is due after the registry has served a manifest to a client with credentials."""
+        repository = request.repository
+        is_public = self._grants.last(repository, [ANYBODY])
+        if is_public and read_claims(request.authorization or "").get("sub") == "":
+            # Docker Hub and Harbor show in a token that it is anonymous.
+            self._grants.allow(repository, [ANYBODY], asyncio.get_running_loop().time())
+        elif is_public and not self._is_advertised(content_key(request.digest)):
+            self._start(repository, request.digest, JUST_ANSWERED_S)
+        elif repository not in self._paused:
+            self._start(repository, request.digest, RENEWAL_S)
+
+    def copies(self, request: Request) -> None:
+        """Let `check_stored` cover an image that the agent copies, for which the runtime gets no record."""
+        self._links.note_image(request.repository, request.digest)
+
+    def refused(self, request: Request, refusal: RefusedError) -> None:
+        """Check a public repository that has refused a client. A first challenge for a token says nothing."""
+        is_first_challenge = request.authorization is None and Challenge.find(refusal.headers) is not None
+        if not is_first_challenge:
+            pause_s = JUST_ANSWERED_S - self._grants.age_s(request.repository, [ANYBODY])
+            self._start(request.repository, request.reference, 0.0, max(pause_s, 0.0))
+
+    def not_found(self, request: Request) -> None:
+        """Check a public repository after a 404, with which some registries hide a private one from a token."""
+        if request.authorization:
+            self._start(request.repository, request.reference, PAUSE_S)
+
+    async def check_stored(self, node_login: NodeLogin | None) -> None:
+        """Check the repositories that this node has images of, until cancelled."""
+        tried: TTLCache[Hashable, None] = expiring_cache(STORED_RETRY_S, 2 * REPOSITORIES_MAX)
+        confirmed: set[Repository] = set()
+        while True:
+            self._links.has_new_images.clear()
+            await self._spread()
+            images = list(self._links.images.items())
+            self._rng.shuffle(images)  # so that nodes with the same images check different ones
+            for repository, digest in images:
+                policy = self._policy()
+                if self._open.is_unchecked(repository) or not policy.mirrors(repository, digest):
+                    continue
+                # The agent's login may have opened the repository before the operator forbade that login.
+                is_doubtful = policy.forbids_logins(repository.registry) and repository not in confirmed
+                age_s_max = STORED_RETRY_S if is_doubtful and repository in self._open else STORED_S
+                is_due = self._grants.age_s(repository, [ANYBODY]) > age_s_max
+                if is_due and (repository, ANYBODY) not in tried and (repository, None) not in self._running:
+                    tried[repository, ANYBODY] = None
+                    confirmed.add(repository)
+                    await self._check(repository, digest, None)
+                is_due = self._grants.age_s(repository, [NODES]) > STORED_S and repository not in self._open
+                if node_login and is_due and (repository, NODES) not in tried:
+                    tried[repository, NODES] = None
+                    await self._check_nodes(repository, digest, node_login)
+            confirmed.intersection_update(self._links.images)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STORED_RETRY_S + 1):
+                    await self._links.has_new_images.wait()
+
+    def _start(self, repository: Repository, reference: Reference, age_s_max: float, pause_s: float = 0.0) -> None:
+        key = repository, None
+        is_due = self._grants.age_s(repository, [ANYBODY]) >= age_s_max
+
+        async def check() -> None:
+            began_at = asyncio.get_running_loop().time()
+            await asyncio.sleep(pause_s)
+            await self._spread()
+            if self._grants.age_s(repository, [ANYBODY]) >= asyncio.get_running_loop().time() - began_at:
+                await self._check(repository, reference, None)
+
+        if key not in self._running and len(self._running) < CHECKS_MAX and is_due:
+            self._paused[repository] = None
+            self._running[key] = self._tasks.start(check())
+            self._running[key].add_done_callback(lambda _: self._running.pop(key))
+
+    async def _spread(self) -> None:
+        await asyncio.sleep(self._rng.uniform(0, min(SPREAD_S * len(self._node.members()), SPREAD_S_MAX)))
+
+    async def _check(self, repository: Repository, reference: Reference, pull: Request | None) -> RefusedError | None:
+        """Ask for a manifest anonymously, and publish the answer. Return the refusal if the manifest is blocked."""
+        asked_at = asyncio.get_running_loop().time()
+        request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT)
+        if pull:  # the same hosts, and some of them admit only a User-Agent that they know
+            request = replace(request, all_or_nothing=pull.all_or_nothing, user_agent=pull.user_agent)
+        visibility, refusal = await ask_anonymously(self._upstream, request)
+        if visibility is Visibility.PUBLIC:
+            self._grants.allow(repository, [ANYBODY], asked_at, RENEWAL_S if pull else 0.0)
+            if pull and isinstance(reference, Digest):
+                wanted = _hash(repository, reference)
+                self._withdraw((_YES if refusal else _BLOCKED) + wanted)
+                self._advertise(_BLOCKED + wanted if refusal else _YES + wanted, BLOCKED_S if refusal else YES_S)
+        elif visibility is Visibility.PRIVATE and not (self._keeps(repository) and repository in self._open):
+            self._grants.refuse(repository, [ANYBODY])
+        return refusal
+
+    async def _check_nodes(self, repository: Repository, digest: Digest, node_login: NodeLogin) -> None:
+        asked_at = asyncio.get_running_loop().time()
+        async with node_login(repository) as header:
+            if header is None:
+                return
+            try:
+                await self._upstream.confirm(
+                    Request(repository, Kind.MANIFEST, digest, accept=ACCEPT, authorization=header)
+                )
+            except (SourceError, TimeoutError) as error:
+                is_refused = any(isinstance(each, RefusedError) for each in causes(error))
+                if is_refused and not self._keeps(repository):
+                    self._grants.refuse(repository, [NODES])
+            else:
+                self._grants.allow(repository, [NODES], asked_at)
+
+    def _keeps(self, repository: Repository) -> bool:
+        return self._policy().of(repository.registry).refused is Refused.KEEP
+
+    def _is_advertised(self, key: bytes) -> bool:
+        return self._node.holds(key) or bool(self._node.holders(key, 1))
+
+    def _advertise(self, key: bytes, seconds: float) -> None:
+        if timer := self._expiries.pop(key, None):
+            timer.cancel()
+        if len(self._expiries) >= KEYS_MAX:
+            self._withdraw(next(iter(self._expiries)))
+        self._expiries[key] = asyncio.get_running_loop().call_later(seconds, self._withdraw, key)
+        self._node.add(key)
+
+    def _withdraw(self, key: bytes) -> None:
+        if timer := self._expiries.pop(key, None):
+            timer.cancel()
+            self._node.remove(key)
+
+
+def _hash(repository: Repository, digest: Digest) -> bytes:
+    return blake2b(f"{repository} {digest}".encode(), digest_size=16).digest()

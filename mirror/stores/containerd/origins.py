@@ -1,0 +1,90 @@
+"""Reads and records in containerd's labels which repositories an object belongs to.
+
+containerd's own label (`SOURCE_LABEL`) has two gaps. A layer that a pull skips gets none for the new repository, and
+neither does an import. And it omits the registry's port, so that two registries on one host look alike. The agent
+therefore adds an *exact* label where containerd's is missing or unclear.
+
+containerd also labels a stored layer that a failed pull has only listed. So its label counts only if it is the only
+one, or if the runtime has asked for the object under that name.
+
+A pull's exact labels follow only once it has ended, but peers need its layers at once. Until then, the port comes from
+the request with which the runtime asked for the object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import TYPE_CHECKING, Final
+
+from mirror.stores.containerd.names import SOURCE_LABEL
+from mirror.stores.origins import read_names
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+
+    from mirror.core.oci import Digest, Repository
+    from mirror.stores.containerd.client import Containerd
+
+EXACT_LABEL: Final = "io.skvaller.origin."
+"""The prefix of an exact label. The repository's full name completes it, and the value has no meaning."""
+REQUESTED_MAX: Final = 4096
+"""The maximum number of missing objects whose requests are remembered."""
+NAMES_MAX: Final = 16
+"""The maximum number of repositories that are remembered for each of them."""
+LIST_FROM_OBJECTS: Final = 256
+"""From this number of objects on, all labels are listed in one call."""
+
+_PORT: Final = re.compile(r":\d+$")
+
+
+async def label_origins(
+    containerd: Containerd,
+    namespace: str,
+    listed: Mapping[Digest, Collection[Repository]],
+    requested: Mapping[Digest, Collection[Repository]],
+) -> AsyncIterator[tuple[Digest, frozenset[Repository]]]:
+    """Add the `listed` origins to the objects in a namespace, and yield each object with all of its origins."""
+    everything = None
+    if len(listed) >= LIST_FROM_OBJECTS:
+        everything = {info.digest: info for info in await containerd.labelled_content(namespace, None)}
+    for digest, added in listed.items():
+        await asyncio.sleep(0)
+        info = await containerd.content_info(namespace, digest) if everything is None else everything.get(str(digest))
+        if info is None:
+            continue
+        names = requested.get(digest, ())
+        # An origin needs no exact label only if it also holds after a restart, when the requests are forgotten.
+        lasting = read_origins(info.labels, names) & read_origins(info.labels, ())
+        if not lasting.issuperset(added):
+            exact = {f"{EXACT_LABEL}{each}": "1" for each in lasting.union(added)}
+            info = await containerd.set_content_labels(namespace, digest, exact) or info
+        yield digest, read_origins(info.labels, names)
+
+
+def read_origins(labels: Mapping[str, str], requested: Collection[Repository]) -> frozenset[Repository]:
+    """Return an object's origins. `requested` are the names under which it was asked for before it arrived."""
+    exact = set(read_names(name.removeprefix(EXACT_LABEL) for name in labels if name.startswith(EXACT_LABEL)))
+    explained = set(map(_as_labelled, exact))
+    origins = set(exact)
+    sources = list(_sources(labels))
+    for source in sources:
+        if source not in explained:
+            candidates = [each for each in requested if _as_labelled(each) == source]
+            if not candidates and not exact and len(sources) == 1:
+                candidates = list(read_names([source]))
+            if len(candidates) == 1:
+                origins.update(candidates)
+    return frozenset(origins)
+
+
+def _sources(labels: Mapping[str, str]) -> Iterable[str]:
+    for label, value in labels.items():
+        if label.startswith(SOURCE_LABEL):
+            yield from (f"{label.removeprefix(SOURCE_LABEL)}/{name}" for name in value.split(","))
+
+
+def _as_labelled(repository: Repository) -> str:
+    """The name that containerd records for a repository. It has neither a port nor the brackets of an IPv6 address."""
+    host = _PORT.sub("", repository.registry).strip("[]")
+    return f"{host}/{repository.name}"

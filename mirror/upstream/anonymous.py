@@ -1,0 +1,78 @@
+"""Asks whether a client without a password could pull a manifest, at the hosts that its runtime would try.
+
+Only a success proves that. A challenge does not show that an image is private, because public ones need tokens too.
+Neither does the refusal of a listed mirror, because the runtime then goes on to the next host.
+
+The agent's own logins apply, since they would serve that client too. Only HEAD is sent, which counts as no pull.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.errors import RefusedError, SourceError, UnavailableError
+from mirror.upstream.challenge import Challenge
+from mirror.upstream.error_responses import causes
+from mirror.upstream.harbor import BLOCKED
+
+if TYPE_CHECKING:
+    from mirror.core.content.source import Request
+    from mirror.upstream.endpoints import Endpoint
+    from mirror.upstream.source import Upstream
+
+HOST_S_MAX: Final = 60.0
+"""The time limit for all requests to one host."""
+
+
+class Visibility(Enum):
+    """What the hosts say about a manifest's repository."""
+
+    PUBLIC = auto()
+    PRIVATE = auto()
+    UNKNOWN = auto()
+
+
+async def ask_anonymously(upstream: Upstream, request: Request) -> tuple[Visibility, RefusedError | None]:
+    """Return a repository's visibility, and the refusal if it is public but this manifest is blocked."""
+    found = Visibility.UNKNOWN
+    endpoints = upstream.route(request)
+    for endpoint in endpoints:
+        with suppress(SourceError, TimeoutError):
+            async with asyncio.timeout(HOST_S_MAX):
+                visibility, refusal = await _ask_host(upstream, endpoint, request, is_last=endpoint is endpoints[-1])
+            if visibility is Visibility.PUBLIC:
+                return visibility, refusal
+            # A mirror that has never served this agent may refuse everybody, while the registry is only down.
+            if visibility is Visibility.PRIVATE and (endpoint is endpoints[-1] or upstream.has_served(endpoint)):
+                found = visibility
+    return found, None
+
+
+async def _ask_host(
+    upstream: Upstream, endpoint: Endpoint, request: Request, *, is_last: bool
+) -> tuple[Visibility, RefusedError | None]:
+    refusal = await upstream.head_at(endpoint, request)
+    if refusal and refusal.status == 401 and (challenge := Challenge.find(refusal.headers)):
+        try:
+            token = await upstream.token_for_anybody(request.repository.registry, challenge)
+        except UnavailableError as error:
+            is_refused = any(isinstance(each, RefusedError) for each in causes(error))
+            return Visibility.PRIVATE if is_refused else Visibility.UNKNOWN, None
+        request = replace(request, authorization=f"Bearer {token}")
+        refusal = await upstream.head_at(endpoint, request)
+    if refusal is None or refusal.status == BLOCKED:
+        return Visibility.PUBLIC, refusal
+    if refusal.status == 401:
+        return Visibility.PRIVATE, None
+    if refusal.status not in {403, 404} or (refusal.status == 404 and not is_last):
+        return Visibility.UNKNOWN, None
+    # The manifest is blocked or deleted, or the whole repository is closed. The list of tags tells which.
+    if await upstream.lists_tags_at(endpoint, request):
+        return Visibility.PUBLIC, refusal if refusal.status == 403 else None
+    # A host that asks for no login hides nothing. Its 404 may come from a proxy whose registry has stopped.
+    is_closed = refusal.status == 403 or request.authorization is not None
+    return Visibility.PRIVATE if is_closed else Visibility.UNKNOWN, None

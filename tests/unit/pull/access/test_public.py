@@ -1,0 +1,125 @@
+"""A public image is covered for everybody, unless the registry blocks its digest or makes it private."""
+
+import asyncio
+
+import pytest
+
+from mirror.core.oci import Digest
+from mirror.pull.access.public import PAUSE_S, STORED_RETRY_S, WAIT_S, YES_S
+from tests.support.teams import RED, Teams, play
+
+LAYER = b"a public layer"
+
+
+async def held(teams: Teams, login=None):
+    image = teams.registry.push("library/app:1", LAYER, readers=[None, RED])
+    assert await teams.pull("a", image, login, by_tag=True)
+    teams.registry.log.clear()
+    return image
+
+
+async def seconds_of(pull) -> float:
+    began_at = asyncio.get_running_loop().time()
+    assert await pull
+    return asyncio.get_running_loop().time() - began_at
+
+
+def test_an_image_that_only_a_login_has_pulled_is_found_to_be_public():
+    async def scene(teams: Teams):
+        image = await held(teams, RED)
+        teams.registry.trouble = "errors"
+        assert await teams.pull("b", image, None, by_tag=True)
+
+    play(scene)
+
+
+@pytest.mark.parametrize("status", [403, 412])
+def test_a_blocked_digest_is_refused_and_its_repository_stays_public(status):
+    async def scene(teams: Teams):
+        image = await held(teams)
+        other = teams.registry.push("library/app:2", b"another layer")
+        assert await teams.pull("a", other, None)
+        teams.registry.blocked[str(image.digest)] = status
+        client = teams.client("b", None)
+        assert (await client.pull(image), client.status) == (False, status)
+        teams.registry.trouble = "errors"
+        assert await teams.pull("c", other, None)
+        teams.registry.trouble = ""
+        teams.registry.blocked.clear()
+        assert await teams.pull("c", image, None)
+
+    play(scene)
+
+
+def test_a_slow_registry_is_waited_for_briefly_and_its_late_refusal_counts_on_all_nodes():
+    async def scene(teams: Teams):
+        image = await held(teams)
+        teams.registry.blocked[str(image.digest)] = 412
+        teams.registry.delay_s = 5
+        assert await seconds_of(teams.client("b", None).pull(image)) < WAIT_S + 1
+        await asyncio.sleep(30)
+        assert not await teams.pull("c", image, None)
+
+    play(scene)
+
+
+def test_the_cluster_reuses_a_yes_for_a_minute():
+    async def scene(teams: Teams):
+        image = await held(teams)
+        assert await teams.pull("b", image, None)
+        assert await teams.pull("c", image, None)
+        assert teams.registry.count("HEAD", "/manifests/") == 1
+        await asyncio.sleep(YES_S)
+        assert await teams.pull("c", image, None)
+        assert teams.registry.count("HEAD", "/manifests/") == 2
+
+    play(scene)
+
+
+def test_a_pull_by_tag_costs_no_check_of_its_digest():
+    async def scene(teams: Teams):
+        image = await held(teams)
+        assert await teams.pull("b", image, None, by_tag=True)
+        assert not teams.registry.count("HEAD", str(image.digest))
+
+    play(scene)
+
+
+def test_a_known_outage_costs_a_pull_by_digest_no_wait():
+    async def scene(teams: Teams):
+        image = await held(teams)
+        teams.registry.trouble = "hangs"
+        assert await teams.pull("b", image, None, by_tag=True)
+        assert await seconds_of(teams.client("b", None).pull(image)) < WAIT_S / 10
+
+    play(scene)
+
+
+@pytest.mark.parametrize("style", ["tokens", "basic", "hides"])
+def test_a_deleted_image_stays_available_by_digest(style):
+    async def scene(teams: Teams):
+        image = await held(teams)
+        teams.registry.objects["library/app"].clear()
+        assert await teams.pull("b", image, None)
+
+    play(scene, style)
+
+
+@pytest.mark.parametrize("style", ["tokens", "basic", "hides"])
+@pytest.mark.parametrize("sign", ["a pull by digest", "a pull by tag", "a new image", "a day"])
+def test_a_repository_that_has_become_private_is_closed_after(style, sign, monkeypatch):
+    monkeypatch.setattr("mirror.pull.access.public.STORED_S", STORED_RETRY_S)
+
+    async def scene(teams: Teams):
+        image = await held(teams)
+        await asyncio.sleep(PAUSE_S)
+        teams.registry.readers["library/app"] = {RED}
+        if sign == "a new image":
+            assert await teams.pull("a", teams.registry.push("library/app:2", b"new"), RED, by_tag=True)
+        elif sign == "a day":
+            await asyncio.sleep(3 * STORED_RETRY_S)
+        else:
+            assert not await teams.pull("b", image, None, by_tag=sign == "a pull by tag")
+        assert await teams.client("c", None).get(image.repository, "blobs", Digest.of(LAYER)) is None
+
+    play(scene, style)
