@@ -26,6 +26,7 @@ from mirror.core.threads import in_thread
 from mirror.p2p.cluster.keys import LINK, REPOSITORY_ID_BYTES, repository_group, repository_id
 from mirror.stores import ContentAdded, ContentRemoved, TagSet
 from mirror.stores.inventory import take_inventory
+from mirror.stores.origins import without_doubtful
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -60,6 +61,7 @@ class Links:
         self._node = node
         self._store = store
         self._origins: dict[Digest, tuple[Repository, ...]] = {}
+        self._in_images: set[Digest] = set()  # the objects whose origins an image has confirmed
         self._objects: dict[Repository, set[bytes]] = {}
         self._keys: dict[Repository, list[bytes]] = {}
         self._key_count = 0
@@ -128,9 +130,12 @@ class Links:
             inventory = await in_thread(take_inventory, root, self._store.blob_file)
             for digest in (root, *inventory.parts):
                 listed.setdefault(digest, set()).add(repository)
+        in_images = [digest for digest, origins in listed.items() if origins]
         for digest, origins in listed.items():
-            origins.update(self.here(digest))  # a further label may have made the store's record unclear
+            before = self.here(digest)  # a further label may have made the store's record unclear
+            origins.update(before if digest in self._in_images else without_doubtful(before, origins))
         recorded = await self._store.record_origins(listed)
+        self._in_images.update(in_images)
         for number, digest in enumerate(listed, 1):
             self._set(digest, recorded.get(digest, frozenset()))
             if number % STEP_OBJECTS == 0:
@@ -149,6 +154,8 @@ class Links:
         before = frozenset(self._origins.pop(digest, ()))
         if origins:
             self._origins[digest] = tuple(origins)
+        else:
+            self._in_images.discard(digest)
         for repository in before - origins:
             self._objects[repository].discard(_object_id(digest))
         for repository in origins - before:

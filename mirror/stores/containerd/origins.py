@@ -18,7 +18,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from mirror.stores.containerd.names import SOURCE_LABEL
-from mirror.stores.origins import read_names
+from mirror.stores.origins import read_names, without_doubtful
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Collection, Iterable, Mapping
@@ -57,7 +57,8 @@ async def label_origins(
         # An origin needs no exact label only if it also holds after a restart, when the requests are forgotten.
         lasting = read_origins(info.labels, names) & read_origins(info.labels, ())
         if not lasting.issuperset(added):
-            exact = {f"{EXACT_LABEL}{each}": "1" for each in lasting.union(added)}
+            kept = without_doubtful(lasting, added)
+            exact = {f"{EXACT_LABEL}{each}": "1" for each in kept.union(added)}
             info = await containerd.set_content_labels(namespace, digest, exact) or info
         yield digest, read_origins(info.labels, names)
 

@@ -1,10 +1,15 @@
 """containerd's labels name an object's repositories without their ports, and no other registry takes their place."""
 
+import json
+from types import SimpleNamespace
+
 import pytest
 
-from mirror.core.oci import Repository
+from mirror.core.oci import OCI_MANIFEST, Digest, Repository
+from mirror.p2p.cluster.links import Links
 from mirror.stores.containerd.names import SOURCE_LABEL
-from mirror.stores.containerd.origins import EXACT_LABEL, read_origins
+from mirror.stores.containerd.origins import EXACT_LABEL, label_origins, read_origins
+from tests.support.gating import lone_node
 
 PLAIN, PORTED, TENANTS = (Repository(f"corp.test{port}", "app") for port in ("", ":5000", ":6000"))
 IPV6 = Repository("[fd00::7]:5000", "app")
@@ -29,3 +34,36 @@ PULLED = {f"{SOURCE_LABEL}corp.test": "app"}
 )
 def test_the_origins_of(labels, requested, origins):
     assert read_origins(labels, requested) == origins
+
+
+class Labelled:
+    """A store with one manifest, which containerd has pulled without the agent."""
+
+    def __init__(self, file) -> None:
+        config = {"digest": str(Digest.of(b"{}")), "size": 2}
+        file.write_text(json.dumps({"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config, "layers": []}))
+        self.digest = Digest.of(file.read_bytes())
+        self.blob_file = lambda digest: file if digest == self.digest else file.with_name("missing")
+        self.labels = dict(PULLED)
+
+    async def content_info(self, _namespace, digest):
+        return SimpleNamespace(labels=self.labels) if digest == self.digest else None
+
+    async def set_content_labels(self, namespace, digest, labels):
+        self.labels |= labels
+        return await self.content_info(namespace, digest)
+
+    async def record_origins(self, listed):
+        return {digest: origins async for digest, origins in label_origins(self, "k8s.io", listed, {})}
+
+
+@pytest.mark.parametrize("is_read_first", [False, True])
+@pytest.mark.parametrize("names", [[PORTED], [Repository(PORTED.registry, "b")], [PLAIN, PORTED], [PORTED, PLAIN]])
+async def test_a_name_without_its_port_lasts_only_if_an_image_has_it(tmp_path, is_read_first, names):
+    store = Labelled(tmp_path / "manifest")
+    links = Links(lone_node(), store)
+    if is_read_first:
+        await links._update([], [store.digest])
+    for name in names:
+        await links._update([(name, store.digest)], [])
+    assert set(links.here(store.digest)) == read_origins(store.labels, ()) == set(names)
