@@ -76,6 +76,7 @@ class Registry:
 
     - `readers` has the logins that may pull from each repository, with None for anybody.
     - `trouble` is "", "errors", "refuses", "hangs" or "tokens fail", and `delay_s` the time of each answer.
+    - `answers` replaces the answer for each path that ends in one of its keys.
     - `said` has the latest answer about a manifest or a token, by repository and login.
     - `log` has the method, path, Authorization header and status of each request.
     """
@@ -87,6 +88,7 @@ class Registry:
         self.readers: dict[str, set[str | None]] = {}
         self.objects: dict[str, dict[str, bytes]] = {}
         self.blocked: dict[str, int] = {}
+        self.answers: dict[str, _Response] = {}
         self.said: dict[tuple[str, str | None], bool] = {}
         self.log: list[tuple[str, str, str | None, int]] = []
         self._tokens: dict[str, tuple[str | None, set[str]]] = {}
@@ -101,6 +103,9 @@ class Registry:
         objects = self.objects.setdefault(repository, {})
         objects |= {str(Digest.of(data)): data for _, data in image.objects} | {tag: image.manifest}
         return image
+
+    def serve_to_anybody(self, blob: bytes) -> None:
+        self.answers[f"/blobs/{Digest.of(blob)}"] = _serve("GET", "blobs", blob, None)
 
     def allows(self, repository: str, login: str | None) -> bool:
         return bool({None, login} & self.readers.get(repository, set()))
@@ -130,6 +135,8 @@ class Registry:
             return _Response(503)
         if path == "/token":
             return self._issue(header, parse_qs(query).get("scope", ["::"])[0].split(":")[1])
+        if replaced := next((answer for end, answer in self.answers.items() if path.endswith(end)), None):
+            return replaced
         asked = re.fullmatch(r"/v2/(.+)/(manifests|blobs|tags)/(.+)", path)
         repository, kind, reference = asked.groups() if asked else ("", "", "")
         if refusal := self._refuse(repository, kind, header):

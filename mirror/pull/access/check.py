@@ -375,7 +375,9 @@ class Access:
                 self._grants.allow(repository, client.hashes, client.since)
             self._public.served_to_login(request.by_digest(digest))
         if self.guards(request):
-            self._pulls[repository, client.hashes[0]] = None
+            # Some caches find a blob under any name, so a public base layer would admit to the private ones.
+            if request.kind is Kind.MANIFEST or self._has_grant(repository, client):
+                self._pulls[repository, client.hashes[0]] = None
             self._in_outage.pop((repository, client.hashes[0]), None)
 
     def _refused(self, request: Request, client: Client, refusal: RefusedError) -> None:

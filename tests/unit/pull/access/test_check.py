@@ -10,7 +10,7 @@ from mirror.core.content.source import Request
 from mirror.core.errors import NotFoundError
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import Digest, Kind
-from mirror.pull.access.check import PULL_S
+from mirror.pull.access.check import CHALLENGE_S, PULL_S
 from mirror.pull.access.guesses import GUESSES_MAX, WINDOW_S
 from mirror.pull.oci_api.request import OWN_KEY_HEADER
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
@@ -283,3 +283,18 @@ def test_keep_also_works_if_it_is_set_soon_after_the_refusal(login, wait_s, monk
             assert not await teams.pull("b", image, None)
 
     play(scene)
+
+
+@pytest.mark.parametrize("login", [None, BLUE])
+def test_a_blob_that_is_served_under_any_name_admits_to_no_other(login):
+    async def scene(teams: Teams):
+        image = teams.registry.push("red/app:1", b"base", LAYER, readers=[RED])
+        assert await teams.pull("a", image, RED)
+        await asyncio.sleep(CHALLENGE_S)
+        teams.registry.serve_to_anybody(b"base")
+        client = teams.client("a", login)
+        client.header = login
+        assert await client.get(image.repository, "blobs", Digest.of(b"base"))
+        assert await client.get(image.repository, "blobs", Digest.of(LAYER)) is None
+
+    play(scene, "basic", "a")
