@@ -36,14 +36,21 @@ class Visibility(Enum):
     UNKNOWN = auto()
 
 
-async def ask_anonymously(upstream: Upstream, request: Request) -> tuple[Visibility, RefusedError | None]:
-    """Return a repository's visibility, and the refusal if it is public but this manifest is blocked."""
+async def ask_anonymously(
+    upstream: Upstream, request: Request, *, was_public: bool
+) -> tuple[Visibility, RefusedError | None]:
+    """Return a repository's visibility, and the refusal if it is public but this manifest is blocked.
+
+    A list of tags keeps a repository that `was_public` public. Only a manifest makes it so.
+    """
     found = Visibility.UNKNOWN
     endpoints = upstream.route(request)
     for endpoint in endpoints:
         with suppress(SourceError, TimeoutError):
             async with asyncio.timeout(HOST_S_MAX):
-                visibility, refusal = await _ask_host(upstream, endpoint, request, is_last=endpoint is endpoints[-1])
+                visibility, refusal = await _ask_host(
+                    upstream, endpoint, request, is_last=endpoint is endpoints[-1], was_public=was_public
+                )
             if visibility is Visibility.PUBLIC:
                 return visibility, refusal
             # A mirror that has never served this agent may refuse everybody, while the registry is only down.
@@ -53,7 +60,7 @@ async def ask_anonymously(upstream: Upstream, request: Request) -> tuple[Visibil
 
 
 async def _ask_host(
-    upstream: Upstream, endpoint: Endpoint, request: Request, *, is_last: bool
+    upstream: Upstream, endpoint: Endpoint, request: Request, *, is_last: bool, was_public: bool
 ) -> tuple[Visibility, RefusedError | None]:
     refusal = await upstream.head_at(endpoint, request)
     if refusal and refusal.status == 401 and (challenge := Challenge.find(refusal.headers)):
@@ -71,8 +78,10 @@ async def _ask_host(
     if refusal.status not in {403, 404} or (refusal.status == 404 and not is_last):
         return Visibility.UNKNOWN, None
     # The manifest is blocked or deleted, or the whole repository is closed. The list of tags tells which.
-    if await upstream.lists_tags_at(endpoint, request):
-        return Visibility.PUBLIC, refusal if refusal.status == 403 else None
+    with suppress(RefusedError):
+        tags = await upstream.tags_at(endpoint, request)
+        if was_public or await upstream.serves_any_at(endpoint, request, tags):
+            return Visibility.PUBLIC, refusal if refusal.status == 403 else None
     # A host that asks for no login hides nothing. Its 404 may come from a proxy whose registry has stopped.
     is_closed = refusal.status == 403 or request.authorization is not None
     return Visibility.PRIVATE if is_closed else Visibility.UNKNOWN, None

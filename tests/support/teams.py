@@ -107,6 +107,12 @@ class Registry:
     def serve_to_anybody(self, blob: bytes) -> None:
         self.answers[f"/blobs/{Digest.of(blob)}"] = _serve("GET", "blobs", blob, None)
 
+    def list_to_anybody(self, *tags: str) -> None:
+        self.answers["/tags/list"] = _list(tags)
+
+    def fail(self, end: str, status: int) -> None:
+        self.answers[end] = _Response(status, CIMultiDict({"Content-Type": "application/json"}))
+
     def allows(self, repository: str, login: str | None) -> bool:
         return bool({None, login} & self.readers.get(repository, set()))
 
@@ -142,7 +148,7 @@ class Registry:
         if refusal := self._refuse(repository, kind, header):
             return refusal
         if kind == "tags":
-            return _Response(200, CIMultiDict({"Content-Type": "application/json"}), b'{"tags": []}')
+            return _list([each for each in self.objects.get(repository, ()) if ":" not in each])
         if (data := self.objects.get(repository, {}).get(reference)) is None:
             return _Response(404, CIMultiDict({"Content-Type": "application/json"}))
         if status := self.blocked.get(str(Digest.of(data))):
@@ -183,6 +189,10 @@ class Registry:
         response = _serve(method, kind, data, None)
         response.body = bytes(len(response.body))
         return response
+
+
+def _list(tags) -> _Response:
+    return _Response(200, CIMultiDict({"Content-Type": "application/json"}), json.dumps({"tags": tags}).encode())
 
 
 def _serve(method: str, kind: str, data: bytes, wanted: str | None) -> _Response:

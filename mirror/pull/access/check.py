@@ -215,14 +215,16 @@ class Access:
         return Answer(content.descriptor, await read_all(content.body, MANIFEST_BYTES_MAX))
 
     async def _admit_if_deleted(self, request: Request, client: Client, refusal: RefusedError) -> Admitted:
-        """Judge a 404. A deleted image stays available to the clients that may still see its repository."""
+        """Judge a 404. A deleted image stays available to the clients that may still pull from its repository."""
         repository = request.repository
         if await self._outages.is_gone(request, refusal):
             raise InconclusiveError(f"{repository.registry} answers 404 even for /v2/", RETRY_S) from None
-        if await self._upstream.lists_tags(request):
+        is_shown = await self._upstream.shows_tags(request, needs_proof=not self._has_grant(repository, client))
+        if is_shown:
             self._pulls[repository, client.hashes[0]] = None
             return Admitted(request)
-        self._refused(request, client, replace(refusal, status=403))  # the registry hides the repository
+        if is_shown is False:  # the registry hides the repository
+            self._refused(request, client, replace(refusal, status=403))
         raise refusal
 
     # Requests by tag, and lists. `mirror.pull.tag_resolution` decides when to ask, and when there is an outage.

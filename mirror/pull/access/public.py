@@ -234,7 +234,8 @@ class PublicRepositories:
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT)
         if pull:  # the same hosts, and some of them admit only a User-Agent that they know
             request = replace(request, all_or_nothing=pull.all_or_nothing, user_agent=pull.user_agent)
-        visibility, refusal = await ask_anonymously(self._upstream, request)
+        was_public = bool(self._grants.last(repository, [ANYBODY]))
+        visibility, refusal = await ask_anonymously(self._upstream, request, was_public=was_public)
         if visibility is Visibility.PUBLIC:
             self._grants.allow(repository, [ANYBODY], asked_at, RENEWAL_S if pull else 0.0)
             if pull and isinstance(reference, Digest):

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -296,5 +297,60 @@ def test_a_blob_that_is_served_under_any_name_admits_to_no_other(login):
         client.header = login
         assert await client.get(image.repository, "blobs", Digest.of(b"base"))
         assert await client.get(image.repository, "blobs", Digest.of(LAYER)) is None
+
+    play(scene, "basic", "a")
+
+
+@pytest.mark.parametrize("tags", [(), ("1",)])
+@pytest.mark.parametrize("login", [None, BLUE])
+def test_a_list_of_tags_opens_no_hidden_repository(tags, login):
+    async def scene(teams: Teams):
+        teams.registry.list_to_anybody(*tags)
+        image = await held(teams)
+        assert image.repository not in teams.nodes["b"].sources.access.open
+        assert not await teams.pull("b", image, login)
+
+    play(scene, "hides", "ab")
+
+
+def test_a_deleted_image_is_served_to_a_new_password_that_can_pull_another():
+    async def scene(teams: Teams):
+        image = await held(teams, readers=(RED, BLUE))
+        teams.registry.objects["red/app"].clear()
+        teams.registry.push("red/app:2", b"new")
+        assert await teams.pull("b", image, BLUE)
+
+    play(scene, "hides", "ab")
+
+
+@pytest.mark.parametrize("status", [405, 429, 503])
+def test_a_list_of_tags_without_an_answer_revokes_nothing(status):
+    async def scene(teams: Teams):
+        image = await held(teams)
+        teams.registry.objects["red/app"].clear()
+        teams.registry.fail("/tags/list", status)
+        assert not await teams.pull("b", image, RED)
+        teams.registry.trouble = "errors"
+        assert await teams.pull("b", image, RED)
+
+    play(scene, "tokens", "ab")
+
+
+def test_a_deleted_image_is_judged_by_the_mirror_that_lists_its_repository():
+    async def scene(teams: Teams):
+        image = await held(teams, readers=(None,))
+        upstream = teams.nodes["a"].sources.upstream
+        request = Request(image.repository, Kind.MANIFEST, image.digest)
+        cache = replace(upstream.route(request)[-1], url="https://cache.test")
+        upstream._registries.route = lambda _request: [cache]
+        asked = set()
+
+        async def exchange(method, server, endpoint, path, headers):
+            asked.add(endpoint.url)
+            return await teams.registry.exchange(method, server, endpoint, path, headers)
+
+        upstream.sender.exchange = exchange
+        assert await upstream.shows_tags(request, needs_proof=True)
+        assert asked == {cache.url}
 
     play(scene, "basic", "a")

@@ -123,3 +123,19 @@ def test_a_repository_that_has_become_private_is_closed_after(style, sign, monke
         assert await teams.client("c", None).get(image.repository, "blobs", Digest.of(LAYER)) is None
 
     play(scene, style)
+
+
+@pytest.mark.parametrize(("status", "readers"), [(404, [None]), (403, [None]), (403, [RED])])
+def test_without_its_stored_image_a_repository_is_public_only_if_another_can_be_pulled(status, readers):
+    async def scene(teams: Teams):
+        image = teams.registry.push("library/app:1", LAYER, readers=readers)
+        teams.registry.push("library/app:2", b"new")
+        teams.registry.list_to_anybody("1", "2")
+        for reference in image.tag, image.digest:
+            teams.registry.fail(f"/manifests/{reference}", status)
+        node = teams.nodes["a"]
+        node.agent.links.note_image(image.repository, image.digest)
+        await asyncio.sleep(PAUSE_S)
+        assert (image.repository in node.sources.access.open) is (None in readers)
+
+    play(scene, "basic", "a")
