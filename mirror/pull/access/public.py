@@ -256,7 +256,8 @@ class PublicRepositories:
                     Request(repository, Kind.MANIFEST, digest, accept=ACCEPT, authorization=header)
                 )
             except (SourceError, TimeoutError) as error:
-                is_refused = any(isinstance(each, RefusedError) for each in causes(error))
+                # A 404 says nothing about the identity, because lifecycle rules delete images that nodes still have.
+                is_refused = any(isinstance(each, RefusedError) and each.status in {401, 403} for each in causes(error))
                 if is_refused and not self._keeps(repository):
                     self._grants.refuse(repository, [NODES])
             else:

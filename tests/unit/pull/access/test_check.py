@@ -13,6 +13,7 @@ from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import Digest, Kind
 from mirror.pull.access.check import CHALLENGE_S, PULL_S
 from mirror.pull.access.guesses import GUESSES_MAX, WINDOW_S
+from mirror.pull.access.public import STORED_RETRY_S
 from mirror.pull.oci_api.request import OWN_KEY_HEADER
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.upstream.challenge import STAND_IN_USER, basic_header
@@ -354,3 +355,22 @@ def test_a_deleted_image_is_judged_by_the_mirror_that_lists_its_repository():
         assert asked == {cache.url}
 
     play(scene, "basic", "a")
+
+
+@pytest.mark.parametrize(("status", "is_covered"), [(404, True), (403, False)])
+def test_only_a_denial_ends_the_cover_of_the_nodes_identity(status, is_covered, monkeypatch):
+    monkeypatch.setattr("mirror.pull.access.public.STORED_S", 0)
+
+    @asynccontextmanager
+    async def node_login(_repository):
+        yield RED
+
+    async def scene(teams: Teams):
+        await teams.start("a", node_login=node_login)
+        image = await held(teams)
+        teams.registry.fail(f"/manifests/{image.digest}", status)
+        await asyncio.sleep(2 * STORED_RETRY_S)
+        teams.registry.trouble = "errors"
+        assert await teams.pull("b", image, basic_header("red", "a new password")) is is_covered
+
+    play(scene, "basic", "b")
