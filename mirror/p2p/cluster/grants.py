@@ -43,7 +43,7 @@ _TURNED_PRIVATE: Final = (2).to_bytes(HASH_BYTES)
 """Dates the end of a repository's time as a public one. An earlier yes proves nothing, because any client got it."""
 
 CLIENTS_MAX: Final = 64
-"""The maximum number of passwords for one repository. The one with the oldest answer is dropped first."""
+"""The maximum number of passwords for one repository. Short-lived ones are dropped first, and then old ones."""
 REPOSITORIES_MAX: Final = 8192
 """The maximum number of repositories. Those that no node holds are dropped first, and then the least recent ones."""
 GRANT_KEYS_MAX: Final = 4096
@@ -67,6 +67,7 @@ _DATE_BYTES: Final = 6
 _KEY_BYTES: Final = _DATE_AT + _DATE_BYTES + 1
 _YES: Final = b"y"
 _NO: Final = b"n"
+_SHORT_LIVED: Final = b"\xff" * 4  # replaces the start of the hash, so that all members drop the same grants
 _SPECIAL: Final = frozenset({ANYBODY, NODES, _TURNED_PRIVATE})
 
 log = logging.getLogger("mirror.cluster")
@@ -121,10 +122,11 @@ class Grants:
         grants = self._of(repository)
         return any(_allows(grants, key) for client, key in grants.items() if client not in _SPECIAL)
 
-    def hashes_of(self, password: str) -> tuple[bytes, ...]:
+    def hashes_of(self, password: str, *, is_short_lived: bool = False) -> tuple[bytes, ...]:
         """Return the client that has this password."""
         self._read_cluster()
-        return self.hashes.of(password)
+        mark = _SHORT_LIVED if is_short_lived else b""
+        return tuple(mark + each[len(mark) :] for each in self.hashes.of(password))
 
     def allow(
         self, repository: Repository, client: Sequence[bytes], since: float, renewal_s: float = RENEWAL_S
@@ -240,7 +242,8 @@ class Grants:
             self._withdraw(previous)
         grants[client] = key
         if len(grants) > CLIENTS_MAX and len(passwords := grants.keys() - _SPECIAL) > CLIENTS_MAX:
-            self._withdraw(grants.pop(min(passwords, key=lambda each: (_order(grants[each]), each))))
+            dropped = min(passwords, key=lambda each: (not each.startswith(_SHORT_LIVED), _order(grants[each]), each))
+            self._withdraw(grants.pop(dropped))
         return client in grants
 
     def _drop_repositories(self) -> None:

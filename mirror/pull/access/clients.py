@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.core.errors import RefusedError
 from mirror.core.expiring_cache import expiring_cache
 from mirror.p2p.cluster.grants import ANYBODY, RENEWAL_S
-from mirror.upstream.challenge import NO_LOGIN, STAND_IN_USER, basic_header, is_basic, is_stand_in
+from mirror.upstream.challenge import NO_LOGIN, STAND_IN_USER, basic_header, is_basic, is_cloud_token, is_stand_in
 from mirror.upstream.prefetch_logins import is_ticket
 
 if TYPE_CHECKING:
@@ -89,7 +89,9 @@ class Clients:
         if login is None or login == NO_LOGIN:
             return Client(Shown.ANONYMOUS, (ANYBODY,), _now())
         if is_basic(login) and not (is_ticket(login) or is_stand_in(login)):
-            return Client(Shown.PASSWORD, self._grants.hashes_of(login[6:].strip()), _now())
+            # Each node has its own token. It still gets a grant, because a pull secret may hold such a token too.
+            hashes = self._grants.hashes_of(login[6:].strip(), is_short_lived=is_cloud_token(login))
+            return Client(Shown.PASSWORD, hashes, _now())
         return Client(Shown.TOKEN, (_key("", login),), _now())
 
     def issued(self, registry: str, token: str, client: Client) -> None:

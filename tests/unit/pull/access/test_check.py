@@ -374,3 +374,18 @@ def test_only_a_denial_ends_the_cover_of_the_nodes_identity(status, is_covered, 
         assert await teams.pull("b", image, basic_header("red", "a new password")) is is_covered
 
     play(scene, "basic", "b")
+
+
+@pytest.mark.parametrize("user", ["AWS", "_token"])
+def test_cloud_tokens_have_cover_and_push_out_no_lasting_password(user, monkeypatch):
+    monkeypatch.setattr("mirror.p2p.cluster.grants.CLIENTS_MAX", 3)
+    tokens = [basic_header(user, str(number)) for number in range(4)]
+
+    async def scene(teams: Teams):
+        image = await held(teams, readers=(RED, *tokens))
+        for token in tokens:
+            assert await teams.pull("a", image, token)
+        teams.registry.trouble = "errors"
+        assert [await teams.pull("b", image, each) for each in (RED, tokens[0], tokens[-1])] == [True, False, True]
+
+    play(scene, "basic", "ab")
