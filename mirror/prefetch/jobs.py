@@ -66,9 +66,9 @@ class CopyLogins(Enum):
 
     NONE = "none"
     NODE = "node"
-    """Only the node's own identity, because anyone who can create a workload may have named the image."""
+    """Those that open the image to no client, because anyone who can create a workload may have named it."""
     OPERATOR = "operator"
-    """Also `prefetch_auth_file`, because the settings list the image."""
+    """All logins, because the settings list the image."""
 
 
 class State(Enum):

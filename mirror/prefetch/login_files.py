@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     from mirror.config.settings.settings import Settings
+    from mirror.core.oci import Repository
     from mirror.prefetch.credentials import Login
     from mirror.prefetch.jobs import IsCured
     from mirror.upstream.endpoints import Registries
@@ -43,9 +44,15 @@ _REFUSALS: Final = frozenset({Obstacle.REFUSED, Obstacle.DELETED})
 
 
 class LoginFiles:
-    """The last valid content of the auth files that prefetching and spare copies use."""
+    """The last valid content of the auth files that prefetching and spare copies use.
 
-    def __init__(self, settings: Callable[[], Settings], registries: Registries) -> None:
+    `is_open` returns whether a registry has `authorize = "open"`.
+    """
+
+    def __init__(
+        self, settings: Callable[[], Settings], registries: Registries, is_open: Callable[[str], bool]
+    ) -> None:
+        self._is_open = is_open
         self._settings = settings
         self._registries = registries
         self._files: Files = {}
@@ -63,28 +70,43 @@ class LoginFiles:
             if self._files != before:
                 retry(partial(self._is_cured, before))
 
+    def file_for(self, repository: Repository, *, is_requested: bool) -> tuple[Path | None, str]:
+        """Return the auth file for a job, and its setting. `is_requested` is whether the operator has named the image.
+
+        Anyone who can create a workload can name an image for a spare copy. That is harmless unless the registry is
+        open, where every client would get the copy.
+        """
+        settings = self._settings()
+        if settings.prefetch_auth_file and (is_requested or not self._is_open(repository.registry)):
+            return settings.prefetch_auth_file, _PREFETCH
+        return settings.registry_auth_file if is_requested else None, _REGISTRY
+
     def setting_for(self, image: str, *, is_requested: bool = False) -> str:
         """Return the setting whose file has a login for an image's registry, or "".
 
-        `is_requested` is whether the operator has named the image, so that `prefetch_auth_file` applies.
+        `is_requested` is as for `file_for`.
         """
         repository = parse_image_name(image)[0]
+        has_own_file = self.file_for(repository, is_requested=is_requested)[1] == _PREFETCH
+        return self._find_setting(repository, has_own_file=has_own_file)
+
+    def explain(self, image: str, reason: str) -> str:
+        """Correct the reason for a job's failure. A job cannot see that the agent has added a login to its requests."""
+        anonymous = f"refuses it {WITHOUT_LOGIN}"
+        setting = self._find_setting(parse_image_name(image)[0], has_own_file=False) if anonymous in reason else ""
+        return reason.replace(anonymous, f"refuses the agent's login in {setting}") if setting else reason
+
+    def _find_setting(self, repository: Repository, *, has_own_file: bool) -> str:
         registry = repository.registry
         registries = self._registries
         endpoint = registries.endpoints(registry)[-1]
         name = login_name(registries, repository, endpoint)
-        lookups = [(_PREFETCH, repository), (_PREFETCH, name)] if is_requested else []
+        lookups = [(_PREFETCH, repository), (_PREFETCH, name)] if has_own_file else []
         if registries.login_host(registry, endpoint):
             if registries.is_cache(registry, endpoint):
                 lookups.append((_CACHE, name))
             lookups.append((_REGISTRY, name))
         return next((setting for setting, each in lookups if best_login(self._files.get(setting, {}), each)), "")
-
-    def explain(self, image: str, reason: str) -> str:
-        """Correct the reason for a job's failure. A job cannot see that the agent has added a login to its requests."""
-        anonymous = f"refuses it {WITHOUT_LOGIN}"
-        setting = self.setting_for(image) if anonymous in reason else ""
-        return reason.replace(anonymous, f"refuses the agent's login in {setting}") if setting else reason
 
     def _is_cured(self, before: Files, image: str, obstacle: Obstacle) -> bool:
         return obstacle in _REFUSALS and not self._entries(self._files, image) <= self._entries(before, image)

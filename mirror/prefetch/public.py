@@ -37,6 +37,10 @@ class PublicImages:
         self._policy = policy
         self._endpoint = endpoint
 
+    def is_open(self, registry: str) -> bool:
+        """Whether every client gets the images of a registry that the cluster holds."""
+        return self._policy().is_open(registry)
+
     def check_rules(self, repository: Repository, reference: Reference) -> None:
         """Raise `NotFoundError` unless the operator's rules allow fetching the image automatically."""
         if not self._policy().mirrors(repository, reference):

@@ -55,7 +55,7 @@ def test_a_name_that_the_parser_accepts_suits_every_later_step(seed, tmp_path):
         assert Use.parse(use.key) == use
         [endpoint] = registries.route(Request(repository, Kind.MANIFEST, reference))
         assert Url.parse(endpoint.address(f"/v2/{repository.name}/tags/list")).origin.host.encode("idna")
-        assert LoginFiles(Settings, registries).setting_for(name, is_requested=True) == ""
+        assert LoginFiles(Settings, registries, lambda _: False).setting_for(name, is_requested=True) == ""
         assert bypassing([repository.registry], tmp_path, 29990, docker=False) <= {repository.registry}
 
 

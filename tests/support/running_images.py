@@ -121,7 +121,7 @@ class Scene:
             is_linked=lambda *_: self.is_linked,
             ask_holder=self._ask_holder,
         )
-        self.login_files = LoginFiles(lambda: self.settings, Registries({}))
+        self.login_files = LoginFiles(lambda: self.settings, Registries({}), lambda _: False)
         self.outcomes, self.tested = {}, []
         own_tests = SimpleNamespace(outcomes=lambda registries, _age_s: self._test("me", registries))
         self.coverage = CoverageReport(

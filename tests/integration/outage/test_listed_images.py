@@ -36,10 +36,8 @@ async def test_listed_images_get_their_own_logins_and_outlive_the_node_that_fetc
     await old.start()
     await old.configure_containerd()
     write_list(workloads, [secret.name, job.name], [f"{cloud.name}/team/job:deleted"])
-    await has(old, job, tool)
+    await has(old, job, tool, secret)
     await until(lambda: "job:deleted gets no spare copy: the registry does not have it" in old.process.log())
-    assert f"{secret.name} gets no spare copy" in old.process.log(), "a workload's name does not get the auth file"
-    assert not secret.objects() & old.node.content()
     assert not await old.node.images()
 
     moved = await cloud.publish("team/job:latest", [4000])

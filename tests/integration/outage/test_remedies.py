@@ -117,8 +117,10 @@ async def preloaded_image(site):
 
 
 async def no_login(site):
-    yield (await site.private.publish("team/secret:1", [1000])).name
-    await site.restart(site.log_in())
+    yield (name := (await site.private.publish("team/secret:1", [1000])).name)
+    await site.restart(site.log_in().replace("--registry-", "--prefetch-"))
+    await site.report(lambda report: any(row["cause"] == "secret_unseen" for row in report["images"]))
+    await site.node.pull(name, auth=LOGIN)
 
 
 async def pull_limit(site):
@@ -145,7 +147,7 @@ async def full_disk(site):
 
 
 async def outage(site):
-    image = await site.private.publish("team/later:1", [1000])
+    image = await site.private.publish("team/secret:2", [1000])  # `no_login` has left a grant for this repository
     with site.private.refusing(503, {}):
         yield image.name
 
@@ -169,7 +171,7 @@ async def lasting_node_without_copies(site):
 TABLE = [
     (Cause.NOT_FOUND, missing_tag, "push it again"),
     (Cause.NOT_FOUND, preloaded_image, "add it to the rule `exclude`"),
-    (Cause.REFUSED, no_login, "a login in registry_auth_file. Limit it to a path"),
+    (Cause.REFUSED, no_login, "a login in prefetch_auth_file"),
     (Cause.PULL_LIMIT, pull_limit, "Wait until the limit recovers"),
     (Cause.FAILED, invalid_manifest, "Correct the error that the agent's log there names"),
     (Cause.DISK_FULL, full_disk, "Free or add disk space there.* to 75 and .* to 70"),

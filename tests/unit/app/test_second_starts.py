@@ -39,7 +39,7 @@ def test_an_image_that_is_no_longer_configured_loses_its_job():
 
 def test_a_corrected_password_is_tried(tmp_path):
     file, retry = tmp_path / "auth.json", Mock()
-    logins = LoginFiles(partial(Settings, registry_auth_file=file), Registries({}))
+    logins = LoginFiles(partial(Settings, registry_auth_file=file), Registries({}), lambda _: False)
     for retries, password in enumerate(["wrong", "corrected"]):
         file.write_text(json.dumps({"auths": {"a.test": {"username": "me", "password": password}}}))
         run(at_most(60, logins.watch(retry)))

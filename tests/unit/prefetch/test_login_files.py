@@ -28,7 +28,7 @@ def play(tmp_path, monkeypatch):
 
     async def scene(*contents, setting="registry_auth_file", obstacle=Obstacle.REFUSED, source=Source.CONFIGURED):
         file, queue = tmp_path / "config.json", JobQueue(lambda: 0.0)
-        files = login_files.LoginFiles(lambda: Settings(**{setting: file}), CACHED)
+        files = login_files.LoginFiles(lambda: Settings(**{setting: file}), CACHED, lambda _: False)
         queue.add(JobRequest(IMAGE, source))
         queue.fails(IMAGE, "refused", obstacle=obstacle)
         watching = asyncio.create_task(files.watch(queue.retry))

@@ -50,16 +50,21 @@ class CopyScene(Scene):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("logins", "is_present", "login"),
+    ("logins", "is_present", "is_open", "login"),
     [
-        (CopyLogins.NONE, False, None),
-        (CopyLogins.NONE, True, [None]),
-        (CopyLogins.NODE, False, [None]),
-        (CopyLogins.OPERATOR, False, [AUTH_FILE]),
+        (CopyLogins.NONE, False, False, None),
+        (CopyLogins.NONE, True, False, [AUTH_FILE]),
+        (CopyLogins.NODE, False, False, [AUTH_FILE]),
+        (CopyLogins.NONE, True, True, [None]),
+        (CopyLogins.NODE, False, True, [None]),
+        (CopyLogins.OPERATOR, False, True, [AUTH_FILE]),
     ],
 )
-async def test_a_copy_is_only_pinned_and_gets_the_auth_file_only_from_the_operator(tmp_path, logins, is_present, login):
+async def test_a_copy_is_only_pinned_and_gets_the_auth_file_unless_a_tenant_could_open_an_image_with_it(
+    tmp_path, logins, is_present, is_open, login
+):
     scene = CopyScene(tmp_path)
+    scene.is_open = is_open
     scene.images.there = {PINNED} if is_present else set()
     assert await scene.run(Source.COPIES, copy_logins=logins, need=Need.LISTED) is State.DONE
     assert (scene.copier.begun, scene.copier.need) == ([(PINNED, login)], Need.LISTED)

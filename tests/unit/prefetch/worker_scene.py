@@ -115,6 +115,7 @@ class Scene:
         self.guard = DiskGuard(kubelet=False)
 
     objects = ()
+    is_open = False
     open_copier = None
     logins = FileLogins()
 
@@ -157,7 +158,7 @@ class Scene:
             open_restorer=None,
             logins=self.logins,
             open_copier=self.open_copier,
-            login_files=LoginFiles(lambda: self.limits, Registries({})),
+            login_files=LoginFiles(lambda: self.limits, Registries({}), lambda _: self.is_open),
         )
         task = asyncio.create_task(Worker(self.wishes, self.open, dependencies).run())
         try:
