@@ -13,6 +13,7 @@ from starlette.datastructures import QueryParams
 from gossip import Config, Member, Node
 from gossip.state.or_set import Epoch, Snapshot
 from mirror.admin.coverage.assessment import Assessor
+from mirror.admin.coverage.missing_grants import MissingGrant
 from mirror.admin.coverage.node_checks import NodeChecks
 from mirror.admin.coverage.pull_tests import Outcome
 from mirror.admin.coverage.pushed_copies import PushedCopies
@@ -110,6 +111,7 @@ class Scene:
         self.silent_caches = {}
         self.is_linked = True
         self.without_cover = set()
+        self.missing_grant = MissingGrant.SECRET_UNSEEN
         assessor = Assessor(
             self.node,
             self.manifests,
@@ -117,7 +119,7 @@ class Scene:
             self.pushed.get,
             lambda _: self.obstacle,
             silent_caches=self.silent_caches,
-            has_cover=lambda repository: repository.registry not in self.without_cover,
+            missing_grant=lambda repository: self.missing_grant if repository.registry in self.without_cover else None,
             is_linked=lambda *_: self.is_linked,
             ask_holder=self._ask_holder,
         )

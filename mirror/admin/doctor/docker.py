@@ -206,14 +206,14 @@ def _check_registries(facts: DockerFacts, machine: Machine, engine: Engine) -> I
 
 
 def _check_protected(engine: Engine, agent: Agent) -> Iterator[Finding]:
-    """Report the protected registries, whose private images Docker cannot get from the mirror."""
+    """Report the registries without a login of the agent, whose private images Docker cannot get from the mirror."""
     protected = [rule["registry"] for rule in agent.get("registries", ()) if rule["authorize"] == "upstream"]
     if protected and engine.reads_hosts_toml:
         yield Finding(
             "docker",
             Level.HINT,
             f"Docker pulls the private images of {', '.join(protected)} directly from the registry.",
-            "The mirror requires credentials for a protected registry, and Docker sends them only to the registry.",
+            'Docker sends its login only to the registry, and the agent adds none with authorize = "upstream".',
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mirror.admin.coverage.chart_values import with_chart_values
 from mirror.admin.doctor.findings import Finding, Level
 
 if TYPE_CHECKING:
@@ -22,10 +23,13 @@ def check_logins(facts: NodeFacts) -> Iterator[Finding]:
                 Level.HINT,
                 f"Every pod and process on this node can pull whatever the agent's login may pull from {hosts}.",
                 f"The agent uses {setting}. Pods still need their pull secrets while it is down.{only_caches}",
-                "Use a read-only account that sees only the images that all pods may have.",
+                with_chart_values(
+                    "Use a read-only account that sees only the images that all pods may have. If pods have pull "
+                    "secrets, move the login to prefetch_auth_file, which opens nothing."
+                ),
             )
         if hosts := ", ".join(scopes["protected"]):
-            yield Finding("login", Level.OK, f"{setting} opens nothing at protected registries: {hosts}.")
+            yield Finding("login", Level.OK, f'{setting} opens nothing at {hosts}, because of authorize = "upstream".')
         if not scopes["open"] and not scopes["protected"]:
             yield Finding(
                 "login",

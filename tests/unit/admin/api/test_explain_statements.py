@@ -45,6 +45,7 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, i
         knowledge=SimpleNamespace(known=lambda *_: known),
         is_recalled=lambda _: recalled,
         is_open=lambda _: is_open,
+        missing_grant=lambda _: None,
         copies=lambda _: 1,
         registries=plain_registries(
             condition=history.health,
@@ -61,7 +62,7 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, i
         (State.UP, RefusedError(404), {"deleted": Deleted.KEEP}, "it is served"),
         (State.UP, RefusedError(404), {"deleted": Deleted.KEEP, "shows": False}, "a pull without credentials fails"),
         (State.UP, RefusedError(404), {"gone": True}, "the last known digest"),
-        (State.UP, RefusedError(401), {}, "even if the image is private or outdated"),
+        (State.UP, RefusedError(401), {}, "even with a revoked password"),
         (State.UP, None, {"tags": Tags.CLUSTER}, "reuses that answer"),
         (State.DOWN, OutageError("down"), {}, "a pull that needs this object fails"),
         (State.DOWN, OutageError("down"), {"tags": Tags.NEVER}, "does not get this digest"),

@@ -6,6 +6,7 @@ import pytest
 
 from mirror.admin.api.client import NoAgentError
 from mirror.admin.coverage.alerting import REPORTS_MIN
+from mirror.admin.coverage.missing_grants import MissingGrant
 from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.running_images import check_running_images
 from mirror.commands.await_cover import await_cover
@@ -121,6 +122,18 @@ async def test_endless_rollouts_are_no_gap_although_some_copy_is_always_missing(
         await scene.coverage.watch()
         assert ((await scene.report())["no_lasting_copy"], sum(scene.gaps.values())) == (2, 0)
         scene.copy(copying.pop(0))
+
+
+@pytest.mark.parametrize("cause", MissingGrant)
+async def test_a_missing_grant_fails_the_check_and_raises_a_warning_and_the_alert(scene, cause):
+    scene.copy(scene.app)
+    scene.without_cover = {"r.test"}
+    scene.missing_grant = cause
+    reason, remedy = cause.describe("r.test", scene.policy)
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, reason in out, remedy in out) == (1, True, True)
+    assert remedy in (await doctor(scene))[Level.WARNING]
+    assert await alerted(scene) == {"no_grant"}
 
 
 async def test_a_deleted_image_is_at_risk_only_if_a_current_workload_needs_it(scene):

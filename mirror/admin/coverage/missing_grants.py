@@ -1,0 +1,111 @@
+"""Says why the pods of a private repository would be refused in an outage, and which line changes that.
+
+The grants show only that something is missing (`mirror.p2p.cluster.grants`). The cause follows from the registry's
+name, the settings, and what this node's runtime has done. So another node may name it more precisely.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from mirror.admin.coverage.chart_values import with_chart_values
+from mirror.p2p.cluster.grants import ANYBODY, NODES
+from mirror.prefetch.credential_provider import DEFAULT_IMAGES
+from mirror.prefetch.credentials import covers
+from mirror.pull.policy import Unreachable
+from mirror.upstream.bypasses import Cause
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mirror.config.settings.settings import Settings
+    from mirror.core.oci import Repository
+    from mirror.pull.access.open_repositories import OpenRepositories
+    from mirror.pull.policy import Policy
+    from mirror.upstream.bypasses import Bypasses
+
+
+class MissingGrant(StrEnum):
+    """A cause of the risk `no_grant`, by its name in JSON."""
+
+    SECRET_UNSEEN = "secret_unseen"  # noqa: S105 (no password)
+    RUNTIME_LOGIN = "runtime_login"
+    CLOUD_IDENTITY = "cloud_identity"
+    IDENTITY_UNCHECKED = "identity_unchecked"
+    NEVER_ANSWERED = "never_answered"
+
+    def describe(self, registry: str, policy: Policy) -> tuple[str, str]:
+        """Return the reason and the remedy for an image from `registry`."""
+        reason, remedy = _TEXTS[self]
+        return reason.format(registry=registry), with_chart_values(remedy).format(table=policy.table_of(registry))
+
+
+_OPEN: Final = 'set authorize = "open" in [registries."{table}"] of the settings file'
+_NO_IDENTITY: Final = 'If pods use long-lived pull secrets instead, set prefetch_provider_images = ["none"].'
+_TEXTS: Final = {
+    MissingGrant.SECRET_UNSEEN: (
+        "The image is private, and no agent has seen {registry} accept a pull secret for it.",
+        (
+            "Start one pod with the image, its pull secret and imagePullPolicy: Always. If the login is in "
+            "containerd's configuration instead, as on K3s, put it into registry_auth_file, which opens its images to "
+            "every pod, and then start that pod (docs/guides/private-registries.md)."
+        ),
+    ),
+    MissingGrant.RUNTIME_LOGIN: (
+        "The image is private, and the runtime does not show its login for {registry} to the mirror.",
+        (
+            f"Put that login into registry_auth_file and pull the image once, or {_OPEN}. Either opens the image to "
+            "every pod and process on the nodes. A pod's pull secret on containerd needs neither."
+        ),
+    ),
+    MissingGrant.CLOUD_IDENTITY: (
+        "The image is private, and a node gets a new password for {registry} from its cloud, which no agent knows.",
+        f"Set prefetch_provider, so that the agents learn what the nodes may pull. {_NO_IDENTITY}",
+    ),
+    MissingGrant.IDENTITY_UNCHECKED: (
+        "The image is private, and {registry} has not said yet whether the nodes' own identity may pull it.",
+        f"The agents ask every ten minutes. `skvaller doctor` says if the credential provider fails. {_NO_IDENTITY}",
+    ),
+    MissingGrant.NEVER_ANSWERED: (
+        "{registry} has never told an agent whether the image is public, as happens with an imported image.",
+        f"The agents ask every ten minutes. If it will not answer, and every pod may have its images, {_OPEN}.",
+    ),
+}
+_CLOUDS: Final = tuple(chain(*DEFAULT_IMAGES.values()))
+
+
+@dataclass(frozen=True, slots=True)
+class MissingGrants:
+    """Finds the causes. Any accepted password counts as cover, because no agent knows which secrets pods have."""
+
+    open: OpenRepositories
+    settings: Callable[[], Settings]
+    bypasses: Bypasses
+
+    def cause(self, repository: Repository) -> MissingGrant | None:
+        """Return why the repository's pods would be refused in an outage, or None if they would not."""
+        grants = self.open.grants
+        is_open_in_outage = self.open.policy().of(repository.registry).unreachable is Unreachable.OPEN
+        if is_open_in_outage or repository in self.open or grants.last(repository, [NODES]):
+            return None
+        settings = self.settings()
+        has_password = grants.has_password(repository)
+        if not has_password and grants.last(repository, [ANYBODY]) is None:
+            return MissingGrant.NEVER_ANSWERED
+        if not has_password and self._keeps_its_login(repository.registry):
+            return MissingGrant.RUNTIME_LOGIN
+        # A cloud's password gets a grant like any other, but the next node comes with a new one.
+        has_identity = any(covers(each, repository) for each in settings.prefetch_provider_images or _CLOUDS)
+        if has_identity and grants.last(repository, [NODES]) is None:
+            return MissingGrant.IDENTITY_UNCHECKED if settings.prefetch_provider else MissingGrant.CLOUD_IDENTITY
+        return None if has_password else MissingGrant.SECRET_UNSEEN
+
+    def _keeps_its_login(self, registry: str) -> bool:
+        """Whether this node's runtime is Docker or podman, or has gone past the mirror with a login of its own."""
+        settings = self.settings()
+        bypassed = self.bypasses.registries(Cause.NODE_LOGIN) | self.bypasses.registries(Cause.PROTECTED)
+        has_port = any(each.registry == registry for each in settings.registry_ports)
+        return settings.docker_socket is not None or has_port or registry in bypassed
