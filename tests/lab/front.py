@@ -133,6 +133,8 @@ class TokenIssuer:
         self._public = public
         self.hidden: list[str] = []
         """Repositories that need the login. The front answers other tokens with 404 instead of 401."""
+        self.teams: dict[tuple[str, str], str] = {}
+        """Further logins, each with the start of the repositories that it may use."""
         self.lifetime_s = lifetime_s
         self._key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, self.issuer)])
@@ -163,11 +165,13 @@ class TokenIssuer:
         credentials = _basic_credentials(request.headers.get("Authorization", ""))
         if request.method == "POST":
             credentials = (str(form.get("username", "")), str(form.get("password", "")))
-        if credentials is not None and credentials != self.credentials:
+        if credentials not in {None, self.credentials, *self.teams}:
             return web.json_response({"errors": [{"code": "UNAUTHORIZED"}]}, status=401)
         # As with real registries, an anonymous client gets a token that grants no access to private images.
         asked = request.query.getall("scope", []) or [str(form.get("scope", ""))]
         scopes = " ".join(asked).split() if credentials or self._public else []
+        if credentials in self.teams:
+            scopes = [scope for scope in scopes if scope.startswith(f"repository:{self.teams[credentials]}")]
         token = self._token([_access(scope) for scope in scopes if credentials or not self.is_hidden(scope)])
         return web.json_response({"token": token, "access_token": token, "expires_in": self.lifetime_s})
 

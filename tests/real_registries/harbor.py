@@ -100,6 +100,11 @@ class Harbor(Server):
         project = {"project_name": name, "metadata": {"public": json.dumps(public)}}
         await self.api("POST", "projects", project | ({"registry_id": 1} if proxy else {}))
 
+    async def add_team(self, project: str) -> tuple[str, str]:
+        """Return the login of a new robot that may pull only from one project."""
+        login, _ = await self._add_robot(project, "pull", project=project)
+        return login
+
     async def await_stored(self, repository: str, reference: Digest | str) -> None:
         """Wait until a proxy project has stored a manifest, which it does 20 seconds or more after the first pull."""
 
@@ -158,10 +163,10 @@ class Harbor(Server):
         finally:
             await self.machine.run(*psql, "alter database postgres allow_connections true")
 
-    async def _add_robot(self, name: str, *actions: str) -> tuple[tuple[str, str], str]:
-        """Return the login of a new robot for all projects, and its path in the API."""
+    async def _add_robot(self, name: str, *actions: str, project: str = "*") -> tuple[tuple[str, str], str]:
+        """Return the login of a new robot, and its path in the API."""
         access = [{"resource": "repository", "action": each} for each in actions]
-        permissions = [{"kind": "project", "namespace": "*", "access": access}]
+        permissions = [{"kind": "project", "namespace": project, "access": access}]
         robot = {"name": name, "level": "system", "duration": -1, "permissions": permissions}
         robot = await self.api("POST", "robots", robot)
         return (robot["name"], robot["secret"]), f"robots/{robot['id']}"

@@ -94,12 +94,12 @@ async def test_a_pod_without_a_pull_secret_gets_no_blocked_platform_by_sharing_t
     assert blocked_for(cluster, first, since) == {str(setup.image.manifest())}
 
 
-async def test_a_blocked_platform_fails_at_a_protected_harbor_and_works_once_the_block_ends(cluster):
+async def test_a_blocked_platform_fails_without_the_agents_login_and_works_once_the_block_ends(cluster):
     labels = (PUBLIC, SECRET)
     await cluster.renew('authorize = "upstream"')
     async with blocking(cluster):
-        await cluster.compare("platform blocked, protected", refused=labels, only=labels)
-    await cluster.compare("block ended, protected", only=labels)
+        await cluster.compare("platform blocked, upstream", refused=labels, only=labels)
+    await cluster.compare("block ended, upstream", only=labels)
 
 
 async def test_the_same_agents_serve_every_setup_before_a_block_and_after_it(cluster):

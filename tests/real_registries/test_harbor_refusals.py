@@ -15,9 +15,16 @@ async def test_unsigned_images_are_blocked(cluster):
         await cluster.compare("unsigned images blocked", refused=ALL)
 
 
-async def test_a_disabled_robot_gets_nothing_without_the_rule(cluster):
+async def test_a_disabled_robot_gets_nothing_unless_the_rule_was_set_before(cluster):
+    labels = [SECRET, PROXY_SECRET]
+    setups = [each for each in cluster.setups if each.label in labels]
+    await cluster.renew(KEEP_REFUSED)
     async with cluster.server.robot_disabled():
-        await cluster.compare("robot disabled", refused=[SECRET, PROXY_SECRET], rule=KEEP_REFUSED)
+        kept = await cluster.pull(cluster.puller, setups)
+        assert [kept[each.label].image_id for each in setups] == [each.image_id for each in setups]
+        await cluster.renew()
+        await cluster.compare("robot disabled", refused=labels)
+    await cluster.compare("robot enabled again", only=labels)  # the refusal has revoked its grants
 
 
 async def test_projects_that_become_private_refuse_pods_without_a_secret(cluster):

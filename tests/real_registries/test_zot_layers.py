@@ -65,9 +65,9 @@ async def test_a_pull_works_although_a_peer_serves_the_manifest(lab, sites, kind
     await assert_as_without_an_agent(cluster, setups, await cluster.pull(cluster.puller, setups))
 
 
-@each_zot
-async def test_two_images_of_one_repository_work_at_the_same_time(lab, sites, kind):
-    cluster = await sites.empty_zot(lab, kind)
+async def test_two_public_images_of_one_repository_work_at_the_same_time(lab, sites):
+    """The manifest of a private image comes from zot itself, which then fetches the layers."""
+    cluster = await sites.empty_zot(lab, Zot)
     setups = [await publish(cluster, tag, index=True, pinned=True) for tag in ("app:v1", "app:v2")]
     await leave_only_manifests(cluster, *setups)
     manifests = {each.image.manifest() for each in setups}

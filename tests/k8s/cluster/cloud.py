@@ -26,8 +26,11 @@ COPIES_S_MAX = 480
 """Less than the ten minutes after which a failed copy is retried."""
 
 
-async def follow_tutorial(cluster, company, directory, **more_values):
-    """Fill in the tutorial's values with all additions, run its commands, and return what the check prints."""
+async def follow_tutorial(cluster, company, directory, images, **more_values):
+    """Fill in the tutorial's values with all additions, run its commands, and return what the check prints.
+
+    `images` has one image of each repository that needs the pull secret.
+    """
     url, additions = (
         f"https://{cluster.plane.address}:{API_PORT}",
         (PROVIDER_VALUES, PULL_SECRET_VALUES, AUTOSCALER_VALUES),
@@ -39,8 +42,20 @@ async def follow_tutorial(cluster, company, directory, **more_values):
     (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 1).replace("registry.corp", company.name))
     steps = {"Create the namespace": 0, LOGIN: 2, "Install": 1}
     assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
-    *_, check = [await cluster.follow(TUTORIAL, heading, directory, block) for heading, block in steps.items()]
-    return check
+    for heading in "Create the namespace", LOGIN:
+        await cluster.follow(TUTORIAL, heading, directory, steps[heading])
+    with pytest.raises(CommandError, match="no agent has seen"):
+        await cluster.follow(TUTORIAL, "Install", directory, steps["Install"])
+    await show_pull_secret(cluster, directory, *images)
+    return await cluster.follow(TUTORIAL, "Install", directory, steps["Install"])
+
+
+async def show_pull_secret(cluster, directory, *images, secret="company"):
+    """Pull each image once with the pull secret, as the manual says."""
+    for image in images:
+        variables = {"NAMESPACE": "default", "APP_IMAGE": image.name, "SECRET": secret}
+        with suppress(CommandError):  # these images have no `true`
+            await cluster.follow("guides/private-registries.md", "Let an agent see the secret", directory, **variables)
 
 
 async def unpack_released_chart(image, directory):

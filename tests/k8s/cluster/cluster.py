@@ -159,10 +159,11 @@ class Cluster:
 
         await until(ready, START_S_MAX)
 
-    async def follow(self, page: str, heading: str, directory: Path, block: int = 0) -> str:
+    async def follow(self, page: str, heading: str, directory: Path, block: int = 0, **variables: str) -> str:
         """Run a code block from below a heading of the manual, unchanged, and return its output."""
         [function] = re.findall(r"(?m)^skvaller\(\).*", code_block(TUTORIAL, "Install", 1))
         environment = {
+            **variables,
             "KUBECONFIG": str(self.plane.kubeconfig),
             "PATH": f"{helm_program().parent}:{os.environ['PATH']}",
         }

@@ -72,19 +72,19 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         await node.node.collect_garbage()
         assert all(node.node.content().isdisjoint(each.layers()) for each in images)
 
+    private = shop, report, replace(shop, name=f"{company.name}/team/camera:1")
     check, *_ = await asyncio.gather(
-        follow_tutorial(cluster, company, tmp_path), *(label_late(cluster, each) for each in cluster.nodes)
+        follow_tutorial(cluster, company, tmp_path, private), *(label_late(cluster, each) for each in cluster.nodes)
     )
     assert "6 of 6 running and listed images" in check
     assert all(f"/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
     assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle, shop, report))
     try:
         findings = await cluster.follow(TUTORIAL, "Verify", tmp_path)
-    except CommandError as error:  # the tutorial explains the warning `private`, and a busy machine causes `cpu`
+    except CommandError as error:  # a busy machine causes `cpu`
         findings = str(error)
     assert "A test pull went through the mirror" in findings
-    assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu", "private", "login"}, findings
-    assert re.search(f"hint +login: Every pod .* {company.name}/team", findings), findings
+    assert set(re.findall(r"(?m)^(?!ok)\w+ +(\w+): ", findings)) <= {"cpu"}, findings
 
     # No command concerns the mirror from here on. The worker leaves before the CronJobs have ever run.
     await plane.kubectl("set", "image", "deployment/web", f"main={new.name}")

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import yaml
 
+from tests.k8s.cluster.cloud import show_pull_secret
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.nodes import SLEEP, publish_runnable
 from tests.k8s.tools import ROOT
@@ -68,7 +69,6 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
         partial(cluster.follow, "guides/outages.md", heading, tmp_path)
         for heading in ("Prepare for an outage", "Check other images", "Restore an image")
     )
-    # This login serves only commands. The tutorial's test has the one for automatic copies.
     await kubectl("--namespace=skvaller", "create", "secret", "generic", "prefetch-login", *secret)
     await cluster.follow("guides/upgrade.md", "Save your values", tmp_path)
     add_values(tmp_path / "values.yaml", "prefetch: {pullSecret: prefetch-login}")
@@ -77,7 +77,9 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
     assert await starts(cluster, second, "new", new.name)
     with pytest.raises(CommandError, match="1 of 5 named images"):
         await check()
-    assert "Restored 4 of 4 images" in await restore()
+    with pytest.raises(CommandError, match="no agent has seen"):
+        await restore()
+    await show_pull_secret(cluster, tmp_path, current, idle, nightly, secret="login")
     assert "5 of 5 named images" in await check()
     add_values(tmp_path / "values.yaml", code_block("guides/outages.md", "Prepare for an outage", 0))
     await keep_copies(block=1)

@@ -21,6 +21,7 @@ from tests.k8s.cluster.cloud import (
     create_pull_secret,
     follow_tutorial,
     replace_worker,
+    show_pull_secret,
     until_copied,
     until_running,
 )
@@ -66,7 +67,8 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     await until_running(plane, worker, rollback)
     await plane.kubectl("set", "image", "deployment/shop", f"main={shop.name}")
     await until_running(plane, worker, shop)
-    assert "6 of 6 running and listed images" in await follow_tutorial(cluster, company, tmp_path, push=PUSH)
+    private = proxy, dns, ingress, shop, report
+    assert "6 of 6 running and listed images" in await follow_tutorial(cluster, company, tmp_path, private, push=PUSH)
 
     # With three workers, all three copies of a pushed image can be on workers.
     workers = [await boot_cloud_node(cluster, provider, "workers") for _ in "ab"]
@@ -112,7 +114,7 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     await plane.kubectl("delete", "secret", "company")
     await create_pull_secret(plane, company)
     await create_cronjob(plane, "backup", backup)
-    await until_check_says(cluster, "refuses the agents' login", "registryPullSecret")
+    await until_check_says(cluster, "refuses the agents' login", "prefetch.pullSecret")
     monkeypatch.setenv("RELEASE_IMAGES", f"{shop.name} {next_report.name}")
     with pytest.raises(CommandError, match="Could not restore 1 of 1"):
         await cluster.follow("guides/outages.md", "Cover a release", tmp_path)
@@ -122,6 +124,7 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
 
     await plane.kubectl("set", "image", "cronjob/report", f"main={next_report.name}")
     await cluster.follow("guides/outages.md", "Cover a release", tmp_path)
+    await show_pull_secret(cluster, tmp_path, *private, backup)  # it has a new password
     with company.refusing(503, {}):
         cluster.nodes = [*new, worker]
         fresh = await replace_worker(cluster, provider, proxy, shop)

@@ -5,7 +5,15 @@ from contextlib import suppress
 import pytest
 
 from tests.k8s.chart_objects import yaml
-from tests.k8s.cluster.cloud import COPIES_S_MAX, IMPATIENT, create, create_pull_secret, slowly, until_running
+from tests.k8s.cluster.cloud import (
+    COPIES_S_MAX,
+    IMPATIENT,
+    create,
+    create_pull_secret,
+    show_pull_secret,
+    slowly,
+    until_running,
+)
 from tests.k8s.cluster.cluster import AGENT, MEGABYTE, TUTORIAL, code_block
 from tests.k8s.cluster.nodes import publish_runnable
 from tests.k8s.tools import ROOT
@@ -58,4 +66,7 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
 
     await cluster.rolled_out()
     await until(slowly(is_listed), COPIES_S_MAX)
+    with pytest.raises(CommandError, match="no agent has seen"):
+        await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
+    await show_pull_secret(cluster, tmp_path, report)
     assert "2 of 2 running and listed images" in await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
