@@ -40,13 +40,20 @@ def test_the_first_values_alone_give_a_mirror(tmp_path):
     ("addition", "variable"),
     [
         (PROVIDER_VALUES, "SKVALLER_PREFETCH_PROVIDER"),
-        (PULL_SECRET_VALUES, "SKVALLER_REGISTRY_AUTH_FILE"),
         (AUTOSCALER_VALUES, "KUBERNETES_SERVICE_HOST"),
     ],
-    ids=["provider", "pull secret", "autoscaler"],
+    ids=["provider", "autoscaler"],
 )
 def test_each_addition_works_without_the_others(tmp_path, addition, variable):
     values = with_additions(pasted_values("eks", IMAGE), "https://api.test", addition)
     variables = agent_variables(tmp_path, yaml.safe_dump(values))
     assert variables[variable]
     assert variables["SKVALLER_PREFETCH_COPIES"] == "2"
+
+
+def test_the_login_for_spare_copies_is_added_to_no_pull(tmp_path):
+    values = with_additions(pasted_values("eks", IMAGE), "", PULL_SECRET_VALUES)
+    variables = agent_variables(tmp_path, yaml.safe_dump(values))
+    assert not {"SKVALLER_REGISTRY_AUTH_FILE", "SKVALLER_CACHE_AUTH_FILE"} & {*variables}
+    [settings] = rendered(f"--values={tmp_path}/values.yaml")["ConfigMap", "skvaller-config"]["data"].values()
+    assert "prefetch_auth_file" in settings

@@ -30,19 +30,14 @@ def test_every_port_and_every_setting_that_is_named_is_one() -> None:
 
 def test_it_says_what_the_agent_and_local_processes_can_do() -> None:
     assert "The agent runs as root, with containerd's socket." in PAGE
-    assert "every process on a node can pull every image that the cluster holds" in PAGE
+    assert "The registry decides who may pull a private image." in PAGE
     assert "(docs/concepts/security.md)" in (ROOT / "SECURITY.md").read_text()
 
 
-def test_prefetched_private_images_need_the_rule_as_well_as_the_kubelets_policy() -> None:
-    section = (
-        (ROOT / "docs" / "guides" / "prefetching.md")
-        .read_text()
-        .partition("## Private images")[2]
-        .partition("\n## ")[0]
-    )
+def test_the_page_names_the_kubelets_remedies() -> None:
+    section = PAGE.partition("### What the kubelet allows")[2].partition("\n## ")[0]
+    assert "AlwaysPullImages" in section
     assert "AlwaysVerify" in section
-    assert 'authorize = "upstream"' in section
 
 
 def test_no_page_puts_a_secret_on_a_command_line() -> None:

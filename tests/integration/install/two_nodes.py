@@ -62,13 +62,8 @@ async def follow_pages(lab: Lab) -> Session:
             await _wait_for_gossip(second, image, holder="n1")
         await follow("concepts/security.md")
 
-        rule = (DOCS / "guides/private-registries.md").read_text().partition("```toml")[2].partition("```")[0]
-        for machine in machines.values():
-            await machine.run(f"echo '{rule}' >> /etc/skvaller/skvaller.toml")
         with hub.refusing(503, {}):
             await follow("concepts/tags.md")
-        await until(partial(works, second, "journalctl -u skvaller | grep 'read again'"), READY_TIMEOUT_S)
-        await follow("guides/private-registries.md")
         await follow("guides/push.md")
         return Session(outputs, sum(map(hub.bytes_sent, nginx.layers())) / nginx.size())
 
