@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.upstream.challenge import Challenge
-from mirror.upstream.error_responses import causes
+from mirror.upstream.error_responses import causes, lacks_ca
 from mirror.upstream.harbor import BLOCKED
 
 if TYPE_CHECKING:
@@ -46,16 +46,20 @@ async def ask_anonymously(
     found = Visibility.UNKNOWN
     endpoints = upstream.route(request)
     for endpoint in endpoints:
-        with suppress(SourceError, TimeoutError):
+        try:
             async with asyncio.timeout(HOST_S_MAX):
                 visibility, refusal = await _ask_host(
                     upstream, endpoint, request, is_last=endpoint is endpoints[-1], was_public=was_public
                 )
-            if visibility is Visibility.PUBLIC:
-                return visibility, refusal
-            # A mirror that has never served this agent may refuse everybody, while the registry is only down.
-            if visibility is Visibility.PRIVATE and (endpoint is endpoints[-1] or upstream.has_served(endpoint)):
-                found = visibility
+        except (SourceError, TimeoutError) as error:
+            if lacks_ca(error):  # the runtime may trust this cache, and then goes no further
+                break
+            continue
+        if visibility is Visibility.PUBLIC:
+            return visibility, refusal
+        # A mirror that has never served this agent may refuse everybody, while the registry is only down.
+        if visibility is Visibility.PRIVATE and (endpoint is endpoints[-1] or upstream.has_served(endpoint)):
+            found = visibility
     return found, None
 
 
