@@ -31,7 +31,7 @@ PROGRAM = """
         listener = socket.create_server(("127.0.0.1", port))
         server = await asyncio.get_running_loop().create_server(asyncio.Protocol, sock=listener)
         stalled = asyncio.Event()
-        watchdog = Watchdog(asyncio.get_running_loop(), [listener], stalled.set, patience=patience)
+        watchdog = Watchdog(asyncio.get_running_loop(), [listener], stalled.set, lambda _lag_s: None, patience=patience)
         watchdog.start()
         print("ready", flush=True)
         await asyncio.sleep(0.5)
