@@ -45,7 +45,7 @@ async def test_two_machines_share_images_and_uninstall_restores_them(lab: Lab) -
         said = await first.run(f"{SKVALLER} install --restart-containerd")
         assert "A test pull went through the mirror" in said
         link = {"/usr/local/bin/skvaller", f"/etc/containerd/certs.d/{registry.name}_443_"}
-        by_agent = {f"/var/lib/skvaller/epoch{end}" for end in ("", ".keys", ".met")}
+        by_agent = {f"/var/lib/skvaller/epoch{end}" for end in ("", ".keys", ".met", ".grants")}
         assert planned_files(plan) - link == changed_files(before[0], await files(first)) - by_agent
         seed = f"--seeds {first.node.address}:{ROUTER_PORT}"
         assert seed in said

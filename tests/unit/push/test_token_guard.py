@@ -105,7 +105,9 @@ async def test_no_form_of_a_challenge_shows_a_client_the_registrys_realm(agent, 
         ('Bearer realm="real.test/token"', ""),
         ('Basic realm="registry"', 'Basic realm="registry"'),
     ]:
-        relayed = (await agent.send("GET", f"/v2/real.test/{PATH}", token="")).headers.get("WWW-Authenticate", "")
+        # The agent repeats a repository's challenge for a minute, so each form gets a repository of its own.
+        path = f"/v2/real.test/form{len(registry.seen)}/{PATH}"
+        relayed = (await agent.send("GET", path, token="")).headers.get("WWW-Authenticate", "")
         assert re.sub(f'{agent.url}/-/registry-token/[^"]+', "OURS", relayed) == expected
 
 
