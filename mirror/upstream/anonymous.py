@@ -69,7 +69,7 @@ async def _ask_host(
     refusal = await upstream.head_at(endpoint, request)
     if refusal and refusal.status == 401 and (challenge := Challenge.find(refusal.headers)):
         try:
-            token = await upstream.token_for_anybody(request.repository.registry, challenge)
+            token = await upstream.tokens.fetch_for_check(request.repository.registry, challenge)
         except UnavailableError as error:
             is_refused = any(isinstance(each, RefusedError) for each in causes(error))
             return Visibility.PRIVATE if is_refused else Visibility.UNKNOWN, None

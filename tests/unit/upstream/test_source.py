@@ -575,6 +575,18 @@ async def test_a_registry_with_tls_may_not_name_a_token_server_without_tls() -> 
             await upstream.token_for_anybody(REGISTRY, Challenge("http://auth.test/token"))
 
 
+async def test_the_check_for_a_public_repository_may_use_a_token_server_without_tls() -> None:
+    body = b'{"token": "t"}'
+    async with scripted(answering("200 OK", [f"Content-Length: {len(body)}"], body)) as server:
+        registries = Registries({REGISTRY: (Endpoint("https://registry.test"),), "auth.test": (Endpoint(server.url),)})
+        challenge = Challenge(f"{server.url}/token")
+        async with upstream_of(registries) as upstream:
+            assert await upstream.tokens.fetch_for_check(REGISTRY, challenge) == "t"
+            with pytest.raises(UnavailableError, match="without TLS"):
+                await upstream.token(REGISTRY, challenge, "Basic bWU6c2VjcmV0")
+    assert ["authorization" in heard.headers for heard in server.heard] == [False]
+
+
 async def test_an_endpoints_configured_headers_are_sent() -> None:
     async with scripted(answering("200 OK", [f"Content-Length: {len(BLOB)}"], BLOB)) as server:
         endpoint = Endpoint(f"{server.url}/proxy", override_path=True, headers=(("X-Key", "1"),))
