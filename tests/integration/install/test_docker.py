@@ -125,7 +125,26 @@ async def test_hosts_with_the_containerd_store_share_images_of_every_registry(la
             assert not await works(machine, pull)
             await machine.run(f"echo secret | docker login -u me --password-stdin {private.address} && {pull}")
             daemon_json.write_text(text)
-        assert sum(map(private.bytes_sent, secret.layers())) < 1.01 * secret.size(), "one copy, and some refusals"
+        copies = sum(map(private.bytes_sent, secret.layers())) / secret.size()
+        assert 2 <= copies < 2.01, "Docker shows the mirror no login, so each machine downloads a private image"
+
+        # Once its registry is open, the machines share it.
+        rule = f'[registries."{private.address}"]\nauthorize = "open"\n'
+        (layer,) = secret.layers()
+        layer_url = url.replace("manifests/v1", f"blobs/{layer}")
+        get_layer = f"curl --silent --fail --output /dev/null '{layer_url}'"
+        assert not await works(second, get_layer)
+        installed = []
+        for machine in (first, second):
+            settings = machine.path("/etc/skvaller/skvaller.toml")
+            installed.append((settings, settings.read_text()))
+            settings.write_text(settings.read_text() + rule)
+            await until(partial(works, machine, get_layer), 60)
+        private.forget()
+        await second.run(f"docker rmi {private.address}/team/secret:v1 && {pull}")
+        assert sum(map(private.bytes_sent, secret.layers())) < 0.01 * secret.size(), "only some refusals"
+        for settings, text in installed:
+            settings.write_text(text)
 
         await prefetching_fills_docker(hub, first, second)
         hub.forget()
