@@ -13,10 +13,13 @@ import time
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import patch
 
 from mirror.app import run_agent
 from mirror.config.settings.settings import load
-from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM
+from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, Repository
+from mirror.stores.containerd.store import ContainerdStore
+from mirror.stores.origins import read_origins, record_origins
 from tests.support.ports import free_port
 from tests.support.serving import HOST
 
@@ -174,6 +177,14 @@ class Agent:
         """The directory of the store's blobs."""
         return self.directory / "blobs" / "sha256"
 
+    def store(self, path: str, data: bytes) -> None:
+        """Put an object into the store, with the origin that a pull would record."""
+        temporary = self.directory / "new"
+        temporary.write_bytes(data)
+        is_recorded = record_origins(temporary, [Repository(NAME, REPOSITORY)])
+        assert is_recorded, f"the file system of {temporary} keeps no extended attributes"
+        temporary.rename(self.files / path.rpartition(":")[2])
+
     async def knows(self, members: int) -> bool:
         """Return whether the agent responds and sees exactly `members` other members."""
         try:
@@ -249,9 +260,7 @@ class Scene:
 
     async def place(self, agent: Agent, path: str) -> None:
         """Put a blob into an agent's store as its runtime would, and wait until the other agent knows."""
-        temporary = agent.directory / "new"
-        temporary.write_bytes(self.registry.objects[path])
-        temporary.rename(agent.files / path.rpartition(":")[2])
+        agent.store(path, self.registry.objects[path])
         other = self.runtime if agent is self.keeper else self.keeper
         before = len(self.registry.asked)
         until = time.monotonic() + KNOWN_S  # some faults block the path between the agents for longer
@@ -306,6 +315,12 @@ async def start_agent(
     return agent
 
 
+async def origins_of_files(store: ContainerdStore, listed):
+    """Stand in for containerd's labels, with the origins that `Agent.store` has recorded."""
+    found = {digest: read_origins(store.blob_file(digest)) for digest in listed}
+    return {digest: origins for digest, origins in found.items() if origins}
+
+
 @asynccontextmanager
 async def scene(directory: Path):
     """Start the registry and both agents, and wait until the agents see each other.
@@ -329,7 +344,10 @@ async def scene(directory: Path):
     )
     here = Scene(registry, keeper, runtime)
     try:
-        yield here
+        with patch.object(ContainerdStore, "record_origins", origins_of_files):
+            for agent in (keeper, runtime):  # a pull begins with a manifest, which shows that the repository is public
+                await here.pull(agent, here.put(MANIFEST_BYTES), alone=True)
+            yield here
     finally:
         await runtime.stop()
         await keeper.stop()

@@ -31,8 +31,7 @@ def test_background_tasks_wait_for_threads(tmp_path) -> None:
                 (keeper.directory / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [record]}))
                 await asyncio.sleep(0.5)  # the new tag is recorded before a blob makes the layout wait for threads
                 for agent in (keeper, here.runtime):
-                    (agent.directory / "new").write_bytes(registry.objects[blob])
-                    (agent.directory / "new").rename(agent.files / blob.rpartition(":")[2])
+                    agent.store(blob, registry.objects[blob])
                 await asyncio.wait([keeper.running, here.runtime.running], timeout=1.5, return_when="FIRST_COMPLETED")
             data = registry.objects.pop(blob)
             (here.runtime.files / blob.rpartition(":")[2]).unlink()
