@@ -4,6 +4,7 @@ import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined
 from tests.lab.links import limit
+from tests.lab.process import CommandError
 from tests.support.saved_tags import has_saved_tags
 from tests.support.workload_lists import write_list
 from tests.waiting import until
@@ -40,7 +41,12 @@ async def test_an_extra_copy_pauses_for_a_pod_and_outlasts_a_restart_and_the_che
     drained = await registry.publish("team/dns:1", [1000])
     await new.node.pull(drained.name)
     assert "gives way to a pod's pull" in new.process.log()
-    assert f"{new.node.name} lacks 1 image" in await old.command("images", "--at-risk")
+    try:
+        report = await old.command("images", "--at-risk")
+    except CommandError as error:  # the copy fills the slow link, so the new node's test pull may not report in time
+        report = str(error)
+        assert "exit status 3" in report
+    assert f"{new.node.name} lacks 1 image" in report
     await new.process.stop()
     await limit(old.node, 1000)
     await new.start()
