@@ -109,16 +109,25 @@ class Repositories:
     async def referrers(self, repository: Repository, subject: Digest) -> list[Digest]:
         """Return the manifests that refer to `subject`, in order.
 
-        A referrer has a record, or an index lists it beside its subject, as with the provenance of a build.
+        A referrer has a record, or an index lists it beside its subject, as with the provenance of a build. A
+        replaced index counts only if no current one lists a referrer, so that rebuilds do not pile up in the list.
         """
         records = self.records(repository)
-        found = {each.digest for each in records if each.digest and each.subject == subject}
-        for root in dict.fromkeys(each.digest for each in records if each.digest):
+        recorded = {each.digest for each in records if each.digest and each.subject == subject}
+        listed = await self._listed_beside(repository, [each.digest for each in records if each.digest], subject)
+        if not listed:
+            listed = await self._listed_beside(repository, self._replaced(repository), subject)
+        return sorted(recorded | listed)
+
+    async def _listed_beside(self, repository: Repository, roots: list[Digest], subject: Digest) -> set[Digest]:
+        """Return the referrers of `subject` that are below the same root as it."""
+        found: set[Digest] = set()
+        for root in dict.fromkeys(roots):
             with suppress(SourceError):  # an image whose holders are down must not hide the referrers of others
                 manifests = await self.below(repository, root)
                 if subject in manifests:
                     found.update(each for each in manifests if self._subjects.get(each) == subject)
-        return sorted(found)
+        return found
 
     def knows(self, digest: Digest) -> bool:
         """Whether this node has read the manifest, and still remembers which manifests it lists."""

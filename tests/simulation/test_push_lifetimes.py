@@ -28,7 +28,8 @@ APP = Repository("skvaller.internal", "app")
 DEV, STAGING, PROD = TAGS = [Name(APP, Tag(each)) for each in ("dev", "staging", "prod")]
 COLLECTED_S = UNUSED_S + 3 * CALM_S
 """The time in which a replaced or unused image and its referrers are deleted."""
-NAMES_PER_BUILD = 5
+NAMES_PER_BUILD = 3
+"""The tag and the two signatures. The provenance goes with its index."""
 
 
 class Build:
