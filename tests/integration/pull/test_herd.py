@@ -51,7 +51,10 @@ async def test_a_herd_that_knows_the_digest_costs_one_copy_as_well(herd: Herd) -
     await herd.pull(image, name=image.pinned)
     assert herd.copies(image) <= 1.05
     served = [each for each in herd.registry.exchanges if str(image.root.digest) in each.path and each.status == 200]
-    assert len(served) == 1, "the manifest was requested once, with HEAD or GET"
+    # No node knows yet who may pull from this repository, so each may ask. Only a private manifest is sent to each.
+    methods = [each.method for each in served]
+    assert methods.count("HEAD") <= NODES + 1
+    assert methods.count("GET") <= (1 if herd.registry.login is None else NODES)
 
 
 async def test_a_herd_with_verify_always_costs_one_copy_as_well(lab: Lab) -> None:

@@ -55,12 +55,15 @@ async def test_two_hundred_pulls_of_a_blob_on_one_node_are_one_request_to_the_re
     (node,) = await lab.add_nodes(1)
     await start_agents([node], registry)
     image = await registry.publish("lib/app:v1", [MEGABYTE, 10 * MEGABYTE])
-    for digest, proofs in zip(image.layers(), (1, 0), strict=True):  # no manifest has shown that they may be pulled
+    # A pull begins with its manifest, whose answer admits the client to the layers.
+    manifest = f"http://127.0.0.1:{CLIENT_PORT}/v2/lib/app/manifests/{image.root.digest}?ns={registry.name}"
+    await node.run("curl", "--silent", "--fail", "--head", "--header", f"Accept: {image.root.media_type}", manifest)
+    for digest in image.layers():
         path = f"/v2/lib/app/blobs/{digest}?ns={registry.name}"
         readers = ("-m", "tests.integration.readers", str(CLIENT_PORT), path, "200")
         hashes = await node.run(sys.executable, *readers, environment={"PYTHONPATH": str(ROOT)})
         assert hashes.split() == [digest.hex] * 200
-        assert registry.requests_for(digest) == 1 + proofs
+        assert registry.requests_for(digest) == 1
 
 
 @pytest.mark.timeout(300)
@@ -191,7 +194,7 @@ async def test_an_agent_carries_on_when_containerd_restarts(cluster: Cluster) ->
     assert two.content() == before.objects() | after.objects()
 
 
-async def test_an_image_that_was_imported_is_shared_like_one_that_was_pulled(lab: Lab) -> None:
+async def test_an_imported_image_of_an_open_registry_is_shared_like_one_that_was_pulled(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test")
     image = await registry.publish("lib/app:v1", [MEGABYTE, 9 * MEGABYTE])
     one, two, builder = await lab.add_nodes(3)
@@ -199,7 +202,9 @@ async def test_an_image_that_was_imported_is_shared_like_one_that_was_pulled(lab
     await builder.pull(image.name, via="ctr")
     await builder.ctr("images", "export", str(archive), image.name)
     await registry.stop()
-    agents = await start_agents([one, two], registry)
+    # No agent has seen an answer of the registry, so nothing else shows that anybody may pull this image.
+    rule = ("--registries", f"{registry.name}={registry.url},authorize=open")
+    agents = await start_agents([one, two], registry, extra=rule)
     await one.ctr("images", "import", str(archive))
     await all_see_image(agents, image, "n1")
     await two.pull(image.name, via="cri")

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from contextlib import nullcontext
 
 import pytest
 
 from tests.integration.agents import COMMAND, ROOT, Agent, all_see_image, start_agents
 from tests.lab import Image, Lab, Login
 from tests.lab.images import HERE, build
-from tests.lab.node import Client
+from tests.lab.node import Client, PullError
 from tests.lab.registries import KINDS
 from tests.lab.registries.imitation import PASSWORD, USER, Imitation
 from tests.lab.registry import Scheme
@@ -68,7 +69,10 @@ async def test_clients_get_images_on_the_first_node_and_the_second_also_without_
         assert registry.bytes_sent(list(images[0].layers())) < 1000, "the layers came from the first node"
         await registry.stop()
         for client in clients:
-            await two.pull(images[1].name, client, auth)
+            # podman and skopeo show their password only to a registry that answers, so no grant can admit them.
+            is_covered = client == "cri" or not kind.private
+            with nullcontext() if is_covered else pytest.raises(PullError, match="authentication required"):
+                await two.pull(images[1].name, client, auth)
 
 
 @pytest.mark.parametrize("scheme", ["basic", "bearer"])
