@@ -90,7 +90,8 @@ async def test_containerd_logs_in_at_a_cache_that_its_hosts_toml_names(lab: Lab,
     await node.pull("registry.test/lib/app:v1", auth=(USER, PASSWORD))
     assert node.content() == image.objects()
     assert await agent.metric("skvaller_content_bytes_total", face="client", source="upstream") > sum(LAYERS)
-    assert registry.bytes_sent() == 0
+    # The registry sees only the anonymous check whether the image is public, which the cache has refused.
+    assert not [each for each in registry.exchanges if each.status == 200 or "/blobs/" in each.path]
 
 
 async def test_credentials_of_containerd_never_reach_the_agent_and_the_doctor_says_so(lab: Lab) -> None:
