@@ -19,7 +19,6 @@ from mirror.core.errors import CorruptError, RefusedError, SourceError
 from mirror.core.oci import OCI_MANIFEST, Digest, Kind, Repository
 from mirror.p2p.cluster.index import PROTECTS
 from mirror.p2p.cluster.keys import content_key
-from mirror.p2p.peers.headers import PROTECTION_HEADER
 from mirror.p2p.pieces.messages import WantedObject, write_question
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.support.fake_edges import call
@@ -123,12 +122,17 @@ def test_a_listed_layer_that_is_stored_under_the_repository_needs_no_further_aut
     play(scene)
 
 
-@pytest.mark.parametrize(("repository", "is_fetched"), [(ALICES, True), (BOBS, False)])
-def test_only_a_layer_that_the_client_may_have_is_fetched_ahead(play, repository, is_fetched):
+def test_a_layer_is_fetched_ahead_with_the_clients_login_and_only_for_its_repository(play):
     async def scene(cluster):
-        await pull(await cluster.add(policy=PROTECTED), repository, MANIFEST, user_agent="containerd/2.1.9")
-        await asyncio.sleep(1)
-        assert (Digest.of(SECRET) in [each.digest for each in cluster.registry.opened]) == is_fetched
+        node = await cluster.add(policy=PROTECTED)
+        for repository in (BOBS, ALICES):
+            await pull(node, repository, MANIFEST, user_agent="containerd/2.1.9")
+            await asyncio.sleep(1)
+        asked = [each for each in cluster.registry.opened if each.digest == Digest.of(SECRET)]
+        assert ALICES in [each.repository for each in asked]
+        assert all(each.authorization == LOGINS[each.repository] for each in asked)
+        with pytest.raises(RefusedError):
+            await pull(node, BOBS, SECRET)
 
     play(scene)
 
@@ -172,15 +176,14 @@ def test_a_download_is_no_proof_for_a_peer_that_a_repository_has_the_layer(play)
     async def scene(cluster):
         node, peer = await cluster.add(policy=PROTECTED), await cluster.add()
         await pull(node, ALICES, SECRET)
-        rule = {PROTECTION_HEADER: CORP}
-        assert await status_at(node, peer, path_of(ALICES, SECRET), **rule) == 200
-        assert await status_at(node, peer, path_of(BOBS, SECRET), "HEAD", **rule) == 404
+        assert await status_at(node, peer, path_of(ALICES, SECRET)) == 200
+        assert await status_at(node, peer, path_of(BOBS, SECRET), "HEAD") == 404
 
     play(scene)
 
 
 @pytest.mark.parametrize(("path", "served"), [(path_of, 200), (piece_of, 206)], ids=["whole", "piece"])
-@pytest.mark.parametrize("obstacle", ["kill switch", "rule", "descriptors"])
+@pytest.mark.parametrize("obstacle", ["kill switch", "another name", "descriptors"])
 def test_a_peer_is_refused_a_stored_layer(play, monkeypatch, obstacle, path, served):
     async def scene(cluster):
         node, peer = await cluster.add(), await cluster.add()
@@ -188,9 +191,9 @@ def test_a_peer_is_refused_a_stored_layer(play, monkeypatch, obstacle, path, ser
         assert await status_at(node, peer, path(ALICES, LARGE)) == served
         if obstacle == "descriptors":
             monkeypatch.setattr("mirror.core.http_server.file_descriptors.descriptor_limit", lambda: 1)
-        else:
-            node.set_policy(PROTECTED if obstacle == "rule" else Policy(mirroring=False))
-        assert await status_at(node, peer, path(ALICES, LARGE)) >= 400
+        elif obstacle == "kill switch":
+            node.set_policy(Policy(mirroring=False))
+        assert await status_at(node, peer, path(BOBS if obstacle == "another name" else ALICES, LARGE)) >= 400
 
     play(scene)
 
