@@ -14,6 +14,7 @@ from tests.support.accounts import accounts
 from tests.unit.push.agents import agents, manifest
 
 TAG = "/v2/app/manifests/v1?ns=real.test"
+OPEN = 'authorize = "open"'
 
 
 @asynccontextmanager
@@ -52,22 +53,28 @@ async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong
 
 
 @pytest.mark.slow
-async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agent(tmp_path, monkeypatch):
+@pytest.mark.parametrize("rule", ["", OPEN], ids=["private", "open"])
+async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agent(tmp_path, monkeypatch, rule):
     statuses = [403, 405]
 
     async def relay_token(*_):
-        return (statuses.pop(), {}) if statuses else await asyncio.Event().wait()
+        if statuses:
+            return statuses.pop(), {}
+        if rule == OPEN:  # the answer could change no grant, so the agent does not wait for its request to end
+            await asyncio.Event().wait()
+        raise UnavailableError("the token server does not answer")
 
     monkeypatch.setattr(token_relay, "REDIRECT_AFTER_S", 0.01)
     monkeypatch.setattr(Tokens, "relay", relay_token)
-    async with relaying(tmp_path) as (agent, _, challenge):
+    async with relaying(tmp_path, rule=rule) as (agent, _, challenge):
         assert [(await ask(agent, challenge, "POST", "right"))[0] for _ in range(3)] == [200] * 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
-@pytest.mark.parametrize("rule", ["", 'refused = "keep"\nauthorize = "upstream"'])
-async def test_the_challenge_is_unchanged_without_the_rule_and_for_a_protected_registry(tmp_path, scheme, rule):
+@pytest.mark.parametrize(("scheme", "rule"), [("Basic", ""), ("Basic", OPEN), ("Bearer", OPEN)])
+async def test_the_challenge_is_unchanged_if_the_agent_sees_the_password_anyway_or_does_not_need_it(
+    tmp_path, scheme, rule
+):
     async with relaying(tmp_path, scheme, rule, push=False) as (_, registry, challenge):
         assert (challenge and challenge.realm) == (None if scheme == "Basic" else f"{registry.url}/token")
 
