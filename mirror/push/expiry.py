@@ -16,15 +16,18 @@ then gets a record under its digest (`kept_record`), whose expiry date is so ear
 stays only as long as it is used.
 
 `mirror.p2p.cluster.images_in_use` reports which images are in use. They are matched by digest, because a pod can name
-an image in many ways.
+an image in many ways. A node that advertises only some of its images may use any other, so no image counts as unused
+while there is such a node (`Expiry.misses_uses`).
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from mirror.p2p.cluster.images_in_use import CUT_KEY, USES_MAX, ClusterUses
 from mirror.p2p.cluster.keys import USE_GROUP, Use
 from mirror.push.catalog import SKEW_S_MAX, Name
 from mirror.push.placement import CONFIRMED_COPIES
@@ -35,6 +38,8 @@ if TYPE_CHECKING:
     from gossip import Node
     from mirror.core.oci import Digest
     from mirror.push.catalog import Record
+
+log = logging.getLogger(__name__)
 
 UNUSED_S: Final = 600
 """How long an image counts as used after its last container has ended, or after this agent's start. The delay covers a
@@ -60,6 +65,7 @@ class Expiry:
         self._uses: dict[bytes, Use | None] = {}
         self._in_use: set[Digest] = set()
         self._used_at: dict[Digest, float] = {}
+        self._omitted_at = -math.inf  # when a node last omitted some of its images
         self._monotonic = self._started_at = self._offset = 0.0
         self._decides_alone_at = math.inf
 
@@ -97,14 +103,20 @@ class Expiry:
         since = self._monotonic - within_s
         return self.is_in_use(digests) or any(self._used_at.get(each, since) > since for each in digests)
 
+    def misses_uses(self, within_s: float = 0) -> bool:
+        """Whether a node omits some of its images now, or did within the last `within_s`."""
+        self._read_uses()
+        return CUT_KEY in self._uses or self._omitted_at > self._monotonic - within_s
+
     def may_be_used(self, record: Record, digests: Collection[Digest]) -> bool:
-        """Whether an expired image was used recently, or this node has not been running long enough to know.
+        """Whether an expired image was used recently, or this node cannot know that it was not.
 
         Recently means within `UNUSED_S`, or within the image's lifetime if that is shorter. `digests` are the image's
         manifests.
         """
         unused_s = min(UNUSED_S, record.expires_at - record.pushed_at)
-        return self._monotonic - self._started_at < unused_s or self.was_used(digests, unused_s)
+        is_new = self._monotonic - self._started_at < unused_s
+        return is_new or self.misses_uses(unused_s) or self.was_used(digests, unused_s)
 
     def is_agreed(self, voters: list[str], me: str) -> bool:
         """Whether this node, `me`, should write the tombstone: the votes suffice, and it is one of the first two
@@ -120,10 +132,22 @@ class Expiry:
         self._changes = self._node.group_changes
         keys = self._node.keys_in_group(USE_GROUP)
         if keys != list(self._uses):
+            if CUT_KEY in self._uses:
+                self._omitted_at = self._monotonic
+            elif CUT_KEY in keys:
+                self._warn_of_omission()
             self._uses = {key: self._uses.get(key) or Use.parse(key) for key in keys}
             before = self._in_use
             self._in_use = {use.digest for use in self._uses.values() if use}
             self._used_at |= dict.fromkeys(before - self._in_use, self._monotonic)
+
+    def _warn_of_omission(self) -> None:
+        log.warning(
+            "containers use more than %d images on %s, so unused pushed images are no longer deleted; "
+            "remove stopped containers there, or remove images by digest with `skvaller remove`",
+            USES_MAX,
+            ", ".join(each.name for each in ClusterUses(self._node).advertisers(CUT_KEY)) or "a node",
+        )
 
 
 def kept_record(replaced: Record) -> Record:

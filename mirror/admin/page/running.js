@@ -37,7 +37,7 @@ export function coverageProblems(report) {
 
 function unreportedText({ unreported_nodes: nodes }) {
   if (!nodes.count) return "";
-  return `These nodes do not report their containers: ${namesText(nodes)}. Run \`skvaller doctor\` there. An agent sees only containerd and Docker, and reports up to 256 images.`;
+  return `These nodes do not report their containers: ${namesText(nodes)}. Run \`skvaller doctor\` there. An agent sees only containerd and Docker, and at most 2,048 images.`;
 }
 
 /** Below the tiles, say why the check is incomplete, and why the savings may be low. */

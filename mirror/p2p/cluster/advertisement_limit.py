@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from gossip.state.or_set import KEYS_PER_OWNER_MAX
 from mirror.p2p.cluster.grants import GRANT_KEYS_MAX
-from mirror.p2p.cluster.images_in_use import USES_MAX
+from mirror.p2p.cluster.images_in_use import USE_KEYS_MAX
 from mirror.p2p.cluster.links import LINK_KEYS_MAX
 from mirror.p2p.cluster.tags import VERIFIED_MAX
 
@@ -27,7 +27,7 @@ SPARE_KEYS: Final = 1024
 images. Only pushed images can need more, and a node whose keys no longer fit stops accepting copies of them
 (`mirror.push.reports`).
 """
-ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - USES_MAX - LINK_KEYS_MAX - GRANT_KEYS_MAX - SPARE_KEYS
+ELEMENTS_MAX: Final = KEYS_PER_OWNER_MAX - VERIFIED_MAX - USE_KEYS_MAX - LINK_KEYS_MAX - GRANT_KEYS_MAX - SPARE_KEYS
 """The maximum number of keys that a node advertises for its store. The rest of gossip's limit for one member is
 reserved for verified tags, the images that the node's containers use, links, grants and `SPARE_KEYS`.
 """

@@ -6,7 +6,10 @@ import asyncio
 import logging
 from dataclasses import replace
 
+from gossip.state.or_set import KEYS_PER_OWNER_MAX
 from mirror.core.oci import Digest, Repository, Tag
+from mirror.p2p.cluster.images_in_use import USES_MAX, ClusterUses
+from mirror.p2p.cluster.keys import Use
 from mirror.push.catalog import Name, Record
 from tests.simulation.push_world import DAY_S, TIMING, UNUSED_S, manifest_of, scene
 from tests.unit.push.agents import index
@@ -351,3 +354,60 @@ async def test_a_node_that_lacks_the_list_lets_no_image_end(world):
         each.knows_list = True
     await asyncio.sleep(VOTE_S)
     assert not names(machine)
+
+
+# Nodes that use very many images.
+
+
+def run_among(machine, others, digest=None):
+    """Let a node run `others` images, and one with `digest` whose name sorts last. Returns its `ClusterUses`."""
+    running = [Use(f"a.test/app:{number}", Digest.of(b"%d" % number)) for number in range(others)]
+    if digest:
+        running.append(Use(str(DEV), digest))
+    machine.keys_max = KEYS_PER_OWNER_MAX
+    uses = ClusterUses(machine)
+    uses.tell(running)
+    return uses
+
+
+@scene(2)
+async def test_a_node_with_hundreds_of_images_keeps_only_the_replaced_image_that_it_runs(world):
+    entry, busy = world.running
+    used = await push(entry, DEV)
+    run_among(busy, 300, used)
+    await asyncio.sleep(VOTE_S)
+    unused = await push(entry, DEV)
+    await push(entry, DEV)
+    await asyncio.sleep(2 * UNUSED_S)
+    assert await entry.pull(Name(APP, used)) == used
+    assert not entry.replica.reports.exists(unused)
+
+
+@scene(2, expiry_s=SHORT_S)
+async def test_no_image_is_deleted_until_a_node_advertises_all_its_images_again(world):
+    entry, busy = world.running
+    entry.skew_s = busy.skew_s = 0  # a short lifetime allows little skew
+    replaced, untagged = await push(entry, DEV), await push(entry, PROD)
+    uses = run_among(busy, USES_MAX, replaced)
+    await asyncio.sleep(VOTE_S)
+    expired = await push(entry, DEV)
+    await entry.names.remove(PROD)
+    await asyncio.sleep(3 * UNUSED_S)
+    for digest in (replaced, untagged, expired):
+        assert await entry.pull(Name(APP, digest)) == digest
+    assert world.log.text.count(f"more than {USES_MAX} images on {busy.name}") == len(world.running)
+
+    uses.tell([])
+    await asyncio.sleep(UNUSED_S - 10)
+    assert len(names(entry)) == 3, "a pod with an omitted image may be moving to another node"
+    await asyncio.sleep(UNUSED_S)
+    assert [each.directory.blobs.bytes for each in world.running] == [0, 0]
+
+
+@scene(1)
+async def test_removing_a_digest_deletes_its_image_although_a_node_omits_images(world):
+    (machine,) = world.running
+    digest = await push(machine, DEV)
+    run_among(machine, USES_MAX, digest)
+    await machine.names.remove(Name(APP, digest))
+    assert machine.directory.blobs.bytes == 0
