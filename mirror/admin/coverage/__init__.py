@@ -11,4 +11,12 @@ the sums of `totals.py`. `spare_copies.py` and `gaps.py` say whether the cover w
 `missing_grants.py` says why the pods of a private image would be refused.
 Only `registry_check.py` sends requests to registries, and only when the operator asks for that. Every report asks the
 runtime's caches (`mirror.upstream.cache_check`).
+
+Reports have these small inaccuracies, besides those in `docs/internals/corner-cases.md`:
+
+- They see a new container after about two seconds, and a result is reused for ten times as long as it took to compute.
+- An agent that restarts in an outage forgets that the registry lacked an image.
+- An image that does not run is checked for the platforms that run its repository, or else for all that it suits.
+- The count of images without a container omits untagged ones, and may include the pause image.
+- `--wait` ends at a refused login, even if the login service recovers later.
 """

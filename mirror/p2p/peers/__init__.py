@@ -4,5 +4,6 @@
 - Detecting dead and slow peers: `health`, `probes`, `sample`, `download`, `deadlines`, `rates`.
 - Detecting wrong bytes: `quarantine`, `audit`.
 - Uploading: `upload_slots`, `upload_rate`.
-- The protocol and its authentication: `headers`, `mac`, `tls`.
+- The protocol: `link`, which every request passes, and `headers`.
+- Authentication and encryption: `mac`, `identity` for pinned keys, and `tls` for the operator's own CA.
 """

@@ -5,6 +5,8 @@ yes only if the runtime's own probe reaches the registry, and it is no in these 
 
 - The agent uses a cache that the runtime does not know. The runtime's hosts may lack the image.
 - The registry answers the agent too. Its storage may have stalled for every client, which no probe can test.
+
+If a registry both stalls and answers 503 at random, a yes can cost the pull one retry.
 """
 
 from __future__ import annotations
