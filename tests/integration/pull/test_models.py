@@ -15,7 +15,7 @@ from tests.lab.process import CommandError
 from tests.lab.requirements import require
 from tests.waiting import until
 
-PORT = 29996
+PORT = 997
 WEIGHTS = 20_000_000
 AS_MODELKIT = (
     "--config Kitfile.json:application/vnd.kitops.modelkit.config.v1+json "
