@@ -68,6 +68,8 @@ PODMAN_PULL_S: Final = 3.0
 """The same after podman's request for a tag. It is short, because podman begins a pull by digest with a GET too."""
 JUST_ANSWERED_S: Final = 3.0
 """An answer for a repository that is this recent belongs to the same pull, and is not checked again."""
+AFTER_MANIFESTS_S: Final = 2.0
+"""The pause before a check for a new manifest. At once, it would take the connection that the pull needs next."""
 PAUSE_S: Final = 60.0
 """The pause after a check, before the next one for a repository that still has no recent answer."""
 STORED_S: Final = 86400.0
@@ -159,7 +161,7 @@ class PublicRepositories:
             # Docker Hub and Harbor show in a token that it is anonymous.
             self._grants.allow(repository, [ANYBODY], asyncio.get_running_loop().time())
         elif is_public and not self._is_advertised(content_key(request.digest)):
-            self._start(repository, request.digest, JUST_ANSWERED_S)
+            self._start(repository, request.digest, JUST_ANSWERED_S, AFTER_MANIFESTS_S)
         elif repository not in self._paused:
             self._start(repository, request.digest, RENEWAL_S)
 
