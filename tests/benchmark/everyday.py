@@ -1,12 +1,13 @@
 """Everyday pulls from a distant registry, with and without the mirror.
 
     python -m tests.benchmark.everyday [--ms 20,100] [--runs 3] [--scenes one,small,ordinary] [--against COMMIT]
-        [--private]
+        [--private] [--plain]
 
 Each side has two nodes of the ordinary cluster, and the sides take turns. Every packet to the registry, its token
 server and its blob store is delayed. Before a pull, the registry closes all connections, as if the agent had been idle.
 
-`--against` adds the agents of another commit as a third side. The CPU time is that of the agent on the pulling node.
+`--against` adds the agents of another commit as a further side, and `--plain` those with `encrypt = false`. The CPU
+time is that of the agent on the pulling node.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from tests.lab.images import build_attested
 LAYERS_KB = 3400, 1800, 1, 1, 1, 1, 1, 90, 700, 5000, 30, 200
 SMALL_LAYERS_KB = 600, 1, 40, 1500, 1, 100
 KINDS = "one", "small", "ordinary"
+PLAIN = "plain"
 BUILDS = 4
 """How many images are built at a time."""
 TAIL_S = 0.3
@@ -97,8 +99,9 @@ async def measure(round_trip_ms: float, options: argparse.Namespace) -> None:
     results, loads = defaultdict(lambda: defaultdict(list)), []
     async with Lab.open() as lab, HostedRegistry.open(lab) as registry, AsyncExitStack() as stack:
         warm_up, clusters = await publish(lab, registry, "lib/warm-up:v1", build_attested, [1000]), {}
-        for side in filter(None, (NO_MIRROR, CHECKOUT, options.against)):
-            clusters[side] = OrdinaryCluster(lab, registry, stack, {"side": side, "disk_percent": 70})
+        for side in filter(None, (NO_MIRROR, CHECKOUT, options.plain and PLAIN, options.against)):
+            runs = {"chart_set": ("encrypt=false",)} if side == PLAIN else {"side": side}
+            clusters[side] = OrdinaryCluster(lab, registry, stack, runs | {"disk_percent": 70})
             for node in await clusters[side].add_nodes(2):
                 await node.pull(warm_up)
         async with delayed(lab, round_trip_ms):
@@ -134,6 +137,7 @@ if __name__ == "__main__":
     parser.add_argument("--images", type=int, default=30, help="how many small images are pulled at once [%(default)s]")
     parser.add_argument("--against", metavar="COMMIT", help="also pull with this commit's agents")
     parser.add_argument("--private", action="store_true", help="the images need a login, which each pull has")
+    parser.add_argument("--plain", action="store_true", help="also pull with agents that do not encrypt")
     parser.add_argument("--containerd", help="bookworm, trixie, forky or newest [the lab's default]")
     arguments = parser.parse_args()
     if not set(arguments.scenes.split(",")) <= set(KINDS):

@@ -102,11 +102,12 @@ def make_manifest(layout: Path) -> Digest:
 
 @dataclass
 class Server:
-    """A server under test: its process and its loopback port."""
+    """A server under test: its process, its loopback port, and the seconds until it listened."""
 
     name: str
     port: int
     process: subprocess.Popen[bytes]
+    start_s: float = 0.0
 
     def cpu_s(self) -> float:
         """Return the CPU seconds that all threads of the server's processes have used."""
@@ -146,15 +147,16 @@ def server(name: str, port: int, *command: str | Path) -> Iterator[Server]:
     process = subprocess.Popen(command, cwd=ROOT, start_new_session=True)
     started = Server(name, port, process)
     try:
-        deadline = time.monotonic() + START_S
+        began = time.monotonic()
         while True:
             try:
                 socket.create_connection(("127.0.0.1", port), 1).close()
                 break
             except OSError:
-                if process.poll() is not None or time.monotonic() > deadline:
+                if process.poll() is not None or time.monotonic() > began + START_S:
                     raise RuntimeError(f"{name} does not listen on port {port}") from None
-                time.sleep(0.05)
+                time.sleep(0.01)
+        started.start_s = time.monotonic() - began
         yield started
     finally:
         started.stop()

@@ -1,9 +1,9 @@
-"""Measures the cost of TLS between nodes, by sending a 1 GB blob through two real agents with and without `encrypt`.
+"""Measures the cost of encryption, by sending a 1 GB blob through two real agents with and without `encrypt`.
 
-    python -m tests.benchmark.peer_tls [--rounds N]
+    python -m tests.benchmark.peer_tls [--rounds N] [--against COMMIT]
 
-The two pairs take turns. It prints the median rate, each side's median CPU per byte, and the ratios between the pairs.
-Needs root and gcc.
+The pairs take turns, and `--against` adds the agents of a commit that does not encrypt. With encryption, the client
+uses TLS too, as a runtime does. All figures are medians. Needs root and curl.
 """
 
 from __future__ import annotations
@@ -11,12 +11,19 @@ from __future__ import annotations
 import argparse
 import contextlib
 import statistics
+import subprocess
+import time
 from pathlib import Path
 
 import trustme
 
-from tests.benchmark.measure import GIGABYTE, ROOT, Server, compile_c, download, in_quiet_network, make_blob, workshop
+from mirror.config.runtimes.agent_key import key_file, provide_key
+from tests.benchmark.idle import resident_bytes
+from tests.benchmark.measure import GIGABYTE, ROOT, Server, in_quiet_network, make_blob, workshop
 from tests.benchmark.small_cluster import ASKED, HOLDER, PATH, agents, warm
+from tests.lifecycle.versions import source
+
+IDLE_S = 3.0
 
 
 def certificates(directory: Path) -> dict[str, Path]:
@@ -30,38 +37,55 @@ def certificates(directory: Path) -> dict[str, Path]:
     return files
 
 
-def cost(client: Path, pair: list[Server], path: str) -> tuple[float, float, float]:
-    """Return the seconds for one GB, and the CPU-seconds of the uploading and of the downloading agent."""
-    before = pair[HOLDER].cpu_s()
-    rate, taking_s = download(client, pair[ASKED], path, 1, 1)
-    return 1 / rate, pair[HOLDER].cpu_s() - before, taking_s
+def cost(pair: list[Server], scheme: str, path: str) -> tuple[float, float, float]:
+    """Return the GB/s of one download, and the CPU-seconds of the holder and of the relay."""
+    before, began = [each.cpu_s() for each in pair], time.monotonic()
+    url = f"{scheme}://127.0.0.1:{pair[ASKED].port}{path}"
+    subprocess.run(["curl", "--fail", "--silent", "--show-error", "--insecure", "-o", "/dev/null", url], check=True)
+    return 1 / (time.monotonic() - began), pair[HOLDER].cpu_s() - before[HOLDER], pair[ASKED].cpu_s() - before[ASKED]
 
 
-def main(rounds: int) -> None:
+def start(home: Path, code: Path, flags: dict[str, str]) -> tuple[float, float]:
+    """Return the seconds until a new agent listens, and its MB of memory when it is idle."""
+    home.mkdir()
+    if not flags:
+        provide_key(key_file(home / f"epoch{ASKED}"))
+    with agents(home, code, 11_000, count=2, pairs=0, settings=flags) as pair:
+        time.sleep(IDLE_S)
+        return pair[ASKED].start_s, resident_bytes(pair[ASKED].process.pid) / 1e6
+
+
+def main(rounds: int, against: str | None) -> None:
     """Measure and report."""
     with workshop() as directory, contextlib.ExitStack() as stack:
-        client, content = compile_c("download", directory), directory / "content"
+        content = directory / "content"
         digest = make_blob(content, GIGABYTE, 1)
-        pairs = {}
-        for port, name, flags in ((10_000, "http", {"encrypt": "false"}), (10_100, "https", {})):
-            (directory / name).mkdir()
-            (directory / name / f"content{HOLDER}").symlink_to(content)
-            pairs[name] = stack.enter_context(agents(directory / name, ROOT, port, count=2, pairs=1, settings=flags))
-        costs = {name: [] for name in pairs}
-        for _ in range(rounds + 1):
-            for name, pair in pairs.items():
+        sides = {against: (source(against, directory), {}, "http")} if against else {}
+        sides |= {"plain": (ROOT, {"encrypt": "false"}, "http"), "encrypted": (ROOT, {}, "https")}
+        pairs, rows = {}, {name: [] for name in sides}
+        for number, (name, (code, flags, scheme)) in enumerate(sides.items()):
+            home = directory / f"side{number}"
+            home.mkdir()
+            (home / f"content{HOLDER}").symlink_to(content)
+            if scheme == "https":
+                provide_key(key_file(home / f"epoch{ASKED}"))
+            port = 10_000 + 100 * number
+            pairs[name] = stack.enter_context(agents(home, code, port, count=2, pairs=1, settings=flags))
+        for number in range(rounds + 1):
+            for name, (code, flags, scheme) in sides.items():
+                started = start(directory / f"start-{name}-{number}", code, flags)
                 warm(content, digest)
-                costs[name].append(cost(client, pair, PATH.format(digest)))
-    medians = {name: [*map(statistics.median, zip(*rows[1:], strict=True))] for name, rows in costs.items()}
-    for name, (took_s, giving_s, taking_s) in medians.items():
-        print(f"{name:6} {1 / took_s:6.2f} GB/s  {giving_s:6.2f} and {taking_s:6.2f} CPU-s/GB (uploader, downloader)")
-    ratios = [after / before for before, after in zip(medians["http"], medians["https"], strict=True)]
-    print(f"TLS takes {ratios[0]:.1f} times as long, {ratios[1]:.1f} and {ratios[2]:.1f} times the CPU")
+                rows[name].append((*cost(pairs[name], scheme, PATH.format(digest)), *started))
+    print(f"{'':12}{'GB/s':>12}{'holder':>12}{'relay':>12}{'s to listen':>12}{'idle MB':>12}    (CPU-s/GB)")
+    for name, measured in rows.items():
+        medians = map(statistics.median, zip(*measured[1:], strict=True))
+        print(f"{name:12}" + "".join(f"{each:12.2f}" for each in medians))
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--against", metavar="COMMIT")
     options = parser.parse_args()
     in_quiet_network("tests.benchmark.peer_tls")
-    main(options.rounds)
+    main(options.rounds, options.against)

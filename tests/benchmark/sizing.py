@@ -1,6 +1,7 @@
 """Measures the total memory of one agent process for each cluster size.
 
-    python -m tests.benchmark.sizing [--cluster NODESxOBJECTS ...] [--running IMAGES] [--private REPOSITORIESxSECRETS]
+    python -m tests.benchmark.sizing [--cluster NODESxOBJECTS ...] [--running IMAGES]
+        [--private REPOSITORIESxSECRETS[xVERSIONS]]
 
 The agent has all features on, and no running containerd. It is fed the records and sets of the other members as gossip
 would deliver them, but those members do not run. So only memory is measured. `idle --agents` measures the cost of
@@ -11,7 +12,8 @@ With `--running`, the objects form that many images on each node. Each cluster i
 keys that say which images run, followed by the CPU time for checking those images. Their manifests are in memory.
 
 With `--private`, each cluster is measured without and with the links and grants of that many repositories. A node has
-one repository for every `OBJECTS_PER_REPOSITORY` objects. No two nodes have the same versions, which is the worst case.
+one repository for every `OBJECTS_PER_REPOSITORY` objects, in one of `VERSIONS` versions. Without that number, no two
+nodes have the same version, which is the worst case.
 """
 
 from __future__ import annotations
@@ -127,18 +129,20 @@ async def measure(nodes: int, objects: int, directory: Path, images: int, *, adv
     await agent
 
 
-def private_keys(members: int, objects: int, repositories: int, secrets: int) -> list[list[bytes]]:
+def private_keys(
+    members: int, objects: int, repositories: int, secrets: int, versions: int = 2**64
+) -> list[list[bytes]]:
     """Return the links and grants that each member advertises."""
     rng = random.Random(1)
     ids = [rng.randbytes(REPOSITORY_ID_BYTES) for _ in range(repositories)]
     passwords = [rng.randbytes(HASH_BYTES) for _ in range(secrets)]
-    keys = [
-        [
-            LINK + each + rng.randbytes(OBJECTS_PER_REPOSITORY * OBJECT_ID_BYTES)
-            for each in rng.sample(ids, min(objects // OBJECTS_PER_REPOSITORY, repositories))
-        ]
-        for _ in range(members)
-    ]
+
+    def link(repository: bytes) -> bytes:
+        version = random.Random(repository + rng.randrange(versions).to_bytes(8))
+        return LINK + repository + version.randbytes(OBJECTS_PER_REPOSITORY * OBJECT_ID_BYTES)
+
+    held = min(objects // OBJECTS_PER_REPOSITORY, repositories)
+    keys = [list(map(link, rng.sample(ids, held))) for _ in range(members)]
     date = int(time.time() * 1000).to_bytes(6)
     for each in ids:
         answers = {ANYBODY: b"n"} | dict.fromkeys(rng.sample(passwords, SECRETS_PER_REPOSITORY), b"y")
@@ -175,7 +179,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cluster", nargs="+", default=CLUSTERS, help="default: %(default)s")
     parser.add_argument("--running", type=int, default=0, metavar="IMAGES", help="the running images on each node")
-    parser.add_argument("--private", default="", metavar="REPOSITORIESxSECRETS", help="for example 2000x300")
+    parser.add_argument("--private", default="", metavar="REPOSITORIESxSECRETS", help="such as 2000x300, or 2000x300x5")
     parser.add_argument("--advertised", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--one", help=argparse.SUPPRESS)
     options = parser.parse_args()

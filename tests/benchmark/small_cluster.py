@@ -33,12 +33,15 @@ def agents(
     """
     (home / "secret").touch(mode=0o600)
     (home / "secret").write_text(secrets.token_hex(32))
+    # Without containerd, the agents cannot see which repository a stored object belongs to.
+    (home / "rules.toml").write_text('[registries."*"]\nauthorize = "open"\n')
     with contextlib.ExitStack() as stack:
         started = []
         for number in range(count):
             first = port + 10 * number
             names = ("client", "peer", "publish", "router", "metrics")
             flags = {f"{each}-port": first + offset for offset, each in enumerate(names)} | {
+                "config": home / "rules.toml",
                 "name": f"agent{number}",
                 "address": "127.0.0.1",
                 "seeds": f"127.0.0.1:{port + 3}",
