@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 
 import pytest
 
 from mirror.config.reload import LiveSettings
 from mirror.config.runtimes import containerd, docker
-from mirror.config.runtimes.docker_config import DockerConfig
+from mirror.config.runtimes.docker_config import DockerConfig, read_config
 from mirror.config.settings.settings import load
 from mirror.core.observability.metrics import Metrics
 from mirror.upstream import endpoints
@@ -43,6 +44,52 @@ def test_dockers_settings_apply_where_containerd_has_none(name, text, cache, tmp
     docker.configure(DockerConfig(mirrors=("https://docker.test",)), "http://127.0.0.1:29990", root=tmp_path / "docker")
     assert live._signature() != before
     assert start(tmp_path).registries.endpoints("docker.io")[0].url == f"https://{cache}"
+
+
+ON_DOCKER = 'docker_socket = "/run/docker.sock"\nregistry_ports = "docker.io=996"'
+
+
+@pytest.fixture
+def daemon_json(tmp_path, monkeypatch):
+    """The file of a Docker that lists the agent and then a cache."""
+    file = tmp_path / "daemon.json"
+    file.write_text(json.dumps({"registry-mirrors": ["http://127.0.0.1:996", "https://docker.test"]}))
+    monkeypatch.setattr(docker, "CERTS_DIR", tmp_path / "docker")
+    monkeypatch.setattr(docker, "dockerd_arguments", lambda: [f"--config-file={file}"])
+    return file
+
+
+def hub_urls(directory, rules: str = ON_DOCKER) -> list[str]:
+    return [each.url for each in start(directory, rules).registries.endpoints("docker.io")]
+
+
+def test_an_agent_asks_dockers_mirrors_before_configure_has_run(daemon_json, tmp_path) -> None:
+    before = start(tmp_path, ON_DOCKER).registries.endpoints("docker.io")
+    assert [each.url for each in before] == ["https://docker.test", "https://registry-1.docker.io"]
+    config = read_config([f"--config-file={daemon_json}"])
+    docker.configure(config, "http://127.0.0.1:29990", [996], root=tmp_path / "docker")
+    assert start(tmp_path, ON_DOCKER).registries.endpoints("docker.io") == before
+
+
+@pytest.mark.usefixtures("daemon_json")
+def test_an_agent_that_does_not_serve_docker_ignores_its_mirrors(tmp_path) -> None:
+    assert hub_urls(tmp_path, "") == ["https://registry-1.docker.io"]
+
+
+@pytest.mark.usefixtures("daemon_json")
+@pytest.mark.parametrize(
+    ("directory", "text", "first"),
+    [("containerd", '[host."own.test"]', "https://own.test"), ("docker", "", "https://registry-1.docker.io")],
+)
+def test_the_operators_hosts_toml_takes_precedence_over_dockers_mirrors(directory, text, first, tmp_path) -> None:
+    write_hosts(tmp_path / directory / "docker.io", text)
+    assert hub_urls(tmp_path)[0] == first
+
+
+@pytest.mark.parametrize("text", ["{", '{"registry-mirrors": ["https://user:password@docker.test"]}'])
+def test_an_invalid_daemon_json_does_not_stop_the_agent(text, daemon_json, tmp_path) -> None:
+    daemon_json.write_text(text)
+    assert hub_urls(tmp_path) == ["https://registry-1.docker.io"]
 
 
 def test_a_hidden_file_without_the_mirror_is_not_used(tmp_path) -> None:
