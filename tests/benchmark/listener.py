@@ -17,6 +17,7 @@ import uvloop
 
 from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
+from mirror.core.http_server.tls_transport import ONLY_PLAIN
 from mirror.stores.oci_layout import OciLayout
 from tests.support.fake_edges import MemoryStore
 from tests.support.fakes import FakeRegistry
@@ -32,7 +33,7 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
             # No runtime commits the blobs, so the agent must not expect that.
             store = MemoryStore(answering_since=None) if peers_urls else OciLayout(layout, 10**12, guard=DiskGuard())
             node = await cluster.add(store=store, policy=OPEN, real_link=True, spool_bytes_max=0)
-            server = HttpServer(node.client_app, "127.0.0.1", port, 1, observer=None)
+            server = HttpServer(node.client_app, "127.0.0.1", port, 1, observer=None, schemes=ONLY_PLAIN)
             server.bind()
             gc.freeze()  # as an agent does
             await server.serve()

@@ -24,6 +24,7 @@ from mirror.commands.demo.image_builder import build_image
 from mirror.config.settings.settings import ENVIRONMENT_PREFIX
 from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
+from mirror.core.http_server.tls_transport import ONLY_PLAIN
 from mirror.core.oci import Repository, Tag
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
@@ -97,7 +98,7 @@ class DemoRegistry:
 
     def __init__(self, layout: Path) -> None:
         app = create_registry(OciLayout(layout, sys.maxsize, guard=DiskGuard()), self, [Middleware(_AddNamespace)])
-        self._server = HttpServer(app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S, observer=None)
+        self._server = HttpServer(app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S, observer=None, schemes=ONLY_PLAIN)
         self._serving: asyncio.Task[None] | None = None
         self.requests = 0
         self.bytes = 0

@@ -13,6 +13,7 @@ from uvicorn.config import Config
 from mirror.core.http_server import draining
 from mirror.core.http_server.draining import RangedPulls
 from mirror.core.http_server.listener import HttpServer, _Server
+from mirror.core.http_server.tls_transport import ONLY_PLAIN
 from tests.support.ports import free_port
 from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
@@ -20,7 +21,7 @@ from tests.waiting import HANG_S, until
 
 @asynccontextmanager
 async def client_port(grace_s):
-    server = HttpServer(Response(b"layer"), HOST, free_port(), grace_s, drains=True, observer=None)
+    server = HttpServer(Response(b"layer"), HOST, free_port(), grace_s, drains=True, observer=None, schemes=ONLY_PLAIN)
     server.bind()
     serving = asyncio.create_task(server.serve())
 

@@ -16,6 +16,7 @@ from starlette.routing import Route
 
 from mirror.core.http_server import listener as http_server
 from mirror.core.http_server.listener import HttpServer
+from mirror.core.http_server.tls_transport import ONLY_PLAIN
 from tests.support.ports import free_port
 from tests.support.serving import HOST
 from tests.waiting import HANG_S, until
@@ -27,7 +28,7 @@ async def page(_: object) -> PlainTextResponse:
 
 @asynccontextmanager
 async def served() -> AsyncGenerator[str]:
-    server = HttpServer(Starlette(routes=[Route("/", page)]), HOST, free_port(), 1, observer=None)
+    server = HttpServer(Starlette(routes=[Route("/", page)]), HOST, free_port(), 1, observer=None, schemes=ONLY_PLAIN)
     server.bind()
     serving = asyncio.create_task(server.serve())
     try:
@@ -61,7 +62,7 @@ async def test_an_idle_server_does_not_wake_up(monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_a_server_that_is_stopped_before_it_begins_ends_at_once() -> None:
-    server = HttpServer(Starlette(), HOST, free_port(), 1, observer=None)
+    server = HttpServer(Starlette(), HOST, free_port(), 1, observer=None, schemes=ONLY_PLAIN)
     server.bind()
     server.stop()
     serving = asyncio.create_task(server.serve())
