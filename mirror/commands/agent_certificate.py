@@ -17,7 +17,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from mirror.admin.api.caller import socket_owner
-from mirror.config.runtimes.agent_key import PATH, can_name_certificate, key_file, provide_key, remove_key
+from mirror.config.runtimes.agent_key import PATH, can_name_certificate, key_file, provide_key, read_key, remove_key
 from mirror.config.runtimes.atomic_files import is_rehearsed
 from mirror.config.settings import installed
 from mirror.core.error_text import describe_error
@@ -25,6 +25,7 @@ from mirror.core.options import read_flag
 
 ANSWER_S_MAX: Final = 30.0
 """How long the agent may take to make a key."""
+RESTORE_S_MAX: Final = 10.0
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n")
 
 
@@ -43,10 +44,22 @@ def find_certificate(mirror: str) -> str | None:
             return ""
         if file:
             try:
+                if not is_rehearsed() and read_key(file) is None:
+                    _ask_to_restore(mirror)
                 return provide_key(file).certificate
             except OSError as error:
                 print(f"The agent's key cannot be read or made: {describe_error(error)}", file=sys.stderr)
     return ask_certificate(mirror)
+
+
+def _ask_to_restore(mirror: str) -> None:
+    """Let a running agent write its key back, because a new key would fail pulls until every file is renewed.
+
+    Only the first byte of the answer is awaited, so that an impostor cannot hold the command up.
+    """
+    with suppress(OSError), closing(HTTPConnection(urlsplit(mirror).netloc, timeout=RESTORE_S_MAX)) as connection:
+        connection.request("POST", PATH, headers={"Connection": "close"})
+        connection.sock.recv(1)
 
 
 def _encrypts() -> bool:

@@ -1,7 +1,7 @@
 """The route at which the agent returns the certificate of its client ports (`mirror.config.runtimes.agent_key`).
 
     GET  /-/certificate   {"certificate": PEM or "", "encrypt": the setting}
-    POST /-/certificate   the same, after making a missing key, or removing the key if `encrypt` is off
+    POST /-/certificate   the same, after restoring or making a missing key, or removing the key if `encrypt` is off
 
 It is for a `skvaller configure` that does not know the agent's settings, and for the doctor. Every local user may ask,
 because a rootless podman needs the certificate too. Only root and the agent's user change the key.
@@ -17,7 +17,7 @@ from starlette.routing import Route
 
 from mirror.admin.api.caller import read_user
 from mirror.admin.api.routes import as_json
-from mirror.config.runtimes.agent_key import PATH, provide_key, remove_key
+from mirror.config.runtimes.agent_key import PATH, remove_key
 from mirror.core.error_text import describe_error
 from mirror.core.threads import in_thread
 
@@ -36,7 +36,7 @@ def certificate_route(key: ServedKey) -> Route:
     async def certificate(request: Request) -> Response:
         if request.method == "POST" and key.file and await read_user(request) in {0, os.geteuid()}:
             try:
-                await in_thread(provide_key if key.encrypt else remove_key, key.file)
+                await (in_thread(key.provide) if key.encrypt else in_thread(remove_key, key.file))
             except OSError as error:
                 log.warning("the runtime cannot check the agent, because it has no key: %s", describe_error(error))
         return as_json({"certificate": key.certificate(), "encrypt": key.encrypt})

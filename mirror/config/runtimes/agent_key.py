@@ -5,7 +5,8 @@ Without it, any local user could take the port of a stopped agent, collect regis
 The *key file* lies beside `epoch_file`, and has the certificate and the key. `skvaller configure` makes it, because
 that command may run before the agent does, and removes it if `encrypt` is off. The agent follows the file,
 so it serves the certificate that `configure` has given to the runtimes. If the two differ anyway, the handshake fails
-and the runtime uses the registry.
+and the runtime uses the registry. Pushed names have no registry, so a running agent restores a lost key from its
+memory, and a starting one renews the runtimes' certificates (`mirror.config.runtimes.stale_certificates`).
 """
 
 from __future__ import annotations
@@ -52,17 +53,17 @@ def can_name_certificate(mirror: str) -> bool:
         return False
 
 
-def provide_key(file: Path) -> KeyPair:
-    """Return the key in `file`, after making a new one if it has none that works. Blocks. Raises `OSError`."""
+def provide_key(file: Path, kept: KeyPair | None = None) -> KeyPair:
+    """Return the key in `file`. If it has none that works, write `kept` or a new one. Blocks. Raises `OSError`."""
     if is_rehearsed():
-        return _read_key(file) or KeyPair.generate(HOSTS)
+        return read_key(file) or KeyPair.generate(HOSTS)
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory = os.open(file.parent, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(directory, fcntl.LOCK_EX)  # two commands at once must not make a key each
-        if pair := _read_key(file):
+        if pair := read_key(file):
             return pair
-        pair = KeyPair.generate(HOSTS)
+        pair = kept or KeyPair.generate(HOSTS)
         replace(file, pair.certificate + pair.key, 0o600)
         if os.geteuid() == 0:  # the agent may run as another user, who then owns the directory
             os.chown(file, os.fstat(directory).st_uid, -1, follow_symlinks=False)
@@ -88,7 +89,7 @@ class ServedKey:
         self.file = file
         self.encrypt = encrypt
         self._version: tuple[int, int] | None = None
-        self._certificate = ""
+        self._pair: KeyPair | None = None
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext | None:
@@ -99,26 +100,31 @@ class ServedKey:
     def certificate(self) -> str:
         """Return the certificate in PEM, or "" if there is no key."""
         self._refresh()
-        return self._certificate
+        return self._pair.certificate if self._pair else ""
+
+    def provide(self) -> str:
+        """Restore or make the key file if it has no key, and return the certificate. Blocks. Raises `OSError`."""
+        assert self.file is not None
+        return provide_key(self.file, self._pair).certificate
 
     def _refresh(self) -> None:
         if self.file is None:
             return
         if not self.encrypt and not os.access(self.file, os.F_OK):
             self._context = None
-            self._certificate = ""
+            self._pair = None
         with suppress(OSError):
             status = self.file.stat()
             version = status.st_ino, status.st_ctime_ns
             if version == self._version:
                 return
-            if pair := _read_key(self.file):
+            if pair := read_key(self.file):
                 self._context = pair.server_context()
-                self._certificate = pair.certificate
+                self._pair = pair
             self._version = version
 
 
-def _read_key(file: Path) -> KeyPair | None:
+def read_key(file: Path) -> KeyPair | None:
     """Return the key in `file`, or None if it is missing or no runtime would accept it. Raises `OSError`."""
     try:
         pair = KeyPair.parse(read(file) or "")

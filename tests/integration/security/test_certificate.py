@@ -41,11 +41,11 @@ while True:
 class Scene:
     """One node with containerd, podman and an agent, and a registry."""
 
-    def __init__(self, registry, node) -> None:
+    def __init__(self, registry, node, flags) -> None:
         self.registry = registry
         self.node = node
         self._port = f"--registry-ports={registry.name}={PODMAN_PORT}"
-        self.agent = Agent(node, "", [registry], [self._port])
+        self.agent = Agent(node, "", [registry], [self._port, *flags])
         self.agent.key_file.unlink()
         self.code = ROOT
         self._numbers = count()
@@ -101,8 +101,9 @@ def impostor(lab, port: int) -> tuple:
     return *AS_OTHER_USER, sys.executable, Path(__file__).with_name("impostor.py"), str(port), key
 
 
-async def start(lab, login: Login | None = None) -> Scene:
-    scene = Scene(await lab.add_registry(f"{lab.gateway}:5000", login), *await lab.add_nodes(1))
+async def start(lab, login: Login | None = None, flags=lambda _node: ()) -> Scene:
+    [node] = await lab.add_nodes(1)
+    scene = Scene(await lab.add_registry(f"{lab.gateway}:5000", login), node, flags(node))
     await scene.agent.start()
     return scene
 
@@ -167,7 +168,7 @@ async def test_a_lost_or_expired_key_and_deleted_files_cost_no_pull(lab):
     assert await scene.pull() == ["cri", "podman"], "the running agent still has the key"
     await scene.restart()
     assert await scene.pull() == []
-    await scene.configure()
+    await scene.run("configure")  # as the service does, which does not name podman
     assert await scene.pull() == ["cri", "podman"], "the agent takes the new key without a restart"
 
     expired = trustme.CA().issue_cert("127.0.0.1", not_after=datetime(2020, 1, 1, tzinfo=UTC))
@@ -189,6 +190,34 @@ async def test_a_lost_or_expired_key_and_deleted_files_cost_no_pull(lab):
     assert await scene.pull() == ["cri"]
     await scene.configure()
     assert await scene.pull(["podman"]) == ["podman"]
+
+
+async def test_a_lost_key_costs_no_pull_of_a_pushed_name_which_cannot_fall_back(lab):
+    def flags(node):
+        files = f"--registries-dir={node.certs_d}", f"--registries-conf={node.registries_conf}"
+        return *files, "--push=true", f"--push-dir={node.directory}/pushed"
+
+    scene = await start(lab, flags=flags)
+    key = scene.agent.key_file
+    configure = ("configure", f"--registry=skvaller.internal=http://127.0.0.1:{CLIENT_PORT}")
+    await scene.configure()
+    await scene.run(*configure)
+    image = await scene.registry.publish("team/pushed:v1", [1000])
+    await run("tar", "-C", image.layout, "-cf", archive := lab.directory / "image.tar", ".")
+    secret = f"--secret-file={scene.node.directory}/secret"
+    await scene.agent.command("load", secret, "--name=skvaller.internal/app:v1", str(archive))
+    await scene.node.pull("skvaller.internal/app:v1")
+
+    first = key.read_text()
+    key.unlink()
+    await scene.run(*configure)
+    assert key.read_text() == first, "a new key would fail the pulls that come before their file is renewed"
+
+    key.unlink()
+    await scene.restart()
+    await scene.node.pull("skvaller.internal/app:v1")
+    assert await scene.pull() == ["cri", "podman"]
+    assert key.read_text() != first
 
 
 async def test_an_update_a_rollback_and_the_setting_cost_no_pull_and_cleanup_leaves_no_certificate(lab):

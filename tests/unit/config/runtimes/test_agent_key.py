@@ -9,11 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mirror.config.runtimes import containerd
+from mirror.config.runtimes import containerd, podman_certificate
 from mirror.config.runtimes.agent_key import ServedKey, can_name_certificate, provide_key
 from mirror.config.runtimes.atomic_files import Action, rehearsal
 from mirror.config.runtimes.containerd import ConfigureOptions, cleanup, configure
 from mirror.config.runtimes.existing_hosts import read_existing_hosts
+from mirror.config.runtimes.stale_certificates import renew_certificates
 from mirror.core.key_pair import KeyPair
 
 pytestmark = pytest.mark.slow
@@ -86,3 +87,31 @@ def test_each_file_is_its_own_ca_keeps_that_if_nothing_is_known_and_is_restored(
     cleanup(tmp_path)
     assert [(certificate in text, "ca = " in text) for text in meanwhile] == [(True, False)] * 3
     assert (list(tmp_path.iterdir()), own.read_text()) == ([own.parent], OWN)
+
+
+def test_an_agent_restores_the_key_that_it_serves(tmp_path):
+    pair = provide_key(file := tmp_path / "epoch.tls")
+    served = ServedKey(file, encrypt=True)
+    assert served.context()
+    file.write_text("damaged")
+    assert served.provide() == pair.certificate
+    assert provide_key(file) == pair
+
+
+def test_renewing_gives_the_files_that_configure_writes_and_leaves_those_of_another_port(tmp_path, certificate):
+    def write(root, certificate: str) -> None:
+        (own := root / "certs.d" / "corp.test" / "hosts.toml").parent.mkdir(parents=True)
+        own.write_text(OWN)
+        configure(ConfigureOptions(root / "certs.d", registries={"pushed.test": MIRROR}, certificate=certificate))
+        podman_certificate.trust(root / "podman" / "registries.conf", ["127.0.0.1:29996"], certificate)
+
+    def texts(root) -> dict:
+        return {file.relative_to(root): file.read_text() for file in root.rglob("*") if file.is_file()}
+
+    write(old := tmp_path / "old", KeyPair.generate(["127.0.0.1"]).certificate)
+    write(new := tmp_path / "new", certificate)
+    places = old / "certs.d", old / "podman" / "registries.conf"
+    assert renew_certificates(*places, [28000], lambda: pytest.fail("no key is needed")) == []
+    assert len(renew_certificates(*places, [29990, 29996], lambda: certificate)) == 4
+    assert texts(old) == texts(new)
+    assert renew_certificates(*places, [29990, 29996], lambda: certificate) == []
