@@ -5,13 +5,13 @@
 #     registry = "*"
 #     endpoint = ["http://127.0.0.1:990"]
 #
-# Also set the chart value ports.client to 990. Such an entry cannot name the agent's certificate, and no ordinary user can
-# take a port below 1024 while the agent is down. An existing entry with port 29990 keeps working without that value.
+# Such an entry cannot name the agent's certificate, so it uses a port that no ordinary user can take while the agent is
+# down. An existing entry with port 29990 keeps working, but change it.
 #
 # "*" does not cover a registry that has an entry in settings.container-registry.credentials (except docker.io). Add a
 # mirror entry with the name of each such registry.
 #
-# Such an entry always falls back, which pushed names must not. So with push.enabled, also send skvaller.internal and the
+# The entry always falls back, which pushed names must not. So with push.enabled, also send skvaller.internal and the
 # names in push.registries to loopback, where the fallback is refused. For docker.io, list registry-1.docker.io. Behind a
 # proxy, add the same names to settings.network.no-proxy.
 #
@@ -27,6 +27,7 @@
 # https://bottlerocket.dev/en/os/latest/api/settings/container-registry/
 # https://bottlerocket.dev/en/os/latest/api/settings/network/
 # https://github.com/bottlerocket-os/bottlerocket/blob/develop/SECURITY_GUIDANCE.md
+lowPorts: true
 hosts:
   enabled: false
   certsDir: /etc/containerd/certs.d

@@ -12,11 +12,11 @@
 # 127.0.0.1:996 to spec.registrySources.insecureRegistries of the Image object named `cluster`. OpenShift applies this
 # to one node after another. CRI-O falls back to the registry when no agent answers.
 #
-# Also set the chart value registryPorts to [docker.io=996]. No ordinary user can take a port below 1024 while the agent is
-# down. Existing sets with port 29996 keep working without that value.
+# The agent serves port 29996 also at 996, which no ordinary user can take while the agent is down. Existing entries with
+# ports 29996 and 29990 keep working, but change them.
 #
 # With push.enabled, the chart creates both sets for skvaller.internal and push.registries, with NeverContactSource. Add
-# 127.0.0.1:29990 to the insecure registries too. OpenShift may drain each node when these sets change. Do not list a
+# 127.0.0.1:990 to the insecure registries too. OpenShift may drain each node when these sets change. Do not list a
 # registry in push.registries from which OpenShift pulls its own images, such as quay.io.
 #
 # OpenShift's firewall rules close the default ports between nodes and open 9000-9999. Its own services do not use the
@@ -35,6 +35,7 @@ ports:
   metrics: 9994
 push:
   mirrorSets: true
+lowPorts: true
 registryPorts: [docker.io=29996]
 securityContextConstraints: privileged
 seLinuxOptions:

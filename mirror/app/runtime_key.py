@@ -23,7 +23,7 @@ def restore_trust(settings: Settings, key: ServedKey) -> None:
     if not (key.encrypt and key.file):
         return
     key.certificate()  # from now on, the agent can restore a lost key file
-    ports = [settings.client_port, *(each.port for each in settings.registry_ports)]
+    ports = settings.client_ports
     try:
         changes = renew_certificates(settings.registries_dir, settings.registries_conf, ports, key.provide)
     except OSError as error:

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.k8s.chart_objects import VALUES_FILES, environment, node_paths, umbrella
+from mirror.config.settings.settings import load
+from tests.k8s.chart_objects import VALUES_FILES, container, environment, node_paths, umbrella
 from tests.k8s.tools import CHART, HELM_VERSIONS, KUBE_VERSION, default_values, helm, render
 
 RELEASE = ("--namespace=skvaller", f"--kube-version={KUBE_VERSION}")
@@ -112,3 +113,14 @@ def test_the_agent_resolves_names_with_the_nodes_own_hosts_file_unless_the_user_
     assert "/etc/hosts" not in node_paths(
         "--set=extraVolumeMounts[0].name=own,extraVolumeMounts[0].mountPath=/etc/hosts"
     )
+
+
+@pytest.mark.parametrize("platform", ["gke", "bottlerocket", "openshift"])
+def test_an_entry_from_the_notes_has_a_port_below_1024_that_the_agent_serves_by_default(platform: str) -> None:
+    flags = f"--set=platform={platform}", "--set=push.enabled=true"
+    notes = helm("install", "skvaller", CHART, "--dry-run=client", *flags, major=4).partition("NOTES:")[2]
+    named = set(map(int, re.findall(r"127\.0\.0\.1:(\d+)", notes)))
+    settings = load({}, {name: value for name, value in environment(*flags).items() if "PORT" in name}, None)
+    assert named == set(settings.served_low_ports.values())
+    assert settings.served_low_ports[29990] == 990, "existing entries and port-forwards keep working"
+    assert container("agent", *flags)["securityContext"]["capabilities"]["add"] == ["NET_BIND_SERVICE"]

@@ -120,7 +120,11 @@ def test_on_openshift_mirror_sets_keep_cri_o_from_the_real_registries() -> None:
     assert not [kind for kind in objects(OPENSHIFT) if kind.endswith("MirrorSet")]
     made = objects(OPENSHIFT, "--set=push.enabled=true,push.registries={docker.io,*.example.com,corp.test:5000}")
     expected = [
-        {"source": name, "mirrors": [f"127.0.0.1:29990/{name}"], "mirrorSourcePolicy": "NeverContactSource"}
+        {
+            "source": name,
+            "mirrors": [f"127.0.0.1:{port}/{name}" for port in (990, 29990)],
+            "mirrorSourcePolicy": "NeverContactSource",
+        }
         for name in ("skvaller.internal", "docker.io")
     ]
     assert made["ImageTagMirrorSet"]["spec"] == {"imageTagMirrors": expected}

@@ -78,6 +78,10 @@
 - name: SKVALLER_{{ upper $port }}_PORT
   value: {{ $number | quote }}
 {{- end }}
+{{- if .Values.lowPorts }}
+- name: SKVALLER_LOW_PORTS
+  value: "true"
+{{- end }}
 {{- with .Values.registryPorts }}
 - name: SKVALLER_REGISTRY_PORTS
   value: {{ join "," . | quote }}

@@ -13,7 +13,12 @@ spec:
   image{{ $by }}Mirrors:
     {{- range include "skvaller.pushedRegistries" $ | splitList " " }}
     - source: {{ . | quote }}
-      mirrors: ["127.0.0.1:{{ $.Values.ports.client }}/{{ . }}"]
+      mirrors:
+        {{- $registry := . }}
+        {{- /* CRI-O uses only a port that the operator has listed as insecure, which can still be the usual one. */}}
+        {{- range list (include "skvaller.plainPort" $) (toString $.Values.ports.client) | uniq }}
+        - "127.0.0.1:{{ . }}/{{ $registry }}"
+        {{- end }}
       mirrorSourcePolicy: NeverContactSource
     {{- end }}
 {{- end }}

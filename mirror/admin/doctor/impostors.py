@@ -49,13 +49,19 @@ def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
     urls = [(file, url.rstrip("/")) for file in facts.hosts or () for url, _ in file.hosts]
     plain = [file for file, url in urls if url == mirror]
     if plain and _is_open(mirror):
+        if (low := facts.low_url(mirror)) != mirror:
+            remedy = f"Change the entry to {low}, where the agent listens too."
+        else:
+            remedy = (
+                "Run `skvaller configure`; the agent needs an epoch_file for its key. If you or the platform wrote the "
+                "entry, turn on low_ports (in the chart: lowPorts), and use port 990 there."
+            )
         yield Finding(
             "certificate",
             Level.WARNING,
             f"The agent is listed without a certificate in {_paths(plain)}.",
             _RISK,
-            "Run `skvaller configure`; the agent needs an epoch_file for its key. If you or the platform wrote the "
-            f"entry, use a client_port below {UNPRIVILEGED_FROM} there and in the agent (in the chart: ports.client).",
+            remedy,
         )
     elif not plain and any(
         url == with_tls(mirror) and file.certificate == facts.tls["certificate"] for file, url in urls

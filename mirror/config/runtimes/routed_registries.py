@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, FILE_NAME, in_force, split
 from mirror.config.runtimes.existing_hosts import FILE_BYTES_MAX
 from mirror.config.runtimes.hosts_syntax import read_hosts_file
+from mirror.config.settings.low_ports import low_port
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.core.oci import DOCKER_HUB
 
@@ -42,5 +43,6 @@ def bypassing(registries: Collection[str], config_path: Path, port: int, *, dock
 def _lists_agent(directory: Path, port: int, parse: Callable[[str], dict[str, Any]] = read_hosts_file) -> bool:
     with suppress(OSError, ValueError, TypeError, *TOML_ERRORS), (directory / FILE_NAME).open("rb") as file:
         document = parse(file.read(FILE_BYTES_MAX).decode())
-        return any(urlsplit(str(url)).port == port for url in (document.get("server", ""), *document.get("host", ())))
+        urls = document.get("server", ""), *document.get("host", ())
+        return any(urlsplit(str(url)).port in {port, low_port(port)} for url in urls)
     return False

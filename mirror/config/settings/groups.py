@@ -14,7 +14,7 @@ _GROUPS: Final = {
         "disk_free_min"
     ),
     "Cluster and ports": (
-        "name cluster read_node *_address client_port peer_port publish_port router_port metrics_port epoch_*"
+        "name cluster read_node *_address client_port low_ports peer_port publish_port router_port metrics_port epoch_*"
     ),
     "Runtime and registries": "mirroring store containerd_* docker_* registr* cache_* upstream_*",
     "Disk space": "layout_* spool_* kubelet_*",

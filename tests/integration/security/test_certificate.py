@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import shlex
 import shutil
 import sys
 from contextlib import asynccontextmanager
@@ -19,7 +20,7 @@ from mirror.core.key_pair import KeyPair
 from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, Agent, shared_key
 from tests.integration.ordinary import LAST_RELEASE, code_of
 from tests.integration.security.other_user import AS_OTHER_USER
-from tests.lab.process import run
+from tests.lab.process import CommandError, run
 from tests.lab.registry import Login
 from tests.waiting import until
 
@@ -139,6 +140,22 @@ async def test_podman_sends_no_request_to_a_program_on_the_port_of_a_killed_agen
         await scene.configure()
         await scene.pull(["podman"])
         assert "/v2/" in heard()
+
+
+async def test_a_platforms_entry_works_at_the_low_port_and_at_the_usual_one_which_the_doctor_names(lab):
+    scene = await start(lab, flags=lambda node: ("--low-ports=true", f"--registries-dir={node.certs_d}"))
+    (file := scene.node.certs_d / scene.registry.name / "hosts.toml").parent.mkdir(exist_ok=True)
+    for port in (CLIENT_PORT, 990):
+        file.write_text(f'server = "{scene.registry.url}"\n[host."http://127.0.0.1:{port}"]\n')
+        assert await scene.pull(["cri"]) == ["cri"]
+        doctor = shlex.join(map(str, (*COMMAND, "doctor", "--certs-dir", scene.node.certs_d)))
+        said = await scene.node.run("sh", "-c", f"{doctor} || true")
+        assert (str(file) in said) is ("Change the entry to http://127.0.0.1:990" in said) is (port != 990), said
+
+    await scene.agent.process.kill()
+    with pytest.raises(CommandError, match="PermissionError"):
+        await scene.node.run(*impostor(lab, 990))
+    await scene.pull(["cri"])
 
 
 async def test_containerd_finishes_a_layer_from_the_registry_if_the_agent_is_killed_inside_tls(lab):

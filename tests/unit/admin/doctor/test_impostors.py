@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from mirror.admin.doctor.checks import check_hosts
 from mirror.admin.doctor.facts import PodmanMirror
 from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.impostors import check_impostors
 from mirror.config.runtimes.podman import Review
-from tests.unit.admin.doctor.healthy_node import URL, WELL, hosts_file
+from tests.unit.admin.doctor.healthy_node import URL, WELL, agent, hosts_file
 
 CHECKED = replace(hosts_file("https://127.0.0.1:29990"), certificate="ours")
 LOW = "http://127.0.0.1:990"
@@ -38,3 +39,13 @@ def podman(port: int, *, is_insecure: bool) -> dict:
 def test_an_entry_needs_the_agents_certificate_or_a_port_below_1024(changes, levels):
     facts = replace(WELL, **{"hosts": (), "tls": {"certificate": "ours", "encrypt": True}} | changes)
     assert [each.level for each in check_impostors(facts)] == levels
+
+
+@pytest.mark.parametrize(("low_ports", "remedy"), [([990], f"Change the entry to {LOW}"), ([], "turn on low_ports")])
+def test_the_remedy_for_a_plain_entry_is_the_low_port_which_counts_as_the_mirror_if_it_is_served(low_ports, remedy):
+    facts = replace(WELL, agent=agent(low_ports=low_ports), tls={"certificate": "", "encrypt": True})
+    [finding] = check_impostors(facts)
+    assert remedy in finding.remedy
+    moved = replace(facts, hosts=(hosts_file(LOW),))
+    assert not list(check_impostors(moved))
+    assert (Level.PROBLEM in {each.level for each in check_hosts(moved)}) is not bool(low_ports)
