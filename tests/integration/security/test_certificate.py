@@ -19,6 +19,7 @@ from mirror.config.runtimes.containerd import ConfigureOptions, cleanup, configu
 from mirror.core.key_pair import KeyPair
 from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, Agent, shared_key
 from tests.integration.ordinary import LAST_RELEASE, code_of
+from tests.integration.security.loopback import RECORDER
 from tests.integration.security.other_user import AS_OTHER_USER
 from tests.lab.process import CommandError, run
 from tests.lab.registry import Login
@@ -29,14 +30,6 @@ pytestmark = pytest.mark.both_containerds
 PODMAN_PORT = 29996
 PASSWORD = ("deploy", "made-up-4711")
 HEADER = base64.b64encode(":".join(PASSWORD).encode()).decode()
-RECORDER = """
-import socket, sys
-link = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(3))
-link.bind(("lo", 3))
-print("listening", flush=True)
-while True:
-    print(link.recv(1 << 20), flush=True)
-"""
 
 
 class Scene:

@@ -1,0 +1,57 @@
+"""The manual's update from the last release and its rollback, on machines with systemd that pull all the time."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import AsyncExitStack
+
+import pytest
+
+from tests.integration.install.docker_hosts import join
+from tests.integration.install.machines import MEGABYTE, SKVALLER, start_containerd
+from tests.integration.ordinary import LAST_RELEASE, code_of
+from tests.lab.booted import Booted, booted
+from tests.lab.registry import Login
+from tests.lab.steady_pulls import steady_pulls
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1500)]
+
+CERTIFICATES = "grep -rls 'BEGIN CERTIFICATE' /etc/containerd /var/lib/skvaller || true"
+
+
+def put_program(machine: Booted, *, is_released: bool) -> None:
+    """Replace the program, as pip does."""
+    first = "import sys\nsys.path.insert(0, '/opt/released')\n" if is_released else ""
+    machine.path(SKVALLER).write_text(f"#!/opt/skvaller/bin/python\n{first}from mirror.cli import main\nmain()\n")
+
+
+async def test_no_pull_fails_in_an_update_and_a_rollback_and_uninstalling_leaves_no_certificate(lab):
+    public = await lab.add_registry()
+    private = await lab.add_registry("private.test", Login("me", "secret"))
+    released = await asyncio.to_thread(code_of, LAST_RELEASE)
+    nodes = await lab.add_machines(2)
+    async with AsyncExitStack() as stack:
+        first, second = machines = [await stack.enter_async_context(booted(node)) for node in nodes]
+        for machine in machines:
+            for package in ("gossip", "mirror"):
+                shutil.copytree(released / package, machine.path(f"/opt/released/{package}"))
+            put_program(machine, is_released=True)
+            for registry in (public, private):
+                await start_containerd(machine, registry)
+        await first.run(f"{SKVALLER} install --restart-containerd")
+        await join(second, first, "--restart-containerd")
+
+        for number, is_released in enumerate((False, True, False)):
+            async with steady_pulls(nodes, public, private):
+                for machine in machines:
+                    put_program(machine, is_released=is_released)
+                    assert "A test pull went through the mirror" in await machine.run(f"{SKVALLER} install", 300)
+                    assert ("hosts.toml" in await machine.run(CERTIFICATES)) is not is_released
+            image = await public.publish(f"lib/app:v{number}", [MEGABYTE])
+            await asyncio.gather(*(node.pull(image.name) for node in nodes))
+            assert sum(map(public.bytes_sent, image.layers())) == image.size()
+
+        for machine in machines:
+            await machine.run("skvaller uninstall")
+            assert await machine.run(CERTIFICATES) == ""
