@@ -37,11 +37,12 @@ class Visibility(Enum):
 
 
 async def ask_anonymously(
-    upstream: Upstream, request: Request, *, was_public: bool
+    upstream: Upstream, request: Request, *, may_be_deleted: bool
 ) -> tuple[Visibility, RefusedError | None]:
     """Return a repository's visibility, and the refusal if it is public but this manifest is blocked.
 
-    A list of tags keeps a repository that `was_public` public. Only a manifest makes it so.
+    Only a manifest shows that a repository is public, with one exception. `may_be_deleted` means that the repository
+    was public, and that nobody has just got this manifest. A 404 then leaves it public if its list of tags is empty.
     """
     found = Visibility.UNKNOWN
     endpoints = upstream.route(request)
@@ -49,7 +50,7 @@ async def ask_anonymously(
         try:
             async with asyncio.timeout(HOST_S_MAX):
                 visibility, refusal = await _ask_host(
-                    upstream, endpoint, request, is_last=endpoint is endpoints[-1], was_public=was_public
+                    upstream, endpoint, request, is_last=endpoint is endpoints[-1], may_be_deleted=may_be_deleted
                 )
         except (SourceError, TimeoutError) as error:
             if lacks_ca(error):  # the runtime may trust this cache, and then goes no further
@@ -64,7 +65,7 @@ async def ask_anonymously(
 
 
 async def _ask_host(
-    upstream: Upstream, endpoint: Endpoint, request: Request, *, is_last: bool, was_public: bool
+    upstream: Upstream, endpoint: Endpoint, request: Request, *, is_last: bool, may_be_deleted: bool
 ) -> tuple[Visibility, RefusedError | None]:
     refusal = await upstream.head_at(endpoint, request)
     if refusal and refusal.status == 401 and (challenge := Challenge.find(refusal.headers)):
@@ -81,11 +82,12 @@ async def _ask_host(
         return Visibility.PRIVATE, None
     if refusal.status not in {403, 404} or (refusal.status == 404 and not is_last):
         return Visibility.UNKNOWN, None
-    # The manifest is blocked or deleted, or the whole repository is closed. The list of tags tells which.
-    with suppress(RefusedError):
-        tags = await upstream.tags_at(endpoint, request)
-        if was_public or await upstream.serves_any_at(endpoint, request, tags):
-            return Visibility.PUBLIC, refusal if refusal.status == 403 else None
+    # The manifest is blocked or deleted, or the whole repository is closed. Its other images tell which.
     # A host that asks for no login hides nothing. Its 404 may come from a proxy whose registry has stopped.
     is_closed = refusal.status == 403 or request.authorization is not None
+    with suppress(RefusedError):
+        serves = await upstream.serves_any_at(endpoint, request)
+        if serves or (serves is None and may_be_deleted and refusal.status == 404):
+            return Visibility.PUBLIC, refusal if refusal.status == 403 else None
+        is_closed = is_closed or serves is False
     return Visibility.PRIVATE if is_closed else Visibility.UNKNOWN, None

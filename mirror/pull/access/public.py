@@ -161,9 +161,9 @@ class PublicRepositories:
             # Docker Hub and Harbor show in a token that it is anonymous.
             self._grants.allow(repository, [ANYBODY], asyncio.get_running_loop().time())
         elif is_public and not self._is_advertised(content_key(request.digest)):
-            self._start(repository, request.digest, JUST_ANSWERED_S, AFTER_MANIFESTS_S)
+            self._start(repository, request.digest, JUST_ANSWERED_S, AFTER_MANIFESTS_S, exists=True)
         elif repository not in self._paused:
-            self._start(repository, request.digest, RENEWAL_S)
+            self._start(repository, request.digest, RENEWAL_S, exists=True)
 
     def copies(self, request: Request) -> None:
         """Let `check_stored` cover an image that the agent copies, for which the runtime gets no record."""
@@ -179,7 +179,8 @@ class PublicRepositories:
     def not_found(self, request: Request) -> None:
         """Check a public repository after a 404, with which some registries hide a private one from a token."""
         if request.authorization:
-            self._start(request.repository, request.reference, PAUSE_S)
+            stored = self._links.images.get(request.repository)  # it says more than a name that may be mistyped
+            self._start(request.repository, stored or request.reference, PAUSE_S)
 
     async def check_stored(self, node_login: NodeLogin | None) -> None:
         """Check the repositories that this node has images of, until cancelled."""
@@ -211,7 +212,15 @@ class PublicRepositories:
                 async with asyncio.timeout(STORED_RETRY_S + 1):
                     await self._links.has_new_images.wait()
 
-    def _start(self, repository: Repository, reference: Reference, age_s_max: float, pause_s: float = 0.0) -> None:
+    def _start(
+        self,
+        repository: Repository,
+        reference: Reference,
+        age_s_max: float,
+        pause_s: float = 0.0,
+        *,
+        exists: bool = False,
+    ) -> None:
         key = repository, None
         is_due = self._grants.age_s(repository, [ANYBODY]) >= age_s_max
 
@@ -220,7 +229,7 @@ class PublicRepositories:
             await asyncio.sleep(pause_s)
             await self._spread()
             if self._grants.age_s(repository, [ANYBODY]) >= asyncio.get_running_loop().time() - began_at:
-                await self._check(repository, reference, None)
+                await self._check(repository, reference, None, exists=exists)
 
         if key not in self._running and len(self._running) < CHECKS_MAX and is_due:
             self._paused[repository] = None
@@ -230,14 +239,19 @@ class PublicRepositories:
     async def _spread(self) -> None:
         await asyncio.sleep(self._rng.uniform(0, min(SPREAD_S * len(self._node.members()), SPREAD_S_MAX)))
 
-    async def _check(self, repository: Repository, reference: Reference, pull: Request | None) -> RefusedError | None:
-        """Ask for a manifest anonymously, and publish the answer. Return the refusal if the manifest is blocked."""
+    async def _check(
+        self, repository: Repository, reference: Reference, pull: Request | None, *, exists: bool = False
+    ) -> RefusedError | None:
+        """Ask for a manifest anonymously, and publish the answer. Return the refusal if the manifest is blocked.
+
+        `exists` means that a login has just got the manifest, so that a 404 can only hide it.
+        """
         asked_at = asyncio.get_running_loop().time()
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT)
         if pull:  # the same hosts, and some of them admit only a User-Agent that they know
             request = replace(request, all_or_nothing=pull.all_or_nothing, user_agent=pull.user_agent)
-        was_public = bool(self._grants.last(repository, [ANYBODY]))
-        visibility, refusal = await ask_anonymously(self._upstream, request, was_public=was_public)
+        may_be_deleted = bool(self._grants.last(repository, [ANYBODY])) and not exists
+        visibility, refusal = await ask_anonymously(self._upstream, request, may_be_deleted=may_be_deleted)
         if visibility is Visibility.PUBLIC:
             self._grants.allow(repository, [ANYBODY], asked_at, RENEWAL_S if pull else 0.0)
             if pull and isinstance(reference, Digest):

@@ -389,3 +389,15 @@ def test_cloud_tokens_have_cover_and_push_out_no_lasting_password(user, monkeypa
         assert [await teams.pull("b", image, each) for each in (RED, tokens[0], tokens[-1])] == [True, False, True]
 
     play(scene, "basic", "ab")
+
+
+def test_a_list_of_tags_keeps_no_revoked_password_in_a_repository_that_is_hidden_from_it():
+    async def scene(teams: Teams):
+        image = await held(teams)
+        teams.registry.list_to_anybody(image.tag)
+        teams.registry.readers |= {"red/app": {BLUE}, "red/other": {RED}}
+        assert not await teams.pull("b", image, RED)
+        teams.registry.trouble = "errors"
+        assert not await teams.pull("c", image, RED)
+
+    play(scene, "hides")

@@ -139,3 +139,55 @@ def test_without_its_stored_image_a_repository_is_public_only_if_another_can_be_
         assert (image.repository in node.sources.access.open) is (None in readers)
 
     play(scene, "basic", "a")
+
+
+@pytest.mark.parametrize("status", [403, 404])
+@pytest.mark.parametrize("sign", ["a pull by digest", "a pull by tag", "a day"])
+def test_a_repository_that_has_become_private_is_closed_although_anybody_may_list_its_tags(status, sign, monkeypatch):
+    monkeypatch.setattr("mirror.pull.access.public.STORED_S", STORED_RETRY_S)
+
+    async def scene(teams: Teams):
+        image = await held(teams)
+        await asyncio.sleep(PAUSE_S)
+        teams.registry.list_to_anybody(image.tag)
+        for reference in image.tag, image.digest:
+            teams.registry.fail(f"/manifests/{reference}", status)
+        client = teams.client("b", None)
+        await client.get(image.repository, "blobs", Digest.of(b"only to log in"))
+        if sign == "a day":
+            await asyncio.sleep(3 * STORED_RETRY_S)
+        else:
+            assert not await client.pull(image, by_tag=sign == "a pull by tag")
+            await asyncio.sleep(PAUSE_S)
+        assert image.repository not in teams.nodes["c"].sources.access.open
+
+    play(scene)
+
+
+def test_an_empty_list_of_tags_keeps_no_repository_public_that_serves_only_a_login():
+    async def scene(teams: Teams):
+        image = await held(teams)
+        await asyncio.sleep(PAUSE_S)
+        teams.registry.list_to_anybody()
+        teams.registry.readers["library/app"] = {RED}
+        assert await teams.pull("a", teams.registry.push("library/app:2", b"new"), RED, by_tag=True)
+        assert await teams.client("c", None).get(image.repository, "blobs", Digest.of(LAYER)) is None
+
+    play(scene, "hides")
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_repository_stays_public_although_its_first_tags_cannot_be_pulled(is_deleted):
+    async def scene(teams: Teams):
+        image = await held(teams)
+        await asyncio.sleep(PAUSE_S)
+        teams.registry.list_to_anybody("old")
+        if is_deleted:
+            teams.registry.objects["library/app"].clear()
+            teams.registry.fail("/manifests/old", 412)
+        assert await teams.client("a", None).get(image.repository, "manifests", "mistyped", "HEAD") is None
+        await asyncio.sleep(PAUSE_S)
+        teams.registry.trouble = "errors"
+        assert await teams.pull("c", image, None)
+
+    play(scene)
