@@ -57,7 +57,6 @@ class Fetcher:
         root: Digest,
         pin: Callable[[Digest], None],
         *,
-        foreign_too: bool = False,
         partial: bool = False,
         from_runtimes: bool = False,
         admit: Callable[[dict[Digest, int]], None] | None,
@@ -65,7 +64,6 @@ class Fetcher:
         """Fetch the missing objects of the image whose top manifest is `root`. Return the sizes of all its objects.
 
         - `pin` is called with each object's digest, so that the caller can keep the object.
-        - `foreign_too` also requires foreign layers (layers with external URLs). Otherwise they may be missing.
         - `partial` skips the manifests in an index that no node has, such as platforms that were not pushed.
         - `from_runtimes` also uses the nodes' stores. It is for repairs only.
         - `admit` is called with the sizes of the objects that a manifest lists, and may raise before they are fetched.
@@ -84,9 +82,9 @@ class Fetcher:
             data = await self._directory.reader.read(digest)
             sizes[digest] = len(data)
             listed = Manifest.parse(data).parts
-            # Keep the listed objects that must be fetched. The first filter drops foreign layers that no holder has,
-            # unless `foreign_too` is set. With `partial`, the second drops manifests that no node has.
-            parts = [each for each in listed if foreign_too or not each.foreign or self._reports.exists(each.digest)]
+            # Keep the listed objects that must be fetched. The first filter drops foreign layers (those with external
+            # URLs) that no holder has. With `partial`, the second drops manifests that no node has.
+            parts = [each for each in listed if not each.foreign or self._reports.exists(each.digest)]
             parts = [each for each in parts if not partial or each.kind is Kind.BLOB or exists(each.digest, each.kind)]
             if len(sizes) + len(parts) > OBJECTS_MAX:
                 raise InvalidManifestError(f"the image has more than {OBJECTS_MAX} manifests and blobs")

@@ -8,7 +8,8 @@ layer can serve it for the other images too (`mirror.pull.access.provenance`).
 
 An image's author can list any digest. A link needs the image and the object on the same node, and there containerd
 gives a stored object to any pod whose image lists it, without any mirror. A layout gives nothing to its clients in that
-way, so it reports only imported images, and not pulled ones (`mirror.stores.origin_changes`).
+way, so it reports only imported images, and not pulled ones (`mirror.stores.origin_changes`). The push token can put an
+image on every node, so a pushed image links only the objects that were pushed (`mirror.app.push`).
 
 A key is `Y<repository's id><object's id>...`, with the objects in order. So a node needs about one key for each of its
 repositories, and nodes with the same images share it.
@@ -29,7 +30,7 @@ from mirror.stores.inventory import take_inventory
 from mirror.stores.origins import without_doubtful
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from gossip import Node
     from mirror.core.oci import Digest, Repository
@@ -55,9 +56,11 @@ class Links:
     """The links of all members. Pass the store's events to `heard`, and keep `run` running.
 
     `images` has one manifest of each repository on this node, and `has_new_images` is set when it gains a repository.
+    `may_link` returns whether an image of a repository links an object that it lists.
     """
 
-    def __init__(self, node: Node, store: Store) -> None:
+    def __init__(self, node: Node, store: Store, may_link: Callable[[Repository, Digest], bool]) -> None:
+        self._may_link = may_link
         self._node = node
         self._store = store
         self._origins: dict[Digest, tuple[Repository, ...]] = {}
@@ -129,7 +132,8 @@ class Links:
         for repository, root in images:
             inventory = await in_thread(take_inventory, root, self._store.blob_file)
             for digest in (root, *inventory.parts):
-                listed.setdefault(digest, set()).add(repository)
+                if self._may_link(repository, digest):
+                    listed.setdefault(digest, set()).add(repository)
         in_images = [digest for digest, origins in listed.items() if origins]
         for digest, origins in listed.items():
             before = self.here(digest)  # a further label may have made the store's record unclear

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 
 from aiohttp import web
@@ -13,6 +14,7 @@ from tests.integration.agents import (
     MIRROR_PORT,
 )
 from tests.lab import Node
+from tests.lab.images import HERE
 
 
 async def ask(node: Node, path: str, registry: str, *options: str) -> tuple[int, str]:
@@ -25,6 +27,24 @@ async def ask(node: Node, path: str, registry: str, *options: str) -> tuple[int,
     curl = ("curl", "--silent", "--max-time", "20", "--header", accept, "--dump-header", "-", "--output", "/dev/null")
     head = await node.run(*curl, *options, url)
     return int(re.findall(r"^HTTP/\S+ (\d+)", head, re.MULTILINE)[-1]), head
+
+
+def listing(layer: Digest, size: int, diff_ids: Sequence[Digest] = ()) -> dict[str, bytes]:
+    """Return the objects of an image, by tag and digest, that lists a layer which its registry does not have."""
+    rootfs = {"type": "layers", "diff_ids": list(map(str, diff_ids))}
+    config = json.dumps({"architecture": HERE, "os": "linux", "rootfs": rootfs}).encode()
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": OCI_MANIFEST,
+        "config": {
+            "mediaType": "application/vnd.oci.image.config.v1+json",
+            "digest": str(Digest.of(config)),
+            "size": len(config),
+        },
+        "layers": [{"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": str(layer), "size": size}],
+    }
+    data = json.dumps(manifest).encode()
+    return {"v1": data, str(Digest.of(data)): data, str(Digest.of(config)): config}
 
 
 @asynccontextmanager

@@ -5,13 +5,12 @@ switch.
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 from pathlib import Path
 
 import pytest
 
-from mirror.core.oci import OCI_MANIFEST, Digest
+from mirror.core.oci import Digest
 from mirror.p2p.cluster.keys import SWITCH_GROUP
 from tests.integration.agents import (
     READY_TIMEOUT_S,
@@ -24,7 +23,7 @@ from tests.integration.agents import (
     observer,
     start_agents,
 )
-from tests.integration.security.requests import ask, registry_that_says_yes
+from tests.integration.security.requests import ask, listing, registry_that_says_yes
 from tests.lab import Image, Lab, Login, Node, PullError, Registry
 from tests.waiting import until
 
@@ -105,23 +104,6 @@ async def test_a_wrong_password_for_a_basic_auth_registry_is_tried_only_once(lab
     assert sum(registry.bytes_sent(layer) for layer in image.layers()) == 0
 
 
-def listing(layer: Digest, size: int) -> dict[str, bytes]:
-    """Return the objects of an image, by tag and digest, that lists a layer which its registry does not have."""
-    config = json.dumps({"architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": []}}).encode()
-    manifest = {
-        "schemaVersion": 2,
-        "mediaType": OCI_MANIFEST,
-        "config": {
-            "mediaType": "application/vnd.oci.image.config.v1+json",
-            "digest": str(Digest.of(config)),
-            "size": len(config),
-        },
-        "layers": [{"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": str(layer), "size": size}],
-    }
-    data = json.dumps(manifest).encode()
-    return {"v1": data, str(Digest.of(data)): data, str(Digest.of(config)): config}
-
-
 @pytest.mark.parametrize("rules", ["authorize=open", "authorize=upstream"])
 @pytest.mark.parametrize("name", ["private.test", "private.test:5000"])
 async def test_a_private_digest_in_another_registrys_name_is_refused_whatever_that_registry_says(
@@ -136,9 +118,12 @@ async def test_a_private_digest_in_another_registrys_name_is_refused_whatever_th
     await agents[0].pull(image, auth=RIGHT)
     jobs = await add_job_agent(lab, agents, places)
     (layer, size), *_ = image.layers().items()
-    async with registry_that_says_yes(lab.gateway, 7000, listing(layer, size)) as asked:
-        # containerd adds this label to a stored layer even if the pull that lists it then fails.
-        await nodes[0].ctr("content", "label", str(layer), "containerd.io/distribution.source.evil.test=x/y")
+    async with registry_that_says_yes(lab.gateway, 7000, listing(layer, size, [Digest.of(b"a guess")])) as asked:
+        for node in nodes:  # the second lacks the layer, and the first finds that its diff ID is wrong
+            with pytest.raises(PullError):
+                await node.pull("evil.test/x/y:v1", via="cri")
+        assert layer not in nodes[1].content()
+        assert "distribution.source.evil.test=x/y" in await nodes[0].ctr("content", "ls", f"digest=={layer}")
         for node in (*nodes, jobs.node):
             for digest in image.objects():
                 for kind in ("manifests", "blobs"):

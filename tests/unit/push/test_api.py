@@ -28,7 +28,7 @@ from tests.unit.push.agents import APP, agents, descriptor, index, manifest
 from tests.waiting import until
 
 LAYER = random.Random(1).randbytes(300_000)
-PRIVATE = b"a layer of a protected image"
+PRIVATE = b"a layer of a private image"
 
 
 @pytest.fixture
@@ -122,9 +122,8 @@ async def test_the_token_and_pushed_names_never_reach_a_registry(tmp_path, regis
 
 
 @pytest.mark.slow
-async def test_a_push_cannot_claim_a_protected_blob(tmp_path, registry):
-    rules = f"private.test={registry.location},authorize=upstream"
-    async with agents(tmp_path, registries=rules) as (agent,):
+async def test_a_push_cannot_claim_a_private_blob(tmp_path, registry):
+    async with agents(tmp_path, registries=f"private.test={registry.location}") as (agent,):
         digest = Digest.of(PRIVATE)
         assert (await agent.send("GET", f"/v2/private.test/app/blobs/{digest}")).body == PRIVATE
         await until((agent.settings.layout_dir / "blobs" / "sha256" / digest.hex).exists)
@@ -135,11 +134,14 @@ async def test_a_push_cannot_claim_a_protected_blob(tmp_path, registry):
         for each in (listing, foreign):  # as a blob, a manifest is not checked, so it is not served as a manifest
             await agent.upload(each)
             assert (await agent.send("GET", f"{APP}/manifests/{Digest.of(each)}")).status == 404
-            assert "MANIFEST_BLOB_UNKNOWN" in (await agent.send("PUT", f"{APP}/manifests/v1", index(each))).error
+        for each in (index(listing), listing):
             assert "MANIFEST_BLOB_UNKNOWN" in (await agent.send("PUT", f"{APP}/manifests/v1", each)).error
         hidden = manifest(Layers=[descriptor(PRIVATE)])
         assert "wrong case" in (await agent.send("PUT", f"{APP}/manifests/v1", hidden)).error
         assert await agent.images() == {}
+        assert (await agent.send("PUT", f"{APP}/manifests/v1", foreign)).status == 201
+        for method in "HEAD", "GET":
+            assert (await agent.send(method, f"{APP}/blobs/{digest}")).status == 404
 
 
 @pytest.mark.slow

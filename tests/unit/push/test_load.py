@@ -249,7 +249,7 @@ async def test_simultaneous_loads_for_two_platforms_are_merged(tmp_path, monkeyp
 
 @pytest.mark.slow
 async def test_an_index_that_the_cluster_refuses_is_trimmed_and_still_merged(tmp_path, load, monkeypatch):
-    push = RegistryClient.push_manifest  # without ?partial, the agent refuses as it does while a registry is protected
+    push = RegistryClient.push_manifest  # without ?partial, the agent refuses the index
     monkeypatch.setattr(RegistryClient, "push_manifest", lambda self, name, data, **_: push(self, name, data))
     vendor = Vendor()
     own = vendor.image(BASE)

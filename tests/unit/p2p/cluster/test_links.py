@@ -24,10 +24,10 @@ APP, OTHER = Repository("corp.test", "red/app"), Repository("corp.test", "blue/a
 async def following(store):
     """Yield the links of a node with this store, and those of another member."""
     members = []
-    links = Links(FakeGossip(Config("holder"), members), store)
+    links = Links(FakeGossip(Config("holder"), members), store, lambda *_: True)
     task = asyncio.create_task(links.run())
     try:
-        yield links, Links(FakeGossip(Config("other"), members), MemoryStore())
+        yield links, Links(FakeGossip(Config("other"), members), MemoryStore(), lambda *_: True)
     finally:
         task.cancel()
         await asyncio.wait([task])
