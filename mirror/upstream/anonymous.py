@@ -4,6 +4,8 @@ Only a success proves that. A challenge does not show that an image is private, 
 Neither does the refusal of a listed mirror, because the runtime then goes on to the next host.
 
 The agent's own logins apply, since they would serve that client too. Only HEAD is sent, which counts as no pull.
+
+If a firewall keeps the agent from the token server, the runtime fetches the token (`mirror.pull.outages.probes`).
 """
 
 from __future__ import annotations
@@ -16,13 +18,20 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.upstream.challenge import Challenge
-from mirror.upstream.error_responses import causes, lacks_ca
+from mirror.upstream.error_responses import is_caused_by, lacks_ca
 from mirror.upstream.harbor import BLOCKED
+from mirror.upstream.health import Server
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from mirror.core.content.source import Request
+    from mirror.core.oci import Repository
     from mirror.upstream.endpoints import Endpoint
     from mirror.upstream.source import Upstream
+
+    RuntimeToken = Callable[[Repository, Challenge], Awaitable[str | None]]
+    """Has the runtime fetch an anonymous token. None means that it got none."""
 
 HOST_S_MAX: Final = 60.0
 """The time limit for all requests to one host."""
@@ -37,7 +46,7 @@ class Visibility(Enum):
 
 
 async def ask_anonymously(
-    upstream: Upstream, request: Request, *, may_be_deleted: bool
+    upstream: Upstream, request: Request, runtime_token: RuntimeToken, *, may_be_deleted: bool
 ) -> tuple[Visibility, RefusedError | None]:
     """Return a repository's visibility, and the refusal if it is public but this manifest is blocked.
 
@@ -50,7 +59,12 @@ async def ask_anonymously(
         try:
             async with asyncio.timeout(HOST_S_MAX):
                 visibility, refusal = await _ask_host(
-                    upstream, endpoint, request, is_last=endpoint is endpoints[-1], may_be_deleted=may_be_deleted
+                    upstream,
+                    endpoint,
+                    request,
+                    runtime_token,
+                    is_last=endpoint is endpoints[-1],
+                    may_be_deleted=may_be_deleted,
                 )
         except (SourceError, TimeoutError) as error:
             if lacks_ca(error):  # the runtime may trust this cache, and then goes no further
@@ -65,15 +79,20 @@ async def ask_anonymously(
 
 
 async def _ask_host(
-    upstream: Upstream, endpoint: Endpoint, request: Request, *, is_last: bool, may_be_deleted: bool
+    upstream: Upstream,
+    endpoint: Endpoint,
+    request: Request,
+    runtime_token: RuntimeToken,
+    *,
+    is_last: bool,
+    may_be_deleted: bool,
 ) -> tuple[Visibility, RefusedError | None]:
     refusal = await upstream.head_at(endpoint, request)
     if refusal and refusal.status == 401 and (challenge := Challenge.find(refusal.headers)):
         try:
-            token = await upstream.tokens.fetch_for_check(request.repository.registry, challenge)
+            token = await _fetch_token(upstream, request.repository, challenge, runtime_token)
         except UnavailableError as error:
-            is_refused = any(isinstance(each, RefusedError) for each in causes(error))
-            return Visibility.PRIVATE if is_refused else Visibility.UNKNOWN, None
+            return Visibility.PRIVATE if is_caused_by(error, RefusedError) else Visibility.UNKNOWN, None
         request = replace(request, authorization=f"Bearer {token}")
         refusal = await upstream.head_at(endpoint, request)
     if refusal is None or refusal.status == BLOCKED:
@@ -91,3 +110,17 @@ async def _ask_host(
             return Visibility.PUBLIC, refusal if refusal.status == 403 else None
         is_closed = is_closed or serves is False
     return Visibility.PRIVATE if is_closed else Visibility.UNKNOWN, None
+
+
+async def _fetch_token(
+    upstream: Upstream, repository: Repository, challenge: Challenge, runtime_token: RuntimeToken
+) -> str:
+    """Return an anonymous token. Raises `UnavailableError`."""
+    try:
+        return await upstream.tokens.fetch_for_check(repository.registry, challenge)
+    except UnavailableError as error:
+        is_cut_off = upstream.condition.was_never_reached(repository.registry, Server.TOKENS)
+        is_forbidden = is_caused_by(error, PermissionError)  # no probe may go where the address guard forbids it
+        if is_cut_off and not is_forbidden and (token := await runtime_token(repository, challenge)):
+            return token
+        raise

@@ -17,6 +17,7 @@ from mirror.prefetch.credential_provider import DEFAULT_IMAGES
 from mirror.prefetch.credentials import covers
 from mirror.pull.policy import Unreachable
 from mirror.upstream.bypasses import Cause
+from mirror.upstream.health import Server
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from mirror.pull.access.open_repositories import OpenRepositories
     from mirror.pull.policy import Policy
     from mirror.upstream.bypasses import Bypasses
+    from mirror.upstream.health import RegistryHealth
 
 
 class MissingGrant(StrEnum):
@@ -36,6 +38,7 @@ class MissingGrant(StrEnum):
     CLOUD_IDENTITY = "cloud_identity"
     IDENTITY_UNCHECKED = "identity_unchecked"
     NEVER_ANSWERED = "never_answered"
+    NO_TOKEN_SERVER = "no_token_server"  # noqa: S105 (no password)
 
     def describe(self, registry: str, policy: Policy) -> tuple[str, str]:
         """Return the reason and the remedy for an image from `registry`."""
@@ -73,17 +76,29 @@ _TEXTS: Final = {
         "{registry} has never told an agent whether the image is public, as happens with an imported image.",
         f"The agents ask every ten minutes. If it will not answer, and every pod may have its images, {_OPEN}.",
     ),
+    MissingGrant.NO_TOKEN_SERVER: (
+        "The agent does not reach the token server of {registry}, so it cannot see who may pull the image.",
+        (
+            "Give the agent the runtime's CA, proxy and firewall rules (docs/guides/ca-and-proxy.md), and pull the "
+            f"image once. Or, if every pod may have the registry's images, {_OPEN}."
+        ),
+    ),
 }
 _CLOUDS: Final = tuple(chain(*DEFAULT_IMAGES.values()))
 
 
 @dataclass(frozen=True, slots=True)
 class MissingGrants:
-    """Finds the causes. Any accepted password counts as cover, because no agent knows which secrets pods have."""
+    """Finds the causes. Any accepted password counts as cover, because no agent knows which secrets pods have.
+
+    `has_containerd` is whether containerd runs on this node. Other runtimes show no password in an outage.
+    """
 
     open: OpenRepositories
     settings: Callable[[], Settings]
     bypasses: Bypasses
+    health: RegistryHealth
+    has_containerd: bool
 
     def cause(self, repository: Repository) -> MissingGrant | None:
         """Return why the repository's pods would be refused in an outage, or None if they would not."""
@@ -93,9 +108,11 @@ class MissingGrants:
             return None
         settings = self.settings()
         has_password = grants.has_password(repository)
+        if not has_password and self.health.was_never_reached(repository.registry, Server.TOKENS):
+            return MissingGrant.NO_TOKEN_SERVER
         if not has_password and grants.last(repository, [ANYBODY]) is None:
             return MissingGrant.NEVER_ANSWERED
-        if not has_password and self._keeps_its_login(repository.registry):
+        if self._keeps_its_login(repository.registry) or (not has_password and self._has_bypassed(repository.registry)):
             return MissingGrant.RUNTIME_LOGIN
         # A cloud's password gets a grant like any other, but the next node comes with a new one.
         has_identity = any(covers(each, repository) for each in settings.prefetch_provider_images or _CLOUDS)
@@ -104,8 +121,11 @@ class MissingGrants:
         return None if has_password else MissingGrant.SECRET_UNSEEN
 
     def _keeps_its_login(self, registry: str) -> bool:
-        """Whether this node's runtime is Docker or podman, or has gone past the mirror with a login of its own."""
+        """Whether this node's runtime is Docker or podman, to which another node's accepted password is of no use."""
         settings = self.settings()
-        bypassed = self.bypasses.registries(Cause.NODE_LOGIN) | self.bypasses.registries(Cause.PROTECTED)
         has_port = any(each.registry == registry for each in settings.registry_ports)
-        return settings.docker_socket is not None or has_port or registry in bypassed
+        return settings.docker_socket is not None or has_port or not self.has_containerd
+
+    def _has_bypassed(self, registry: str) -> bool:
+        """Whether this node's runtime has gone past the mirror with a login of its own."""
+        return registry in self.bypasses.registries(Cause.NODE_LOGIN) | self.bypasses.registries(Cause.PROTECTED)

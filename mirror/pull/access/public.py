@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Reference, Repository
     from mirror.p2p.cluster.links import Links
     from mirror.pull.access.open_repositories import OpenRepositories
+    from mirror.upstream.anonymous import RuntimeToken
     from mirror.upstream.source import Upstream
 
     NodeLogin = Callable[[Repository], AbstractAsyncContextManager[str | None]]
@@ -90,8 +91,16 @@ class PublicRepositories:
     """Runs the checks that the module describes. The owner must call `aclose`."""
 
     def __init__(
-        self, node: Node, upstream: Upstream, links: Links, open_repositories: OpenRepositories, rng: random.Random
+        self,
+        node: Node,
+        upstream: Upstream,
+        links: Links,
+        open_repositories: OpenRepositories,
+        rng: random.Random,
+        *,
+        runtime_token: RuntimeToken,
     ) -> None:
+        self._runtime_token = runtime_token
         self._node = node
         self._upstream = upstream
         self._links = links
@@ -251,7 +260,9 @@ class PublicRepositories:
         if pull:  # the same hosts, and some of them admit only a User-Agent that they know
             request = replace(request, all_or_nothing=pull.all_or_nothing, user_agent=pull.user_agent)
         may_be_deleted = bool(self._grants.last(repository, [ANYBODY])) and not exists
-        visibility, refusal = await ask_anonymously(self._upstream, request, may_be_deleted=may_be_deleted)
+        visibility, refusal = await ask_anonymously(
+            self._upstream, request, self._runtime_token, may_be_deleted=may_be_deleted
+        )
         if visibility is Visibility.PUBLIC:
             self._grants.allow(repository, [ANYBODY], asked_at, RENEWAL_S if pull else 0.0)
             if pull and isinstance(reference, Digest):

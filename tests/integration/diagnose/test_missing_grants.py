@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_joined, all_see_image
 from tests.integration.diagnose.doctor import doctor
@@ -15,6 +17,8 @@ from tests.waiting import until
 
 LOGIN = ("alice", "correct horse")
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
+TOKEN_PORT = 7000
+AGENTS_GROUP = "4242"
 
 
 class Scene:
@@ -22,14 +26,18 @@ class Scene:
 
     @classmethod
     async def of(cls, lab, name="private.test", scheme="bearer"):
+        return await cls.with_registry(lab, await lab.add_registry(name, Login(*LOGIN, scheme=scheme)))
+
+    @classmethod
+    async def with_registry(cls, lab, registry, within=()):
         self = cls()
-        self.registry = await lab.add_registry(name, Login(*LOGIN, scheme=scheme))
+        self.registry = registry
         self.image = await self.registry.publish("team/app:1", [1000])
         self.holder, self.other = await lab.add_nodes(2)
         self.settings = lab.directory / "settings.toml"
         self.settings.write_text("")
         self.agents = [
-            Agent(node, f"{self.holder.address}:{ROUTER_PORT}", (), self._flags(node))
+            Agent(node, f"{self.holder.address}:{ROUTER_PORT}", (), self._flags(node), within=within)
             for node in (self.holder, self.other)
         ]
         return self
@@ -74,6 +82,78 @@ class Scene:
                 await self.other.pull(self.image.name, auth=auth)
             await self.other.pull(self.image.name, auth=auth)
         assert self.other.content() == self.image.objects()
+
+
+@asynccontextmanager
+async def behind_a_firewall(lab, *, public):
+    """Yield an installed scene whose token server only containerd reaches, and a function that removes the firewall."""
+    login = Login(*LOGIN, public=public, token_server=f"http://{lab.gateway}:{TOKEN_PORT}")
+    registry = await lab.add_registry("private.test", login)
+
+    async def firewall(action):
+        rule = f"OUTPUT -p tcp --dport {TOKEN_PORT} -m owner --gid-owner {AGENTS_GROUP} -j REJECT".split()
+        for node in scene.holder, scene.other:
+            await node.run("iptables", "--wait", action, *rule)
+
+    tokens = web.Application()
+    tokens.router.add_route("*", "/token", registry.issuer.answer)
+    async with TestServer(tokens, host=lab.gateway, port=TOKEN_PORT):
+        scene = await Scene.with_registry(lab, registry, ("setpriv", "--regid", AGENTS_GROUP, "--clear-groups"))
+        await firewall("-A")
+        await scene.install()
+        yield scene, lambda: firewall("-D")
+
+
+async def test_a_public_image_needs_nothing_although_only_the_runtime_reaches_the_token_server(lab):
+    async with behind_a_firewall(lab, public=True) as (scene, _):
+        await scene.holder.pull(scene.image.name)
+        await scene.assert_covered()
+
+
+async def test_a_private_image_stays_private_until_the_agent_reaches_the_token_server(lab):
+    async with behind_a_firewall(lab, public=False) as (scene, remove_firewall):
+        await scene.holder.pull(scene.image.name, auth=LOGIN)
+        await scene.assert_named("no_token_server", "firewall")
+        with pytest.raises(PullError):
+            await scene.other.pull(scene.image.pinned)
+        await remove_firewall()
+        await scene.holder.pull(scene.image.name, auth=LOGIN)
+        await scene.assert_covered(LOGIN)
+
+
+async def test_another_nodes_pull_secret_is_no_cover_for_podman(lab):
+    scene = await Scene.of(lab)
+    layout = "--store", "oci-layout", "--layout-dir", scene.other.directory / "layout"
+    flags = *scene._flags(scene.other), *layout, "--containerd-socket", scene.other.directory / "absent"
+    podmans = scene.agents[1] = Agent(scene.other, f"{scene.holder.address}:{ROUTER_PORT}", (), flags)
+    await scene.install()
+    scene.other.registries_conf.write_text("")
+    await podmans.configure_podman(scene.registry.name)
+    await scene.holder.pull(scene.image.name, auth=LOGIN)
+    await scene.row(None)
+    scene.agents.reverse()
+    await scene.assert_named("runtime_login", "registry_auth_file")
+
+    file = lab.directory / "logins.json"
+    file.write_text(json.dumps({"auths": {scene.registry.address: {"username": LOGIN[0], "password": LOGIN[1]}}}))
+    await scene.set(f'registry_auth_file = "{file}"')
+    await scene.other.pull(scene.image.name, via="podman")
+    await scene.row(None)
+    with scene.registry.refusing(503, {}):
+        await scene.other.pull(scene.image.name, via="skopeo")
+
+
+async def test_a_changed_secret_is_announced_as_unchecked_and_needs_one_pull(lab):
+    scene = await Scene.of(lab)
+    await scene.install()
+    await scene.holder.pull(scene.image.name, auth=LOGIN)
+    await scene.row(None)
+    changed = LOGIN[0], "a new password"
+    scene.registry.issuer.credentials = changed
+    said = await scene.agents[0].command("images", "--at-risk", scene.image.name)
+    assert "No agent knows if your pods have that secret" in said
+    await scene.holder.pull(scene.image.name, auth=changed)
+    await scene.assert_covered(changed)
 
 
 async def test_a_secret_that_no_agent_has_seen_needs_one_pull(lab):
