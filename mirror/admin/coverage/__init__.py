@@ -6,7 +6,7 @@ which objects belong to it, so they are read from this node's store or from a pe
 Read `assessment.py` first. `risks.py` has the reasons and remedies, and `report.py` serves the result with
 the sums of `totals.py`. `spare_copies.py` and `gaps.py` say whether the cover will last, and `alerting.py` counts that.
 `causes.py` says why a copy is missing, `space.py` whether all copies fit, and `exemptions.py` why an image is left out.
-`pushed_copies.py` has the lasting copies of pushed images, and `withheld.py` the layers that have no link.
+`pushed_copies.py` has the lasting copies of pushed images, and `unlinked.py` the layers that have no link.
 `node_checks.py` asks the nodes whether their runtimes use the mirror, which each finds out with `pull_tests.py`.
 `missing_grants.py` says why the pods of a private image would be refused.
 Only `registry_check.py` sends requests to registries, and only when the operator asks for that. Every report asks the

@@ -49,7 +49,7 @@ class _Answer(NamedTuple):
     """Enough holders that serve the object, or none."""
 
 
-class WithheldObjects:
+class UnlinkedObjects:
     """Asks holders for objects, and caches their answers."""
 
     def __init__(self, ask: AskHolder) -> None:

@@ -6,8 +6,8 @@ import math
 import pytest
 
 from mirror.admin.coverage.risks import Risk
+from mirror.admin.coverage.unlinked import UnlinkedObjects
 from mirror.admin.coverage.verdict import exit_code
-from mirror.admin.coverage.withheld import WithheldObjects
 from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.p2p.cluster.keys import content_key
@@ -102,7 +102,7 @@ async def test_a_report_without_time_keeps_the_earlier_result(error, risk):
         if error:
             raise error
 
-    withheld, now = WithheldObjects(ask), asyncio.get_running_loop().time()
+    withheld, now = UnlinkedObjects(ask), asyncio.get_running_loop().time()
 
     def assess(holders, left_s):
         key = content_key(Digest.of(b"layer"))
