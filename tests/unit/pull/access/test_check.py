@@ -401,3 +401,15 @@ def test_a_list_of_tags_keeps_no_revoked_password_in_a_repository_that_is_hidden
         assert not await teams.pull("c", image, RED)
 
     play(scene, "hides")
+
+
+@pytest.mark.parametrize("login", [None, RED])
+def test_a_new_tag_outlasts_a_brief_failure_of_its_registry(login):
+    async def scene(teams: Teams):
+        assert await teams.pull("a", teams.registry.push("red/app:1", LAYER, readers=[login]), login, by_tag=True)
+        image = teams.registry.push("red/app:2", b"new")
+        teams.registry.trouble = "errors"
+        asyncio.get_running_loop().call_later(0.5, setattr, teams.registry, "trouble", "")
+        assert await teams.pull("a", image, login, by_tag=True)
+
+    play(scene, "basic", "a")
