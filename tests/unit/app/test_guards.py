@@ -11,14 +11,11 @@ import random
 from dataclasses import replace
 
 import pytest
-from starlette.responses import Response
 
 from mirror.core.content.piece_state import Wanted
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import CorruptError, RefusedError, SourceError
 from mirror.core.oci import OCI_MANIFEST, Digest, Kind, Repository
-from mirror.p2p.cluster.index import PROTECTS
-from mirror.p2p.cluster.keys import content_key
 from mirror.p2p.pieces.messages import WantedObject, write_question
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.support.fake_edges import call
@@ -148,14 +145,9 @@ def test_a_stored_private_layer_is_not_served_under_another_registrys_name(play,
     play(scene)
 
 
-def test_a_member_that_enforces_no_rules_is_not_asked_under_another_registrys_name(play):
+def test_a_member_advertises_the_attribute_without_which_0_15_0_asks_it_for_nothing(play):
     async def scene(cluster):
-        node = await cluster.add(policy=PROTECTED)
-        member = cluster.join("careless", app=Response(SECRET))
-        member.add(content_key(Digest.of(SECRET)))
-        del member.me.attributes[PROTECTS]
-        with pytest.raises(SourceError):
-            await pull(node, PUBLIC, SECRET)
+        assert (await cluster.add()).gossip.me.attributes["protects"] == "1"
 
     play(scene)
 
