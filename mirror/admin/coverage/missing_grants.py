@@ -79,8 +79,8 @@ _TEXTS: Final = {
     MissingGrant.NO_TOKEN_SERVER: (
         "The agent does not reach the token server of {registry}, so it cannot see who may pull the image.",
         (
-            "Give the agent the runtime's CA, proxy and firewall rules (docs/guides/ca-and-proxy.md), and pull the "
-            f"image once. Or, if every pod may have the registry's images, {_OPEN}."
+            "Give the agent the runtime's CA, proxy and firewall rules (docs/guides/ca-and-proxy.md), restart it, "
+            f"and pull the image once. Or, if every pod may have the registry's images, {_OPEN}."
         ),
     ),
 }

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Repository
     from mirror.pull.access.check import Access
     from mirror.pull.outages.detection import Outages
+    from mirror.upstream.challenge import Challenge
     from mirror.upstream.tokens import Tokens
 
     TokenAnswer = tuple[int, dict[str, object]]
@@ -62,6 +63,10 @@ class PrivateLogins:
     def has_cover(self, repository: Repository) -> bool:
         """Whether a stand-in could get a client anything."""
         return self._access.has_cover(repository)
+
+    def test_again(self, registry: str, challenge: Challenge) -> None:
+        """Try a failed token server in the background, so that logins pass the agent again once it answers."""
+        self._outages.diagnose(("login", registry), lambda: self._tokens.try_token(registry, challenge))
 
     def stand_in(self, repository: Repository, login: str | None, realm: str = "") -> str:
         """Return a stand-in. It inherits the failure behind `realm`, if that is from the agent's own challenge."""

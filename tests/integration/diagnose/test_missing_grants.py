@@ -117,6 +117,7 @@ async def test_a_private_image_stays_private_until_the_agent_reaches_the_token_s
         with pytest.raises(PullError):
             await scene.other.pull(scene.image.pinned)
         await remove_firewall()
+        await scene.set("")  # restarts the agents
         await scene.holder.pull(scene.image.name, auth=LOGIN)
         await scene.assert_covered(LOGIN)
 
@@ -125,7 +126,7 @@ async def test_another_nodes_pull_secret_is_no_cover_for_podman(lab):
     scene = await Scene.of(lab)
     layout = "--store", "oci-layout", "--layout-dir", scene.other.directory / "layout"
     flags = *scene._flags(scene.other), *layout, "--containerd-socket", scene.other.directory / "absent"
-    podmans = scene.agents[1] = Agent(scene.other, f"{scene.holder.address}:{ROUTER_PORT}", (), flags)
+    podmans = scene.agents[1] = Agent(scene.other, f"{scene.holder.address}:{ROUTER_PORT}", [scene.registry], flags)
     await scene.install()
     scene.other.registries_conf.write_text("")
     await podmans.configure_podman(scene.registry.name)
@@ -135,7 +136,7 @@ async def test_another_nodes_pull_secret_is_no_cover_for_podman(lab):
     await scene.assert_named("runtime_login", "registry_auth_file")
 
     file = lab.directory / "logins.json"
-    file.write_text(json.dumps({"auths": {scene.registry.address: {"username": LOGIN[0], "password": LOGIN[1]}}}))
+    file.write_text(json.dumps({"auths": {scene.registry.name: {"username": LOGIN[0], "password": LOGIN[1]}}}))
     await scene.set(f'registry_auth_file = "{file}"')
     await scene.other.pull(scene.image.name, via="podman")
     await scene.row(None)

@@ -17,6 +17,7 @@ from mirror.pull.access.public import STORED_RETRY_S
 from mirror.pull.oci_api.request import OWN_KEY_HEADER
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.upstream.challenge import STAND_IN_USER, basic_header
+from mirror.upstream.error_responses import OutageError
 from mirror.upstream.hangs import HANG_S, HUNG_WAIT_S
 from tests.support.teams import BLUE, CORP, RED, Teams, password_of, play
 
@@ -413,3 +414,23 @@ def test_a_new_tag_outlasts_a_brief_failure_of_its_registry(login):
         assert await teams.pull("a", image, login, by_tag=True)
 
     play(scene, "basic", "a")
+
+
+def test_an_agent_learns_passwords_again_once_it_reaches_the_token_server():
+    async def scene(teams: Teams):
+        image = teams.registry.push("red/app:1", LAYER, readers=[RED])
+        sender = teams.nodes["a"].sources.upstream.sender
+
+        async def behind_a_firewall(method, server, endpoint, path, headers):
+            if "/token" in endpoint.url:
+                raise OutageError(f"{server} does not answer")
+            return await teams.registry.exchange(method, server, endpoint, path, headers)
+
+        sender.exchange = behind_a_firewall
+        assert any([await teams.pull("a", image, RED) for _ in range(2)])
+        sender.exchange = teams.registry.exchange
+        assert all([await teams.pull("a", image, RED) for _ in range(2)])
+        teams.registry.trouble = "errors"
+        assert await teams.pull("b", image, RED)
+
+    play(scene, names="ab")
