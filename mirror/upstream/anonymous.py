@@ -51,7 +51,7 @@ async def ask_anonymously(
     """Return a repository's visibility, and the refusal if it is public but this manifest is blocked.
 
     Only a manifest shows that a repository is public, with one exception. `may_be_deleted` means that the repository
-    was public, and that nobody has just got this manifest. A 404 then leaves it public if its list of tags is empty.
+    was public, and that nobody has just got this manifest. A 404 then leaves it public if it has no image left.
     """
     found = Visibility.UNKNOWN
     endpoints = upstream.route(request)
@@ -102,13 +102,12 @@ async def _ask_host(
     if refusal.status not in {403, 404} or (refusal.status == 404 and not is_last):
         return Visibility.UNKNOWN, None
     # The manifest is blocked or deleted, or the whole repository is closed. Its other images tell which.
-    # A host that asks for no login hides nothing. Its 404 may come from a proxy whose registry has stopped.
-    is_closed = refusal.status == 403 or request.authorization is not None
     with suppress(RefusedError):
         serves = await upstream.serves_any_at(endpoint, request)
         if serves or (serves is None and may_be_deleted and refusal.status == 404):
             return Visibility.PUBLIC, refusal if refusal.status == 403 else None
-        is_closed = is_closed or serves is False
+    # A host that asks for no login hides nothing. Its 404 may come from a proxy whose registry has stopped.
+    is_closed = refusal.status == 403 or request.authorization is not None
     return Visibility.PRIVATE if is_closed else Visibility.UNKNOWN, None
 
 

@@ -77,6 +77,7 @@ class Registry:
     - `readers` has the logins that may pull from each repository, with None for anybody.
     - `trouble` is "", "errors", "refuses", "hangs" or "tokens fail", and `delay_s` the time of each answer.
     - `answers` replaces the answer for each path that ends in one of its keys.
+    - `has_claims` makes each token a JWT that lists its permissions.
     - `said` has the latest answer about a manifest or a token, by repository and login.
     - `log` has the method, path, Authorization header and status of each request.
     """
@@ -84,6 +85,7 @@ class Registry:
     def __init__(self, style: str = "tokens") -> None:
         self.style = style
         self.trouble = ""
+        self.has_claims = False
         self.delay_s = 0.01
         self.readers: dict[str, set[str | None]] = {}
         self.objects: dict[str, dict[str, bytes]] = {}
@@ -167,6 +169,9 @@ class Registry:
                 return _Response(401)
             login = None
         token = f"token-{len(self._tokens)}"
+        if self.has_claims:
+            claims = {"access": [{"name": repository, "actions": ["pull"] if self.allows(repository, login) else []}]}
+            token += f".{base64.urlsafe_b64encode(json.dumps(claims).encode()).decode()}.signature"
         # As at real registries, a token keeps the permissions with which it was issued.
         self._tokens[f"Bearer {token}"] = login, {repository} if self.allows(repository, login) else set()
         return _Response(200, body=json.dumps({"token": token}).encode())

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_joined, all_see_image
+from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_agree, all_joined, all_see_image
 from tests.integration.diagnose.doctor import doctor
 from tests.lab import Login, PullError
 from tests.lab.credential_provider import CredentialProvider
@@ -126,19 +126,18 @@ async def test_another_nodes_pull_secret_is_no_cover_for_podman(lab):
     scene = await Scene.of(lab)
     layout = "--store", "oci-layout", "--layout-dir", scene.other.directory / "layout"
     flags = *scene._flags(scene.other), *layout, "--containerd-socket", scene.other.directory / "absent"
-    podmans = scene.agents[1] = Agent(scene.other, f"{scene.holder.address}:{ROUTER_PORT}", [scene.registry], flags)
+    scene.agents[1] = Agent(scene.other, f"{scene.holder.address}:{ROUTER_PORT}", [scene.registry], flags)
     await scene.install()
-    scene.other.registries_conf.write_text("")
-    await podmans.configure_podman(scene.registry.name)
+    scene.other.use_mirror(scene.registry.name, f"127.0.0.1:{CLIENT_PORT}/{scene.registry.name}")
     await scene.holder.pull(scene.image.name, auth=LOGIN)
     await scene.row(None)
     scene.agents.reverse()
     await scene.assert_named("runtime_login", "registry_auth_file")
 
     file = lab.directory / "logins.json"
-    file.write_text(json.dumps({"auths": {scene.registry.name: {"username": LOGIN[0], "password": LOGIN[1]}}}))
+    file.write_text(json.dumps({"auths": {scene.registry.address: {"username": LOGIN[0], "password": LOGIN[1]}}}))
     await scene.set(f'registry_auth_file = "{file}"')
-    await scene.other.pull(scene.image.name, via="podman")
+    await scene.other.pull(scene.image.name, via="skopeo")
     await scene.row(None)
     with scene.registry.refusing(503, {}):
         await scene.other.pull(scene.image.name, via="skopeo")

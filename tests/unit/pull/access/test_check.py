@@ -392,8 +392,25 @@ def test_cloud_tokens_have_cover_and_push_out_no_lasting_password(user, monkeypa
     play(scene, "basic", "ab")
 
 
-def test_a_list_of_tags_keeps_no_revoked_password_in_a_repository_that_is_hidden_from_it():
+@pytest.mark.parametrize("login", [None, RED])
+def test_a_registry_that_has_lost_its_storage_and_still_lists_tags_revokes_nothing(login):
     async def scene(teams: Teams):
+        teams.registry.has_claims = True
+        image = teams.registry.push("red/app:1", LAYER, readers=[login])
+        assert await teams.pull("a", image, login, by_tag=True)
+        teams.registry.list_to_anybody(image.tag)
+        teams.registry.objects["red/app"].clear()
+        assert await teams.pull("b", image, login)
+        teams.registry.trouble = "errors"
+        assert await teams.pull("c", image, login)
+
+    play(scene)
+
+
+@pytest.mark.parametrize("has_claims", [False, True])
+def test_a_list_of_tags_keeps_no_revoked_password_in_a_repository_that_is_hidden_from_it(has_claims):
+    async def scene(teams: Teams):
+        teams.registry.has_claims = has_claims
         image = await held(teams)
         teams.registry.list_to_anybody(image.tag)
         teams.registry.readers |= {"red/app": {BLUE}, "red/other": {RED}}

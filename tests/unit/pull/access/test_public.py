@@ -150,18 +150,17 @@ def test_a_repository_that_has_become_private_is_closed_although_anybody_may_lis
         image = await held(teams)
         await asyncio.sleep(PAUSE_S)
         teams.registry.list_to_anybody(image.tag)
-        for reference in image.tag, image.digest:
+        teams.registry.readers["library/app"] = {RED}
+        for reference in (image.tag, image.digest) if status == 403 else ():
             teams.registry.fail(f"/manifests/{reference}", status)
-        client = teams.client("b", None)
-        await client.get(image.repository, "blobs", Digest.of(b"only to log in"))
         if sign == "a day":
             await asyncio.sleep(3 * STORED_RETRY_S)
         else:
-            assert not await client.pull(image, by_tag=sign == "a pull by tag")
+            assert not await teams.pull("b", image, None, by_tag=sign == "a pull by tag")
             await asyncio.sleep(PAUSE_S)
         assert image.repository not in teams.nodes["c"].sources.access.open
 
-    play(scene)
+    play(scene, "hides")
 
 
 def test_an_empty_list_of_tags_keeps_no_repository_public_that_serves_only_a_login():
