@@ -49,9 +49,12 @@ class ControlPlane:
         self.processes = [self._etcd, self.api_server]
 
     async def __aenter__(self) -> Self:
-        for process in (self._etcd, self.api_server):
-            await self._start(process)
-        await self.ready()
+        async with AsyncExitStack() as on_failure:
+            on_failure.push_async_callback(self._stack.aclose)
+            for process in (self._etcd, self.api_server):
+                await self._start(process)
+            await self.ready()
+            on_failure.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:
