@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -53,6 +54,10 @@ if TYPE_CHECKING:
 
 PULL_S: Final = 300.0
 """How long one answer admits the blobs of a pull. A refusal on any node ends that time."""
+STAND_IN_PULL_S: Final = 3600.0
+"""The same for a pull with a stand-in that a grant has admitted. The registry cannot judge a stand-in."""
+FRESH_TOKEN_S: Final = 30.0
+"""The age up to which a 401 for a token counts against its password. An older token may just have expired."""
 SAME_OUTAGE_S: Final = 30.0
 """How long a client that a grant has admitted downloads manifests without another wait for the registry."""
 CHALLENGE_S: Final = 60.0
@@ -123,8 +128,9 @@ class Access:
         self._is_held = is_held
         self._guesses = Guesses()
         self._requests: SharedRequests[Any] = SharedRequests()
-        # Both by repository and client.
+        # These three by repository and client.
         self._pulls: TTLCache[Hashable, None] = expiring_cache(PULL_S)
+        self._stand_in_pulls: TTLCache[Hashable, None] = expiring_cache(STAND_IN_PULL_S)
         self._in_outage: TTLCache[Hashable, None] = expiring_cache(SAME_OUTAGE_S)
         self._challenges: TTLCache[Hashable, RefusedError] = expiring_cache(CHALLENGE_S)
 
@@ -166,8 +172,12 @@ class Access:
         return Admitted(request)
 
     def _continues_pull(self, request: Request, client: Client) -> bool:
-        admitted = self._in_outage if request.kind is Kind.MANIFEST else self._pulls
-        return self._is_among(admitted, request.repository, client)
+        repository = request.repository
+        if request.kind is Kind.MANIFEST:
+            return self._is_among(self._in_outage, repository, client)
+        if is_stand_in(request.authorization) and self._is_among(self._stand_in_pulls, repository, client):
+            return True
+        return self._is_among(self._pulls, repository, client)
 
     async def _ask_in_outage(self, request: Request, *, is_download: bool) -> Admitted:
         """Ask the registry. If a grant could decide, repeat the request until it is answered or has a verdict."""
@@ -191,12 +201,14 @@ class Access:
     async def _ask(self, request: Request, *, is_download: bool) -> Admitted:
         """Send one request, and record its answer."""
         client = self.clients.of(request)
+        login_age_s = client.age_s()
         try:
             answer = await self._request(request.in_part(None), is_download=is_download)
         except RefusedError as refusal:
             if refusal.status == 404 and request.kind is Kind.MANIFEST and self._is_held(request.digest):
                 return await self._admit_if_deleted(request, client, refusal)
-            self._refused(request, client, refusal)
+            if not await self._spares_grant(request, client, refusal, login_age_s):
+                self._refused(request, client, refusal)
             raise
         if request.kind is Kind.MANIFEST:
             self._outages.resolved(request.repository.registry)
@@ -232,13 +244,23 @@ class Access:
     async def resolve(self, request: Request) -> Descriptor:
         """Ask the registry about a tag, and record what its answer says about the client. Raises `SourceError`."""
         client = self.clients.of(request)
+        login_age_s = client.age_s()
         try:
             descriptor = await self._upstream.resolve(request)
         except RefusedError as refusal:
-            self._refused(request, client, refusal)
+            if not await self._spares_grant(request, client, refusal, login_age_s):
+                self._refused(request, client, refusal)
             raise
         self._accepted(request, client, descriptor.digest)
         return descriptor
+
+    async def tag_missing(self, request: Request, last: Digest) -> None:
+        """Judge a 404 for a tag whose `last` image the cluster holds. The registry may be hiding the repository."""
+        client = self.clients.of(request)
+        if self.guards(request) and self._has_grant(request.repository, client):
+            # A request by digest tells a deleted image from a hidden one, and records the answer.
+            with suppress(SourceError):
+                await self._ask(replace(request.by_digest(last), trace=RequestTrace()), is_download=False)
 
     def admit_unasked(self, request: Request) -> Admitted | None:
         """Admit a client to another pull's answer for a tag (`tags = "cluster"`), if the registry last accepted it."""
@@ -290,6 +312,7 @@ class Access:
         log.info("a client may pull from %s without its registry: %s", request.repository, outage)
         key = request.repository, self.clients.of(request).hashes[0]
         self._pulls[key] = None
+        self._stand_in_pulls[key] = None
         self._in_outage[key] = None
         return Admitted(request)
 
@@ -353,7 +376,7 @@ class Access:
         """Record that the registry or its token server has refused a client."""
         if self._policy().of(repository.registry).refused is Refused.KEEP:
             return
-        for admitted in self._pulls, self._in_outage:
+        for admitted in self._pulls, self._stand_in_pulls, self._in_outage:
             admitted.pop((repository, client.hashes[0]), None)
         if client.shown is Shown.PASSWORD:
             self._grants.refuse(repository, client.hashes)
@@ -362,6 +385,22 @@ class Access:
         """Record that the registry has refused an admitted request, which may show that it has become private."""
         if request.kind is Kind.MANIFEST and request.repository in self.open:
             self._refused(request, self.clients.of(request), refusal)
+
+    def download_served(self, request: Request) -> None:
+        """Record that an admitted request was served. A login may have got it from a repository that is now private."""
+        is_public = request.repository in self.open and not self.open.is_unchecked(request.repository)
+        if is_public and request.kind is Kind.MANIFEST and request.authorization:
+            self._public.check_if_new(request)
+
+    async def _spares_grant(self, request: Request, client: Client, refusal: RefusedError, login_age_s: float) -> bool:
+        """Whether a client with a grant was refused only for an old token, or only for one blocked image."""
+        if request.kind is not Kind.MANIFEST or refusal.status not in _DENIED or not self.guards(request):
+            return False
+        if not self._has_grant(request.repository, client):
+            return False
+        if refusal.status == 401:
+            return login_age_s > FRESH_TOKEN_S
+        return bool(await self._upstream.shows_tags(request, needs_proof=True))
 
     def _accepted(self, request: Request, client: Client, digest: Digest) -> None:
         repository = request.repository

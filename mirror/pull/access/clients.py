@@ -65,6 +65,10 @@ class Client:
     hashes: tuple[bytes, ...] = field(repr=False)
     since: float
 
+    def age_s(self) -> float:
+        """Return the time since the login."""
+        return _now() - self.since
+
 
 class Clients:
     """`own_key` is the secret with which the agent's own requests prove who they are. Anybody can send a User-Agent."""

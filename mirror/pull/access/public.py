@@ -169,10 +169,15 @@ class PublicRepositories:
         if is_public and read_claims(request.authorization or "").get("sub") == "":
             # Docker Hub and Harbor show in a token that it is anonymous.
             self._grants.allow(repository, [ANYBODY], asyncio.get_running_loop().time())
-        elif is_public and not self._is_advertised(content_key(request.digest)):
-            self._start(repository, request.digest, JUST_ANSWERED_S, AFTER_MANIFESTS_S, exists=True)
-        elif repository not in self._paused:
+        elif not (is_public and self.check_if_new(request)) and repository not in self._paused:
             self._start(repository, request.digest, RENEWAL_S, exists=True)
+
+    def check_if_new(self, request: Request) -> bool:
+        """Check a public repository if no node has the manifest that a login has just got, and return whether so."""
+        is_new = not self._is_advertised(content_key(request.digest))
+        if is_new:
+            self._start(request.repository, request.digest, JUST_ANSWERED_S, AFTER_MANIFESTS_S, exists=True)
+        return is_new
 
     def copies(self, request: Request) -> None:
         """Let `check_stored` cover an image that the agent copies, for which the runtime gets no record."""
