@@ -3,7 +3,7 @@
 There are two marks, and both expire:
 
 - An image is *recalled* if the command named its digest. Every node repeats this mark, so that it outlives the agent
-  that set it.
+  that set it. A pod can also name one platform's manifest, so the holders of a recalled index recall those too.
 - An image is *untagged* for a short time after the command named one of its tags. Pods may still name it by digest.
 
 `mirror.pull.recalled_images` says what the marks mean for a pull. `now` is Unix time in seconds.
@@ -14,14 +14,18 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.oci import Digest
+from mirror.core.content.manifest import listed
+from mirror.core.oci import MANIFEST_BYTES_MAX, Digest, Kind
+from mirror.core.threads import in_thread_or_here
 from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.keys import RECALL_GROUP, content_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Mapping
+    from pathlib import Path
     from typing import NoReturn
 
     from gossip import Node
@@ -67,15 +71,52 @@ def update_marks(node: Node, now: float) -> set[Digest]:
     return recalled
 
 
-async def follow_recalls(node: Node, release: Callable[[Collection[Digest]], None]) -> NoReturn:
-    """Keep the marks up to date. `release` gets each recalled image that this node holds, and again if it returns."""
+async def follow_recalls(
+    node: Node, release: Callable[[Collection[Digest]], None], file_of: Callable[[Digest], Path]
+) -> NoReturn:
+    """Keep the marks up to date.
+
+    `release` gets each recalled image that this node holds, and again if it returns. `file_of` returns the path of an
+    object in this node's store.
+    """
     released: set[Digest] = set()
+    entries: dict[Digest, list[Digest]] = {}
     while True:
         await asyncio.sleep(to_tick(INTERVAL_S))
         held = {image for image in update_marks(node, time.time()) if node.holds(content_key(image))}
+        entries = {image: entries[image] for image in held if image in entries}
+        for image in held.difference(entries):  # before `release`, which can delete the file
+            with suppress(OSError):  # it is read again in the next round
+                entries[image] = await in_thread_or_here(_read_entries, file_of(image))
+        _recall_entries(node, entries)
         if held - released:
             release(held - released)
         released = held
+
+
+def _read_entries(file: Path) -> list[Digest]:
+    """Return the manifests that an image index lists. Blocks, and raises `OSError`."""
+    with file.open("rb") as opened:
+        return [each.digest for each in listed(opened.read(MANIFEST_BYTES_MAX)) if each.kind is Kind.MANIFEST]
+
+
+def _recall_entries(node: Node, entries: Mapping[Digest, list[Digest]]) -> None:
+    """Recall the `entries` of each index with the index's own date, so that all holders state the same mark.
+
+    An entry that no node holds gets no mark, because only the registry can serve it, and marks are limited.
+    """
+    for key in node.keys_in_group(RECALL_GROUP):
+        if (match := _KEY.fullmatch(key)) and match[1] == RECALLED and node.holds(key):
+            for entry in entries.get(Digest.parse(match[2].decode()), ()):
+                mark = _prefix(RECALLED, entry) + match[3]
+                if not node.holds(mark) and is_held(node, entry):
+                    node.add(mark)
+
+
+def is_held(node: Node, image: Digest) -> bool:
+    """Whether this node or another one holds an image's manifest."""
+    key = content_key(image)
+    return node.holds(key) or bool(node.holders(key, 1))
 
 
 def _prefix(mark: bytes, image: Digest) -> bytes:

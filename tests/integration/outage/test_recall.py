@@ -28,12 +28,19 @@ async def test_a_recalled_image_needs_its_registry_at_once_and_leaves_the_nodes_
         assert all(str(layer) in explained for layer in bad[0].layers(HERE))
         for name in (spellings(bad[0])[2], bad[1].pinned, spellings(bad[2])[2], good.name):
             await holder.command("invalidate", name)
+        platform = f"{bad[1].pinned.partition('@')[0]}@{bad[1].manifest()}"
+
+        async def is_platform_recalled():
+            return "was recalled" in await other.command("explain", platform)
+
+        await until(is_platform_recalled)
         await all_agree(cluster.agents)
 
         await other.node.pull(bad[1].pinned, auth=LOGIN)  # the registry still has it
         await other.node.remove(bad[1].pinned)
         async with registry.front.failing(503):
-            pulls = (other.node.pull(name, auth=LOGIN) for image in bad for name in spellings(image))
+            names = [platform, *(name for image in bad for name in spellings(image))]
+            pulls = (other.node.pull(name, auth=LOGIN) for name in names)
             for result in await asyncio.gather(*pulls, return_exceptions=True):
                 assert isinstance(result, PullError)
                 assert "503" in str(result)
