@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -12,7 +13,11 @@ from mirror.config.reload import LiveSettings
 from mirror.config.runtimes import containerd, docker
 from mirror.config.runtimes.docker_config import DockerConfig, read_config
 from mirror.config.settings.settings import load
+from mirror.core.content.source import Request
+from mirror.core.errors import NotFoundError
 from mirror.core.observability.metrics import Metrics
+from mirror.core.oci import Kind, Repository, Tag
+from mirror.pull.admission import Admission
 from mirror.upstream import endpoints
 
 
@@ -27,25 +32,8 @@ def write_hosts(directory, text: str) -> None:
     (directory / "hosts.toml").write_text(text)
 
 
-@pytest.mark.parametrize(
-    ("name", "text", "cache"),
-    [
-        ("other.test", '[host."containerd.test"]', "docker.test"),
-        ("docker.io", 'server = "https://registry-1.docker.io"', "docker.test"),
-        ("docker.io", '[host."containerd.test"]', "containerd.test"),
-        ("_default", '[host."containerd.test"]', "containerd.test"),
-    ],
-)
-def test_dockers_settings_apply_where_containerd_has_none(name, text, cache, tmp_path) -> None:
-    write_hosts(tmp_path / "containerd" / name, text)
-    containerd.configure(containerd.ConfigureOptions(tmp_path / "containerd"))
-    live = start(tmp_path)
-    before = live._signature()
-    docker.configure(DockerConfig(mirrors=("https://docker.test",)), "http://127.0.0.1:29990", root=tmp_path / "docker")
-    assert live._signature() != before
-    assert start(tmp_path).registries.endpoints("docker.io")[0].url == f"https://{cache}"
-
-
+HUB = "https://registry-1.docker.io"
+USER_AGENTS = {"containerd": "containerd/v2.1.9", "docker": "docker/28.5.1 go/go1.24.8 containerd-client/2.1.4"}
 ON_DOCKER = 'docker_socket = "/run/docker.sock"\nregistry_ports = "docker.io=996"'
 
 
@@ -77,13 +65,76 @@ def test_an_agent_that_does_not_serve_docker_ignores_its_mirrors(tmp_path) -> No
 
 
 @pytest.mark.usefixtures("daemon_json")
-@pytest.mark.parametrize(
-    ("directory", "text", "first"),
-    [("containerd", '[host."own.test"]', "https://own.test"), ("docker", "", "https://registry-1.docker.io")],
-)
-def test_the_operators_hosts_toml_takes_precedence_over_dockers_mirrors(directory, text, first, tmp_path) -> None:
-    write_hosts(tmp_path / directory / "docker.io", text)
+@pytest.mark.parametrize(("text", "first"), [('[host."own.test"]', "https://own.test"), ("", HUB)])
+def test_the_operators_hosts_toml_takes_precedence_over_dockers_mirrors(text, first, tmp_path) -> None:
+    write_hosts(tmp_path / "docker" / "docker.io", text)
     assert hub_urls(tmp_path)[0] == first
+
+
+async def first_host(live: LiveSettings, user_agent: str) -> str | None:
+    """The host that the agent asks first for a client's tag, or None if it answers 404."""
+    admission = Admission(Mock(), Mock(), AsyncMock(), Mock(), lambda: live.policy)
+    request = Request(Repository("docker.io", "team/app"), Kind.MANIFEST, Tag("1"), user_agent=user_agent)
+    try:
+        await admission.resolve(request)
+    except NotFoundError:
+        return None
+    return live.registries.route(request)[0].url
+
+
+@pytest.mark.parametrize("main", USER_AGENTS)
+@pytest.mark.parametrize("is_configured", [True, False])
+@pytest.mark.parametrize("dockers", [HUB, "https://a.test", "https://b.test"])
+@pytest.mark.parametrize(
+    ("name", "containerds"), [("docker.io", HUB), ("docker.io", "https://a.test"), ("_default", "https://a.test")]
+)
+async def test_neither_runtime_gets_the_cache_of_the_other(
+    name, containerds, dockers, is_configured, main, daemon_json, tmp_path
+) -> None:
+    write_hosts(tmp_path / "containerd" / name, f'[host."{containerds}"]' if containerds != HUB else "")
+    daemon_json.write_text(json.dumps({"registry-mirrors": [dockers] if dockers != HUB else []}))
+    if is_configured:
+        containerd.configure(containerd.ConfigureOptions(tmp_path / "containerd"))
+        docker.configure(read_config(docker.dockerd_arguments()), "http://127.0.0.1:29990", root=tmp_path / "docker")
+    live = start(tmp_path, ON_DOCKER if main == "docker" else "")
+    for runtime, own in (("containerd", containerds), ("docker", dockers)):
+        is_served = runtime == main or containerds == dockers
+        assert await first_host(live, USER_AGENTS[runtime]) == (own if is_served else None)
+
+
+@pytest.mark.usefixtures("daemon_json")
+async def test_a_rules_url_applies_to_both_runtimes(tmp_path) -> None:
+    live = start(tmp_path, '[registries."docker.io"]\nurl = "https://rule.test"')
+    assert {await first_host(live, each) for each in USER_AGENTS.values()} == {"https://rule.test"}
+
+
+@pytest.mark.usefixtures("daemon_json")
+@pytest.mark.parametrize(
+    ("name", "text", "dockers", "is_shared"),
+    [
+        ("own.test", 'server = "https://a.test"', "", True),
+        ("own.test", 'server = "https://a.test"', 'server = "https://b.test"', False),
+        ("own.test", 'server = "https://a.test"\ncapabilities = ["push"]', "", False),
+        ("docker.io", 'server = "https://a.test"', "", False),
+    ],
+)
+def test_a_registrys_address_is_shared_if_only_one_runtime_has_one(name, text, dockers, is_shared, tmp_path) -> None:
+    write_hosts(tmp_path / "containerd" / name, text)
+    write_hosts(tmp_path / "docker" / name, dockers)
+    live = start(tmp_path, ON_DOCKER)
+    assert (live.registries.endpoints(name)[-1].url == "https://a.test") == is_shared
+    assert live.policy.other_runtime.has_other_hosts(name, USER_AGENTS["containerd"]) != is_shared
+
+
+def test_dockers_tls_settings_apply_where_containerd_has_none(tmp_path) -> None:
+    containerd.configure(containerd.ConfigureOptions(tmp_path / "containerd"))
+    live = start(tmp_path)
+    before = live._signature()
+    docker.configure(DockerConfig(insecure=("own.test",)), "http://127.0.0.1:29990", root=tmp_path / "docker")
+    assert live._signature() != before
+    live = start(tmp_path)
+    assert live.registries.endpoints("own.test")[0].skip_verify
+    assert not live.policy.other_runtime.has_other_hosts("own.test", USER_AGENTS["docker"])
 
 
 @pytest.mark.parametrize("text", ["{", '{"registry-mirrors": ["https://user:password@docker.test"]}'])
