@@ -1,4 +1,4 @@
-"""Breaks the conditions that guard access, bytes, tags and stored data, one at a time. A quick test must notice each.
+"""Breaks the code that guards access, bytes, tags and stored data, one step at a time. A quick test must notice each.
 
 `guarded.txt` names the files. The address guard is not among them, because its tests name real metadata addresses.
 `listed/` has a file for each module with changes that no test needs to notice. Start reading at `__main__`.

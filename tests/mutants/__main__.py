@@ -1,9 +1,10 @@
-"""Breaks conditions one at a time, and fails if no test notices a change that is not listed.
+"""Breaks conditions and removes statements, one at a time, and fails if no test notices a change that is not listed.
 
 Without arguments, it tries the functions that differ from the last release.
 """
 
 import argparse
+import math
 import os
 import re
 import subprocess
@@ -40,7 +41,7 @@ def main():
         tried = [each for each in possible if released.get(each.place) != functions[each.place]]
     listed = [each for path in set(map(file_of, options.paths)) or GUARDED for each in read_listed(path)]
 
-    noticed = Search(tried, functions, cache, options.jobs).noticed() if tried else set()
+    noticed = Search(tried, functions, cache, options.jobs, options.patience).noticed() if tried else set()
 
     found = list(complaints(possible, tried, noticed, listed, options.all))
     print(*found, sep="\n")
@@ -57,6 +58,13 @@ def parse_arguments():
     parser.add_argument("paths", nargs="*", metavar="FILE[::FUNCTION]", help="try all changes in these guarded files")
     parser.add_argument("--all", action="store_true", help="try all changes in all guarded files")
     parser.add_argument("--jobs", type=int, default=2, help="the number of tests that run at a time; default: 2")
+    parser.add_argument(
+        "--patience",
+        type=float,
+        default=math.inf,
+        metavar="SECONDS",
+        help="give up on a change after so many seconds of its likeliest tests; default: run all that reach it",
+    )
     parser.add_argument("--cache", type=Path, default=ROOT / "build/mutants", help="default: build/mutants")
     options = parser.parse_args()
     if options.all and options.paths:

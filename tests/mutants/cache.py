@@ -40,14 +40,17 @@ class Cache:
         trace = {"digest": self.digests[file], "functions": functions, "tests": tests, "reached": reached}
         self._write(f"trace-{digest(file)}", trace)
 
-    def outdated(self, functions):
-        """Return the test files that have no trace, or that reached one of the functions before it was edited."""
-        return [file for file in self.digests if file not in self.traces or _is_outdated(self.traces[file], functions)]
+    def outdated(self, paths):
+        """Return the test files that have no trace, or one from before these source files were guarded."""
+        return [file for file in self.digests if file not in self.traces or paths - _traced_paths(self.traces[file])]
 
-    def candidates(self, change):
-        """Return the tests in which a change could make a difference, with their durations."""
+    def candidates(self, change, function):
+        """Return the tests in which a change could make a difference, with their durations.
+
+        `function` is the present digest of the change's function.
+        """
         return dict(
-            trace["tests"][index] for trace in self.traces.values() for index in trace["reached"].get(change.key, ())
+            trace["tests"][index] for trace in self.traces.values() for index in _reaching(trace, change, function)
         )
 
     def result(self, change):
@@ -67,11 +70,15 @@ class Cache:
         partial.replace(partial.with_suffix(".json"))
 
 
-def _is_outdated(trace, functions):
-    for place, present in functions.items():
-        if place not in trace["functions"]:
-            if any(file_of(each) == file_of(place) for each in trace["reached"]):
-                return True
-        elif trace["functions"][place] != present and place in trace["reached"]:
-            return True
-    return False
+def _traced_paths(trace):
+    return set(map(file_of, trace["functions"]))
+
+
+def _reaching(trace, change, function):
+    """A new trace would take long. So after an edit, take the tests that reached the function, or else its file."""
+    reached = trace["reached"]
+    if trace["functions"].get(change.place) == function:
+        return reached.get(change.key, ())
+    if change.place in trace["functions"]:
+        return reached.get(change.place, ())
+    return [index for place, indexes in reached.items() if file_of(place) == change.path for index in indexes]

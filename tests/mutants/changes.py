@@ -1,6 +1,10 @@
 """Finds the possible changes of a module, and builds them all into its code, each behind a `Switch`.
 
-A change negates the condition of an `if`, drops one operand of `and` or `or`, or removes a `raise`.
+A change negates the condition of an `if`, reverses a comparison, drops one operand of `and` or `or`, or removes a
+`raise`, a call or an assignment.
+
+Some statements stay as they are, because they guard nothing: assertions, and those that only log or count. So does the
+first assignment to a name, because without it the next use would merely crash.
 """
 
 from __future__ import annotations
@@ -19,6 +23,8 @@ from importlib.util import spec_from_file_location
 from tests.mutants import ROOT
 
 HARMLESS_CALLS = {"all", "any", "bool", "endswith", "isinstance", "len", "startswith"}
+REPORTERS = {"log", "self._observer"}
+"""The objects whose methods only write the log or a metric."""
 
 
 def digest(text):
@@ -86,7 +92,14 @@ class Module(ast.NodeTransformer):
         self._seen = Counter()
         tree = ast.parse(source)
         self._conditions = _conditions(tree)
+        self._negated = _negated(tree)
+        self._first_assignments = _first_assignments(tree)
         self.code = compile(ast.fix_missing_locations(self.visit(tree)), ROOT / path, "exec", dont_inherit=True)
+
+    def visit(self, node):
+        if isinstance(node, ast.Assert) or _only_reports(node):
+            return node
+        return super().visit(node)
 
     def visit_ClassDef(self, node):
         self._names.append(node.name)
@@ -121,7 +134,32 @@ class Module(ast.NodeTransformer):
     def visit_IfExp(self, node):
         return self.visit_If(node)
 
+    def visit_Compare(self, node):
+        if not self._depth or node in self._negated:
+            return self.generic_visit(node)
+        key = self._add(node, ast.UnaryOp(ast.Not(), node))
+        return ast.Compare(ast.UnaryOp(ast.Not(), self.generic_visit(node)), [ast.Is()], [_call("is_on", key)])
+
     def visit_Raise(self, node):
+        return self._removable(node)
+
+    def visit_Expr(self, node):
+        if isinstance(node.value, ast.Call | ast.Await | ast.YieldFrom):
+            return self._removable(node)
+        return self.generic_visit(node)
+
+    def visit_Assign(self, node):
+        if node in self._first_assignments:
+            return self.generic_visit(node)
+        return self._removable(node)
+
+    def visit_AugAssign(self, node):
+        return self._removable(node)
+
+    def visit_Delete(self, node):
+        return self._removable(node)
+
+    def _removable(self, node):
         if not self._depth:
             return node
         key = self._add(node, ast.Pass())
@@ -194,6 +232,39 @@ def _conditions(tree):
         elif isinstance(node, ast.BoolOp) and node in found:
             found.update(node.values)
     return found
+
+
+def _negated(tree):
+    """Return the expressions that the negation of an `if` already reverses."""
+    return {node.test for node in ast.walk(tree) if isinstance(node, ast.If | ast.IfExp)}
+
+
+def _first_assignments(tree):
+    """Return the assignments that create a variable, or an attribute in a constructor."""
+    found = set()
+    for function in ast.walk(tree):
+        if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            continue
+        creatable = (ast.Name, ast.Attribute) if function.name == "__init__" else ast.Name
+        known = {each.arg for each in ast.walk(function.args) if isinstance(each, ast.arg)}
+        known.update(name for each in function.body if isinstance(each, ast.Nonlocal) for name in each.names)
+        assignments = [each for each in ast.walk(function) if isinstance(each, ast.Assign | ast.AnnAssign)]
+        for assignment in sorted(assignments, key=lambda each: each.lineno):
+            stored = [each for each in ast.walk(assignment) if isinstance(getattr(each, "ctx", None), ast.Store)]
+            names = {ast.unparse(each) for each in stored if isinstance(each, creatable)}
+            if names - known:
+                found.add(assignment)
+            known |= names
+    return found
+
+
+def _only_reports(node):
+    if isinstance(node, ast.If):
+        has_effect = any(isinstance(each, ast.NamedExpr | ast.Await) for each in ast.walk(node.test))
+        return not has_effect and all(map(_only_reports, node.body + node.orelse))
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+        return ast.unparse(node.value.func).rpartition(".")[0] in REPORTERS
+    return False
 
 
 def _is_harmless(expression):

@@ -32,7 +32,7 @@ def enter_namespace():
 
 def confine(directory):
     """Give a forked child its own process group, ports and directory."""
-    os.setsid()
+    os.setpgid(0, 0)  # a new session would escape `nice`, because Linux shares the CPU among sessions first
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "cannot create a network namespace")
     _raise_only_loopback()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from itertools import accumulate
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -11,20 +12,23 @@ from tests.mutants.cache import file_of
 from tests.mutants.suite import Suite
 
 TRACE_TIMEOUT_S = 600
-HANG_S = 10
-HANG_FACTOR = 5
+HANG_S = 2
+HANG_FACTOR = 3
 """A test hangs if it takes `HANG_S` more than so many times its traced duration."""
+SUSPECT_S = 0.5
+"""A failure that takes so much longer than the traced duration may be a timeout that a busy machine has caused."""
 
 _inherited = []
 """The forked workers find the search here, because collected tests cannot be pickled."""
 
 
 class Search:
-    def __init__(self, changes, functions, cache, jobs):
+    def __init__(self, changes, functions, cache, jobs, patience_s):
         self._changes = changes
         self._functions = functions
         self._cache = cache
         self._jobs = jobs
+        self._patience_s = patience_s
         self._suite = Suite(self._work)
         self._controls = {}
         self._noticed = set()
@@ -33,7 +37,7 @@ class Search:
         """Return the changes that a test notices."""
         files = set(self._outdated(self._changes))
         for change in self._changes:
-            files.update(map(file_of, self._cache.candidates(change)))
+            files.update(map(file_of, self._candidates(change)))
             files.add(file_of(self._cache.result(change).get("killer", "")))
         if files := sorted(files & self._cache.digests.keys()):
             print(f"Collecting the tests of {len(files)} files.")
@@ -61,7 +65,10 @@ class Search:
                     print(f"    not noticed: {change}")
 
     def _outdated(self, changes):
-        return self._cache.outdated({each.place: self._functions[each.place] for each in changes})
+        return self._cache.outdated({each.path for each in changes})
+
+    def _candidates(self, change):
+        return self._cache.candidates(change, self._functions[change.place])
 
     def _in_workers(self, method, tasks):
         pool = ProcessPoolExecutor(self._jobs, get_context("fork"))
@@ -97,15 +104,17 @@ class Search:
             passed = last["passed"] if last.get("function") == function else {}
             tests = {
                 test: duration_s
-                for test, duration_s in self._cache.candidates(change).items()
+                for test, duration_s in self._candidates(change).items()
                 if test in self._suite.items and passed.get(file_of(test)) != self._cache.digests[file_of(test)]
             }
-            if killer := self._killer(change, likeliest_first(change, tests, killers)):
+            chosen = within(self._patience_s, likeliest_first(change, tests, killers))
+            if killer := self._killer(change, chosen):
                 noticed.append(change)
                 killers.add(killer)
                 self._cache.save_result(change, killer=killer, duration_s=tests[killer])
             else:
-                passed |= {file: self._cache.digests[file] for file in map(file_of, tests)}
+                finished = set(map(file_of, chosen)) - set(map(file_of, tests.keys() - chosen.keys()))
+                passed |= {file: self._cache.digests[file] for file in finished}
                 self._cache.save_result(change, function=function, passed=passed)
         return noticed
 
@@ -115,9 +124,13 @@ class Search:
             outcomes = self._suite.run(limits_s, change.key)
             last = outcomes[-1]
             alone = {last.test: limits_s[last.test]}
-            # A test that ran after others must also fail alone, so that neither they nor chance decide.
-            has_failed = last.has_failed and (len(outcomes) == 1 or self._suite.run(alone, change.key)[0].has_failed)
-            if has_failed and self._passes_unchanged(last.test, alone):
+            is_suspect = last.duration_s > tests[last.test] + SUSPECT_S
+            if is_suspect:
+                self._controls.pop(last.test, None)
+            # A test that was slow or ran after others must fail again alone, so that neither they nor chance decide.
+            is_certain = len(outcomes) == 1 and not is_suspect
+            is_killer = last.has_failed and self._passes_unchanged(last.test, alone)
+            if is_killer and (is_certain or self._suite.run(alone, change.key)[0].has_failed):
                 return last.test
             for outcome in outcomes:
                 del limits_s[outcome.test]
@@ -147,6 +160,12 @@ def likeliest_first(change, tests, killers):
         return (tests[test] + 0.01) / likelihood
 
     return {test: tests[test] for test in sorted(tests, key=cost)}
+
+
+def within(seconds, tests):
+    """Return the tests that would start within so many seconds."""
+    totals_s = accumulate(tests.values(), initial=0)
+    return {test: tests[test] for test, before_s in zip(tests, totals_s, strict=False) if before_s <= seconds}
 
 
 def _by_function(changes):

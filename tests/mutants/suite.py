@@ -7,6 +7,7 @@ import signal
 import time
 from contextlib import suppress
 from multiprocessing import Pipe
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -60,7 +61,7 @@ class Suite:
                     os._exit(0)
             writer.close()
             try:
-                return _outcomes(reader, limits_s)
+                return _outcomes(child, reader, limits_s)
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(child, signal.SIGKILL)
@@ -72,9 +73,10 @@ class Suite:
         writer.send("ready")
         for item, following in zip(items, [*items[1:], None], strict=True):
             SWITCH.reached = set()
-            began = time.monotonic()
+            began = _own_time_s("self")
             item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
-            writer.send(Outcome(item.nodeid, self._has_failed, time.monotonic() - began, frozenset(SWITCH.reached)))
+            duration_s = _own_time_s("self") - began
+            writer.send(Outcome(item.nodeid, self._has_failed, duration_s, frozenset(SWITCH.reached)))
             if self._has_failed:
                 return
 
@@ -101,18 +103,35 @@ class Suite:
         return True
 
 
-def _outcomes(reader, limits_s):
+def _outcomes(child, reader, limits_s):
     # A child that cannot start must not pass for a test that fails.
     if not reader.poll(START_TIMEOUT_S):
         raise TimeoutError("a child did not start")
     reader.recv()
     outcomes = []
     for test, limit_s in limits_s.items():
-        outcome = Outcome(test, has_failed=True)
+        outcome = Outcome(test, has_failed=True, duration_s=limit_s)
         with suppress(EOFError):
-            if reader.poll(limit_s):
+            if _ends_in_time(child, reader, limit_s):
                 outcome = reader.recv()
         outcomes.append(outcome)
         if outcome.has_failed:
             break
     return outcomes
+
+
+def _ends_in_time(child, reader, limit_s):
+    deadline = _own_time_s(child) + limit_s
+    while (left_s := deadline - _own_time_s(child)) > 0:
+        if reader.poll(left_s):
+            return True
+    return False
+
+
+def _own_time_s(process):
+    """Return a clock that stands still while the process waits for a core, so that a busy machine causes no hang."""
+    try:
+        waited_ns = int(Path(f"/proc/{process}/schedstat").read_text().split()[1])
+    except FileNotFoundError:  # a kernel without scheduler statistics
+        waited_ns = 0
+    return time.monotonic() - waited_ns / 1e9
