@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from itertools import accumulate
 from multiprocessing import get_context
@@ -147,6 +147,7 @@ class Search:
 def likeliest_first(change, tests, killers):
     """Order the tests by their duration, divided by a guess at how likely each is to notice the change."""
     module = Path(change.path)
+    cases = Counter()
 
     def cost(test):
         file = Path(file_of(test))
@@ -157,6 +158,9 @@ def likeliest_first(change, tests, killers):
             likelihood *= 30
         if module.parent.name in file.parts:
             likelihood *= 5
+        function = test.partition("[")[0]
+        cases[function] += 1
+        likelihood /= cases[function]  # a further case of the same test shows less that is new
         return (tests[test] + 0.01) / likelihood
 
     return {test: tests[test] for test in sorted(tests, key=cost)}
