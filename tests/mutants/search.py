@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from itertools import accumulate
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -12,11 +11,9 @@ from tests.mutants.cache import file_of
 from tests.mutants.suite import Suite
 
 TRACE_TIMEOUT_S = 600
-HANG_S = 2
+HANG_S = 1
 HANG_FACTOR = 3
 """A test hangs if it takes `HANG_S` more than so many times its traced duration."""
-SUSPECT_S = 0.5
-"""A failure that takes so much longer than the traced duration may be a timeout that a busy machine has caused."""
 
 _inherited = []
 """The forked workers find the search here, because collected tests cannot be pickled."""
@@ -124,11 +121,10 @@ class Search:
             outcomes = self._suite.run(limits_s, change.key)
             last = outcomes[-1]
             alone = {last.test: limits_s[last.test]}
-            is_suspect = last.duration_s > tests[last.test] + SUSPECT_S
-            if is_suspect:
+            if last.has_failed and last.is_suspect:
                 self._controls.pop(last.test, None)
             # A test that was slow or ran after others must fail again alone, so that neither they nor chance decide.
-            is_certain = len(outcomes) == 1 and not is_suspect
+            is_certain = len(outcomes) == 1 and not last.is_suspect
             is_killer = last.has_failed and self._passes_unchanged(last.test, alone)
             if is_killer and (is_certain or self._suite.run(alone, change.key)[0].has_failed):
                 return last.test
@@ -167,9 +163,13 @@ def likeliest_first(change, tests, killers):
 
 
 def within(seconds, tests):
-    """Return the tests that would start within so many seconds."""
-    totals_s = accumulate(tests.values(), initial=0)
-    return {test: tests[test] for test, before_s in zip(tests, totals_s, strict=False) if before_s <= seconds}
+    """Return the first test, and the following ones that fit into so many seconds."""
+    chosen = {}
+    for test, duration_s in tests.items():
+        if duration_s <= seconds or not chosen:
+            chosen[test] = duration_s
+            seconds -= duration_s
+    return chosen
 
 
 def _by_function(changes):

@@ -20,6 +20,10 @@ from tests.mutants.isolation import confine
 
 FOLDERS = ("tests/unit", "tests/property", "tests/conformance")
 START_TIMEOUT_S = 120
+SUSPECT_S = 1
+"""A test that fails sooner has not met a timeout of its own."""
+SPINNING_SHARE = 0.9
+"""A test that has computed for this share of its time limit is in an endless loop."""
 OPTIONS = ("-qq", "--assert=plain", "--capture=sys", "--tb=no", "--timeout=0", "-p", "no:cacheprovider")
 
 
@@ -32,6 +36,8 @@ class Outcome(NamedTuple):
     has_failed: bool
     duration_s: float = 0
     reached: frozenset = frozenset()
+    is_suspect: bool = False
+    """Whether a failure may be a timeout that a busy machine has caused."""
 
 
 class Suite:
@@ -73,10 +79,12 @@ class Suite:
         writer.send("ready")
         for item, following in zip(items, [*items[1:], None], strict=True):
             SWITCH.reached = set()
-            began = _own_time_s("self")
+            began = time.monotonic()
+            own_time_began = _own_time_s("self")
             item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
-            duration_s = _own_time_s("self") - began
-            writer.send(Outcome(item.nodeid, self._has_failed, duration_s, frozenset(SWITCH.reached)))
+            duration_s = _own_time_s("self") - own_time_began
+            is_suspect = time.monotonic() - began > SUSPECT_S
+            writer.send(Outcome(item.nodeid, self._has_failed, duration_s, frozenset(SWITCH.reached), is_suspect))
             if self._has_failed:
                 return
 
@@ -110,28 +118,33 @@ def _outcomes(child, reader, limits_s):
     reader.recv()
     outcomes = []
     for test, limit_s in limits_s.items():
-        outcome = Outcome(test, has_failed=True, duration_s=limit_s)
-        with suppress(EOFError):
-            if _ends_in_time(child, reader, limit_s):
-                outcome = reader.recv()
-        outcomes.append(outcome)
-        if outcome.has_failed:
+        outcomes.append(_outcome(child, reader, test, limit_s))
+        if outcomes[-1].has_failed:
             break
     return outcomes
 
 
-def _ends_in_time(child, reader, limit_s):
+def _outcome(child, reader, test, limit_s):
     deadline = _own_time_s(child) + limit_s
-    while (left_s := deadline - _own_time_s(child)) > 0:
-        if reader.poll(left_s):
-            return True
-    return False
+    computed_before_s, _ = _scheduled_s(child)
+    with suppress(EOFError):
+        while (left_s := deadline - _own_time_s(child)) > 0:
+            if reader.poll(left_s):
+                return reader.recv()
+    computed_s, _ = _scheduled_s(child)
+    return Outcome(test, has_failed=True, is_suspect=computed_s - computed_before_s < SPINNING_SHARE * limit_s)
 
 
 def _own_time_s(process):
     """Return a clock that stands still while the process waits for a core, so that a busy machine causes no hang."""
+    _, waited_s = _scheduled_s(process)
+    return time.monotonic() - waited_s
+
+
+def _scheduled_s(process):
+    """Return for how long a process's main thread has computed, and for how long it has waited for a core."""
     try:
-        waited_ns = int(Path(f"/proc/{process}/schedstat").read_text().split()[1])
-    except FileNotFoundError:  # a kernel without scheduler statistics
-        waited_ns = 0
-    return time.monotonic() - waited_ns / 1e9
+        computed_ns, waited_ns, _ = Path(f"/proc/{process}/schedstat").read_text().split()
+    except FileNotFoundError:  # a kernel without these statistics
+        return 0, 0
+    return int(computed_ns) / 1e9, int(waited_ns) / 1e9

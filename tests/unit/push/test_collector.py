@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import replace
+from unittest.mock import Mock, patch
 
 from gossip.state.or_set import KEYS_PER_OWNER_MAX
+from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster.images_in_use import USES_MAX, ClusterUses
 from mirror.p2p.cluster.keys import Use
 from mirror.push.catalog import Name, Record
+from mirror.push.lifetimes import Image
 from tests.simulation.push_world import DAY_S, TIMING, UNUSED_S, manifest_of, scene
 from tests.unit.push.agents import index
 
@@ -411,3 +414,116 @@ async def test_removing_a_digest_deletes_its_image_although_a_node_omits_images(
     run_among(machine, USES_MAX, digest)
     await machine.names.remove(Name(APP, digest))
     assert machine.directory.blobs.bytes == 0
+
+
+# Waking up, starting and stopping.
+
+
+@scene(1)
+async def test_a_holder_deletes_an_image_as_soon_as_it_has_saved_the_removal(world):
+    (machine,) = world.running
+    await push(machine, DEV)
+    await asyncio.sleep(TIMING.members_s / 3)  # between two checks
+    await machine.replica.commits.record(Record(DEV, None))
+    await asyncio.sleep(TIMING.members_s / 100)
+    assert machine.directory.blobs.bytes == 0
+
+
+@scene(1)
+async def test_a_replaced_image_gets_a_name_when_a_container_starts_later(world):
+    (machine,) = world.running
+    old = await push(machine, DEV)
+    await push(machine, DEV)
+    await asyncio.sleep(VOTE_S)
+    machine.start_container(DEV, old)
+    await asyncio.sleep(2 * TIMING.members_s)
+    assert names(machine) == {DEV, Name(APP, old)}
+
+
+@scene(1)
+async def test_a_replaced_image_that_has_lost_a_blob_is_given_up_and_gets_no_name(world):
+    (machine,) = world.running
+    old = await push(machine, DEV)
+    await push(machine, DEV)
+    machine.directory.blobs.delete(Digest.of(world.layers[old]))
+    machine.start_container(DEV, old)
+    await machine.replica.collector.review_untagged()
+    assert names(machine) == {DEV}
+    assert not machine.directory.replaced
+
+
+@scene(1, expiry_s=SHORT_S)
+async def test_a_starting_node_neither_keeps_nor_votes_before_it_knows_the_cluster(world):
+    (machine,) = world.running
+    old = await push(machine, DEV)
+    await push(machine, DEV)
+    await machine.crash()
+    world.timing = replace(TIMING, joining_s=3 * SHORT_S)
+    machine.start_container(DEV, old)
+    await machine.start()
+    await asyncio.sleep(2 * SHORT_S)
+    assert names(machine) == {DEV}
+    assert not machine.replica.reports.placement().voters(machine.replica.catalog.find(DEV))
+
+
+@scene(2, expiry_s=30 * DAY_S)
+async def test_a_collector_that_fails_withdraws_its_votes(world):
+    machine, _ = world.running
+    await push(machine, DEV)
+    record = machine.replica.catalog.find(DEV)
+    machine.wrong_s = 40 * DAY_S
+    await asyncio.sleep(UNUSED_S + VOTE_S)
+    assert machine.replica.reports.placement().voters(record) == [machine.name]
+    await machine.crash()
+    assert not machine.replica.reports.placement().voters(record)
+
+
+@scene(1)
+async def test_a_collector_that_starts_again_waits_the_whole_time_before_it_removes_a_signature(world):
+    (machine,) = world.running
+    signature = await sign(machine, Digest.of(b"removed"))
+    await asyncio.sleep(1)  # versions count milliseconds
+    await machine.replica.commits.remove(Name(APP, Digest.of(b"removed")), None)
+    await asyncio.sleep(TIMING.orphaned_s / 2)
+    (collecting,) = (each for each in machine.tasks if each.get_coro().__qualname__ == "Collector.run")
+    collecting.cancel()
+    await asyncio.sleep(TIMING.orphaned_s)
+    machine.tasks.append(asyncio.create_task(machine.replica.collector.run(has_met=False)))
+    await asyncio.sleep(TIMING.orphaned_s / 2)
+    assert names(machine) == {signature}
+    await asyncio.sleep(TIMING.orphaned_s)
+    assert not names(machine)
+
+
+@scene(1)
+async def test_an_idle_collector_searches_a_signed_repository_only_once_per_sweep(world):
+    (machine,) = world.running
+    await sign(machine, await push(machine, DEV))
+    await asyncio.sleep(VOTE_S)
+    machine.replica.repositories.manifests = read = Mock(wraps=machine.replica.repositories.manifests)
+    await asyncio.sleep(2 * TIMING.sweep_s)
+    assert read.call_count == 2
+
+
+@scene(1)
+async def test_a_signature_that_a_removal_could_not_judge_ends_later(world):
+    (machine,) = world.running
+    signature = await sign(machine, Digest.of(b"removed"))
+    removed = Image(Record(DEV, Digest.of(b"removed")), [Digest.of(b"removed")], is_named=False)
+    with patch.object(machine.replica.repositories, "manifests", side_effect=UnavailableError):
+        assert not await machine.replica.collector.orphans(APP, [removed])
+    assert names(machine) == {signature}
+    await asyncio.sleep(TIMING.orphaned_s + VOTE_S)
+    assert not names(machine)
+
+
+@scene(1)
+async def test_a_removal_spares_the_signature_of_an_image_that_is_itself_attached_to_another(world):
+    (machine,) = world.running
+    attachment = await sign(machine, await push(machine, PROD))
+    digest = machine.replica.catalog.find(attachment).digest
+    await tag(machine, DEV, digest)
+    signature = await sign(machine, digest)
+    await asyncio.sleep(VOTE_S)
+    await machine.names.remove(DEV)
+    assert names(machine) == {PROD, attachment, signature}

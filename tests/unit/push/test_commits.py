@@ -220,3 +220,60 @@ async def test_only_a_push_counts_as_the_last_push_of_a_tag(world):
     fact = Fact(Origin.REGISTRY, int(machine.replica.now() * 1000), Digest.of(b"from a registry"))
     machine.add(fact_key(tag_group(pulled.repository, pulled.reference), fact))
     assert last_push_ms(pulled) == 0
+
+
+@scene(2)
+async def test_a_removal_that_no_second_node_has_saved_is_not_reported_as_done(world):
+    entry, other = world.running
+    await push(entry)
+    save = entry.directory.save
+
+    async def save_alone(record, objects):
+        freeze(other)
+        await save(record, objects)
+
+    entry.directory.save = save_alone
+    with pytest.raises(UnconfirmedError, match="only this node is known to have it"):
+        await entry.names.remove(NAME)
+
+
+@scene(3)
+async def test_a_removal_waits_for_a_slow_holder_to_delete_the_image(world):
+    entry, _, slow = world.running
+    digest = await push(entry)
+    await asyncio.sleep(3)
+    freeze(slow)
+    removing = asyncio.create_task(entry.names.remove(NAME))
+    async with asyncio.timeout(TIMING.confirm_s):
+        while not entry.replica.reports.placement().is_confirmed(entry.replica.catalog.winners[NAME]) or (
+            entry in world.holders(NAME, digest)
+        ):
+            await asyncio.sleep(0.1)
+    await asyncio.sleep(TIMING.removal_s / 2)
+    assert not removing.done()
+    await removing
+
+
+@scene(1)
+async def test_a_push_beats_an_earlier_one_from_a_fast_clock_that_is_known_only_from_its_tag(world):
+    (machine,) = world.running
+    fact = Fact(Origin.PUSH, int((machine.replica.now() + 30) * 1000), Digest.of(b"earlier"))
+    machine.add(fact_key(tag_group(NAME.repository, NAME.reference), fact))
+    await push(machine)
+    assert machine.replica.catalog.find(NAME).version > fact.at_ms
+
+
+@scene(1)
+async def test_a_node_that_has_just_started_waits_for_the_others_before_it_judges_a_push(world):
+    (keeper,) = world.running
+    await keeper.replica.handover.drain()
+    entry = await start_without_copies(world)
+    with pytest.raises(NoSpaceError, match="drain --undo"):
+        await entry.replica.commits.admit()
+
+
+@scene(1)
+async def test_a_node_that_has_just_started_does_not_take_itself_for_the_only_one(world):
+    await (entry := world.add_machine()).start()
+    await entry.replica.commits.remove(NAME, None)
+    assert all(NAME in each.directory.records for each in world.running)
