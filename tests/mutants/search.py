@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing import get_context
 from pathlib import Path
 
+from tests.mutants import ROOT
 from tests.mutants.cache import file_of
 from tests.mutants.suite import Suite
 
@@ -149,9 +151,11 @@ def likeliest_first(change, tests, killers):
         file = Path(file_of(test))
         likelihood = 1
         if test in killers:
-            likelihood *= 30
+            likelihood *= 10
         if module.stem in file.stem:
-            likelihood *= 30
+            likelihood *= 5
+        if ".".join(module.with_suffix("").parts) in _text_of(file):
+            likelihood *= 10
         if module.parent.name in file.parts:
             likelihood *= 5
         function = test.partition("[")[0]
@@ -170,6 +174,11 @@ def within(seconds, tests):
             chosen[test] = duration_s
             seconds -= duration_s
     return chosen
+
+
+@functools.cache
+def _text_of(file):
+    return (ROOT / file).read_text()
 
 
 def _by_function(changes):

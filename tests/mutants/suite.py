@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from contextlib import suppress
 from multiprocessing import Pipe
@@ -22,8 +23,9 @@ FOLDERS = ("tests/unit", "tests/property", "tests/conformance")
 START_TIMEOUT_S = 120
 SUSPECT_S = 1
 """A test that fails sooner has not met a timeout of its own."""
-SPINNING_SHARE = 0.9
-"""A test that has computed for this share of its time limit is in an endless loop."""
+WAITING_S = 4
+"""How much longer than its time limit a test may take if it does not compute, because it may wait for a process."""
+POLL_S = 0.2
 OPTIONS = ("-qq", "--assert=plain", "--capture=sys", "--tb=no", "--timeout=0", "-p", "no:cacheprovider")
 
 
@@ -106,6 +108,8 @@ class Suite:
         self.items = {item.nodeid: item for item in session.items}
         # Hypothesis reads all modules before its first example. Otherwise each child would do that again.
         given(strategies.integers())(lambda _: None)()
+        if nodes := sys.modules.get("tests.support.nodes"):
+            nodes._identity()  # likewise, each child would start a process to make this key
         self._work()
         self._is_done = True
         return True
@@ -125,14 +129,16 @@ def _outcomes(child, reader, limits_s):
 
 
 def _outcome(child, reader, test, limit_s):
-    deadline = _own_time_s(child) + limit_s
+    deadline = _own_time_s(child) + limit_s + WAITING_S
     computed_before_s, _ = _scheduled_s(child)
     with suppress(EOFError):
-        while (left_s := deadline - _own_time_s(child)) > 0:
-            if reader.poll(left_s):
+        while _own_time_s(child) < deadline:
+            if reader.poll(POLL_S):
                 return reader.recv()
-    computed_s, _ = _scheduled_s(child)
-    return Outcome(test, has_failed=True, is_suspect=computed_s - computed_before_s < SPINNING_SHARE * limit_s)
+            computed_s, _ = _scheduled_s(child)
+            if computed_s - computed_before_s > limit_s:
+                return Outcome(test, has_failed=True)
+    return Outcome(test, has_failed=True, is_suspect=True)
 
 
 def _own_time_s(process):

@@ -9,9 +9,10 @@ from unittest.mock import patch
 
 import pytest
 
+from mirror.core.content.source import Request
 from mirror.core.disk import DiskGuard, Space
 from mirror.core.errors import NotFoundError
-from mirror.core.oci import Digest, Repository, Tag
+from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.push.blobs import UPLOADED_S
 from mirror.push.catalog import REPLACED_S, Name, Record, State
 from mirror.push.directory import Directory
@@ -383,3 +384,22 @@ async def test_a_replaced_image_that_is_copied_again_as_the_current_one_does_not
     await node.save(OLD)
     assert await node.has_blob(OLD, after_s=REPLACED_S)
     assert list(node.directory.objects(OLD)) == [OLD.digest]
+
+
+async def test_a_closed_directory_is_no_longer_hashed_because_another_agent_may_use_it(node):
+    await node.save(OLD)
+    await node.restart()
+    is_hashing = asyncio.Event()
+    checks = []
+
+    async def check(_digest):
+        checks.append(asyncio.current_task())
+        is_hashing.set()
+        await asyncio.Event().wait()
+
+    node.directory.reader._check = check
+    reading = asyncio.create_task(node.directory.reader.resolve(Request(APP, Kind.BLOB, OLD.digest)))
+    await is_hashing.wait()
+    node.directory.close()
+    assert checks[0].cancelling()
+    await reading

@@ -141,3 +141,7 @@ def test_no_observation_makes_an_outage_of_a_failure_that_has_not_lasted() -> No
     failures = [*FAILURES.values(), Outcome.RATE_LIMIT]
     for last, agent, runtime, flags in product(failures, Outcome, Result, product((False, True), repeat=6)):
         assert decide(replace(failed(last, agent, runtime, *flags), has_lasted=False)) is not Verdict.OUTAGE
+
+
+def test_a_pull_whose_connection_timed_out_keeps_trying_if_both_probes_are_answered() -> None:
+    assert not is_settled(Evidence(Outcome.TIMEOUT, False, Outcome.ANSWERED, Result.ANSWERED))
