@@ -13,7 +13,7 @@ from mirror.ci.public import PublicSource
 from mirror.ci.tokens import Tokens
 from mirror.core.content.source import Request
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, UnavailableError
-from mirror.core.oci import Descriptor, Digest, Kind, Repository
+from mirror.core.oci import Descriptor, Digest, Kind, Repository, Tag
 from tests.unit.p2p.cluster.fake_node import FakeNode
 
 
@@ -139,6 +139,26 @@ async def test_the_least_recently_used_proof_goes_first(monkeypatch: pytest.Monk
     assert known.age_days(one, 31 * DAY_S) == 1
     known.add(three, 31 * DAY_S)
     assert [known.age_days(each, 31 * DAY_S) for each in (one, two, three)] == [1, None, 0]
+
+
+async def test_a_tag_is_proven_and_served_by_its_digest() -> None:
+    async def resolve_tag(_request, _log_in) -> Descriptor:
+        return Descriptor("m/t", blob().digest, 5)
+
+    world = World()
+    world.source._resolve_tag = resolve_tag
+    await world.source.resolve(Request(blob().repository, Kind.MANIFEST, Tag("v1")))
+    assert [each.reference for each in world.asked + world.served] == [blob().digest] * 2
+
+
+async def test_a_job_gets_no_challenge_when_the_download_of_a_public_object_is_refused() -> None:
+    async def refuse(_request) -> None:
+        raise RefusedError(401, (("WWW-Authenticate", 'Basic realm="registry"'),))
+
+    world = World()
+    world.open = refuse
+    with pytest.raises(NotFoundError):
+        await world.source.open(blob())
 
 
 class Member(FakeNode):

@@ -14,12 +14,12 @@ from mirror.core.oci import Repository, Tag
 from mirror.core.registry_state import State
 from mirror.upstream.bypasses import Bypasses, Cause
 from mirror.upstream.challenge import basic_header
-from mirror.upstream.connecting import ConnectTimeoutError
+from mirror.upstream.connecting import ConnectTimeoutError, DialTimeoutError
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.error_responses import LoginMissingError
-from mirror.upstream.health import RegistryHealth
+from mirror.upstream.health import RegistryHealth, Server
 from mirror.upstream.logins import Logins
-from mirror.upstream.mirrors import MIRROR_S_MAX, Mirrors
+from mirror.upstream.mirrors import MIRROR_S_MAX, PAUSES_S, Mirrors
 from mirror.upstream.prefetch_logins import USERNAME
 from mirror.upstream.sender import Sender
 from tests.support.simulated_time import run
@@ -31,6 +31,7 @@ ITSELF = Endpoint(f"https://{REGISTRY}")
 TAG = wanted(Tag("v1"))
 LAYER = wanted()
 SIGNATURE = wanted(Tag("sha256-" + "0" * 64), user_agent="docker/29.1.0 containerd-client/2.2.0")
+DECISIVE = replace(TAG, is_decisive=True)
 PASSWORD = basic_header("alice", "secret")
 TOKEN = "Bearer token"
 CHALLENGE = RefusedError(401, (("WWW-Authenticate", 'Basic realm="cache"'),))
@@ -47,12 +48,14 @@ class Hosts:
             registries = Registries({}, {REGISTRY: ExistingHosts((mirror,) if mirror else (), **hosts_toml)})
         self.errors = {mirror: error}
         self.delay_s = 0
+        self.registry_s = 0
         self.ping = ping
         self.pings = 0
         self.asked = []
         self.health = RegistryHealth(time.monotonic)
         self.bypasses = Bypasses()
-        logins = Logins()
+        self.registries = registries
+        self.logins = logins = Logins()
         self.sender = Sender(registries, self.health, logins)
         self.sender.ping = self._ping
         self.mirrors = Mirrors(registries, self.health, self.bypasses, self.sender, logins, keeps=lambda _: keeps)
@@ -61,10 +64,15 @@ class Hosts:
         """Return the endpoint that serves the request, or the error."""
 
         async def pull():
+            begun_at = asyncio.get_running_loop().time()
             try:
                 return await self.mirrors.first(request, self._ask)
             except SourceError as error:
                 return error
+            finally:
+                self.took_s = asyncio.get_running_loop().time() - begun_at
+                await asyncio.sleep(0.001)
+                assert len(asyncio.all_tasks()) == 1, "no request outlives the pull"
 
         return run(pull())
 
@@ -73,8 +81,11 @@ class Hosts:
 
     async def _ask(self, endpoint, request):
         self.asked.append((endpoint, request.authorization))
+        self.last_request = request
         if endpoint != ITSELF:
             await asyncio.sleep(self.delay_s)
+        elif self.registry_s:
+            await asyncio.sleep(self.registry_s)
         if error := self.errors.get(endpoint):
             raise error
         return endpoint
@@ -398,3 +409,105 @@ def test_a_registry_that_challenges_a_client_with_a_caches_token_does_not_count_
     assert type(refusal) is LoginMissingError
     assert not refusal.has_challenge
     assert hosts.seen_by(ITSELF) == [None]
+
+
+def test_a_token_of_another_server_is_not_shown_to_a_cache():
+    hosts = Hosts(error=CHALLENGE)
+    hosts.logins.issued("token", "https://auth.test/token")
+    hosts.pull(replace(TAG, authorization=TOKEN))
+    assert hosts.seen_by(CACHE) == [None]
+
+
+def test_a_mirrors_bytes_are_verified_in_time_to_try_the_next_host():
+    hosts = Hosts()
+    hosts.pull(replace(LAYER, hashes=True))
+    assert not hosts.last_request.hashes
+
+
+def test_a_cache_at_its_rate_limit_gets_the_runtimes_pauses():
+    hosts = Hosts(error=OverQuotaError("429"))
+    assert hosts.pull() == ITSELF
+    assert hosts.took_s == pytest.approx(sum(PAUSES_S), abs=0.01)
+
+
+# What is recorded.
+
+
+def test_an_unusable_hosts_file_is_reported_until_it_is_corrected():
+    hosts = Hosts(None, problem="hosts.toml cannot be read")
+    hosts.pull()
+    assert hosts.bypasses.hosts(Cause.HOSTS_FILE) == [REGISTRY]
+    hosts.registries.replace({}, {})
+    hosts.pull()
+    assert not hosts.bypasses.describe()
+
+
+def test_a_cache_that_serves_the_agent_again_is_no_longer_reported():
+    hosts = Hosts(error=RefusedError(403))
+    hosts.pull()
+    assert hosts.bypasses.describe()
+    assert (hosts.bypasses.refusing(REPOSITORY), hosts.mirrors.has_served(CACHE)) == ("cache.test", False)
+    hosts.errors.clear()
+    hosts.pull()
+    assert not hosts.bypasses.describe()
+    assert (hosts.bypasses.refusing(REPOSITORY), hosts.mirrors.has_served(CACHE)) == ("", True)
+    assert hosts.mirrors.served_to_pods == {(CACHE.url, REPOSITORY): False}
+    assert hosts.health.failing_s(REGISTRY, Server.REGISTRY) == 0
+
+
+def test_a_caches_404_ends_its_tls_problem_and_is_remembered_for_the_runtimes_probe():
+    hosts = Hosts(error=caused_by(ssl.SSLError(1, "certificate required")))
+    hosts.pull()
+    hosts.errors[CACHE] = RefusedError(404)
+    hosts.pull()
+    assert (hosts.bypasses.describe(), hosts.health.mirrors(REGISTRY).status) == ([], 404)
+
+
+# Caches that drop packets.
+
+
+@pytest.mark.parametrize(
+    ("mirror", "cause"),
+    [(OF_RULE, ConnectTimeoutError()), (CACHE, DialTimeoutError())],
+    ids=["the runtime does not know it", "the runtime's own limit has passed"],
+)
+def test_a_dead_mirror_is_skipped_for_a_tag_if_the_runtime_would_not_wait_for_it(mirror, cause):
+    assert Hosts(mirror, caused_by(cause)).pull() == ITSELF
+
+
+def test_a_dead_fallback_behind_a_failing_registry_shows_an_outage():
+    hosts = Hosts(None, fallback=CACHE)
+    hosts.errors = {ITSELF: UnavailableError(), CACHE: caused_by(ConnectTimeoutError())}
+    assert isinstance(hosts.pull(DECISIVE), UnavailableError)
+
+
+def test_a_dead_cache_before_a_slow_registry_shows_no_outage():
+    hosts = Hosts(error=caused_by(ConnectTimeoutError()))
+    hosts.errors[ITSELF] = caused_by(TimeoutError())
+    assert isinstance(hosts.pull(DECISIVE), NotFoundError)
+
+
+def test_a_cache_that_seems_dead_is_left_to_the_runtime_as_soon_as_the_registry_answers():
+    hosts = Hosts()
+    hosts.delay_s = 10
+    hosts.sender.seems_dead = lambda _: True
+    assert str(hosts.pull(DECISIVE)) == "the cache cache.test does not answer the agent"
+
+
+@pytest.mark.parametrize(
+    ("cache", "delay_s", "registry_s", "seems_dead", "asked"),
+    [
+        pytest.param(CACHE, 0, 0, [True, True], 0, id="it answers at once"),
+        pytest.param(replace(CACHE, dial_timeout_s=20), 10, 0, [True, True], 0, id="the runtime has a limit for it"),
+        pytest.param(CACHE, 10, 0, [True, False], 1, id="it connects while the registry is asked"),
+        pytest.param(CACHE, 10, 20, [True, True], 1, id="it answers before the registry"),
+    ],
+)
+def test_a_cache_that_seemed_dead_still_decides_the_tag_if(cache, delay_s, registry_s, seems_dead, asked):
+    hosts = Hosts(cache)
+    hosts.delay_s = delay_s
+    hosts.registry_s = registry_s
+    answers = iter(seems_dead)
+    hosts.sender.seems_dead = lambda _: next(answers)
+    assert hosts.pull(DECISIVE) == cache
+    assert len(hosts.seen_by(ITSELF)) == asked

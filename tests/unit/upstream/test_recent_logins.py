@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -85,3 +86,26 @@ def test_a_login_is_not_found_after_the_age_that_the_caller_allows():
         assert logins.find(BLOB.repository, 9) is None
 
     run(scene())
+
+
+@pytest.mark.simulated_time
+async def test_the_age_of_a_login_counts_from_its_last_lookup():
+    logins = RecentLogins()
+    await asyncio.sleep(KEEP_S)
+    logins.record(replace(BLOB, authorization=PASSWORD))
+    assert logins.find(BLOB.repository, age_s_max=1)
+
+
+@pytest.mark.simulated_time
+async def test_in_each_pull_one_layer_tries_the_login_before_the_others_use_it_together():
+    logins = RecentLogins()
+    source = WithRecentLogin(SimpleNamespace(open=lambda _: asyncio.sleep(1)), logins, lambda _: False)
+    clock = asyncio.get_running_loop().time
+    took_s = []
+    for is_new_pull in (True, False, True):
+        if is_new_pull:
+            logins.record(replace(BLOB, authorization=PASSWORD))
+        begun_at = clock()
+        await asyncio.gather(source.open(MOVING), source.open(MOVING))
+        took_s.append(clock() - begun_at)
+    assert took_s == pytest.approx([2, 1, 2], abs=0.01)

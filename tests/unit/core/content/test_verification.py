@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -119,5 +121,47 @@ def test_a_slow_blob_can_be_closed_while_its_reader_waits_for_bytes() -> None:
         assert body.is_closed
         reader.cancel()
         await asyncio.wait([reader])
+
+    run(pull())
+
+
+@pytest.mark.parametrize("hashes", [False, True])
+async def test_a_blob_of_medium_size_is_left_unverified_only_for_a_caller_that_hashes_it(hashes: bool) -> None:
+    wrong = bytes(IN_MEMORY_BYTES_MAX + 1)
+    request = replace(asked(Kind.BLOB, Digest.of(b"right")), hashes=hashes)
+    with nullcontext() if hashes else pytest.raises(CorruptError):
+        await open_verified(sending(MemoryBody(wrong), len(wrong)), request)
+
+
+@pytest.mark.parametrize(("kind", "media_type"), [(Kind.MANIFEST, OCI_MANIFEST), (Kind.BLOB, "text/plain")])
+async def test_only_a_manifest_gets_its_type_from_its_bytes(kind: Kind, media_type: str) -> None:
+    data = json.dumps({"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": {}, "layers": []}).encode()
+    content = await open_verified(sending(MemoryBody(data), len(data), "text/plain"), asked(kind, Digest.of(data)))
+    assert content.descriptor.media_type == media_type
+
+
+class WatchedBody(SlowBody):
+    """Begins after `delay_s`, and records whether its reader has ended."""
+
+    has_ended = False
+    delay_s = 0
+
+    async def pieces(self):
+        try:
+            await asyncio.sleep(self.delay_s)
+            for byte in self.data:
+                yield bytes([byte])
+        finally:
+            self.has_ended = True
+
+
+@pytest.mark.parametrize("delay_s", [0, SIZED_S + 1], ids=["verified first", "streamed and never read"])
+def test_the_source_of_a_blob_is_released(delay_s: float) -> None:
+    async def pull() -> None:
+        body = WatchedBody(b"ab")
+        body.delay_s = delay_s
+        content = await open_verified(sending(body, 2), asked(Kind.BLOB, Digest.of(b"ab")))
+        await content.body.aclose()
+        assert (body.is_closed, body.has_ended) == (True, True)
 
     run(pull())

@@ -380,3 +380,45 @@ def test_many_changes_at_once_are_left_to_a_pull_of_the_whole_set(kind: str, cou
         stay = numbers[:count] if kind == "few stay" else numbers[count:]
         assert [sequence for sequence, _ in reader.elements("owner")] == list(stay)
     reader.check()
+
+
+def test_keys_that_are_added_together_reach_a_replica_as_an_interval_and_count_against_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(or_set, "OWNER_BYTES_MAX", 3)
+    writer = holding(b"a")
+    outcome(writer.begin(SECOND))
+    assert writer.add_all([b""]) == 1
+    assert writer.add_all([b"b", b"c"]) == 0
+    assert writer.diff("owner", SECOND, 1) == Interval("owner", SECOND, 1, 3, ((2, b"b"), (3, b"c")), ())
+    assert not writer.add(b"d")
+
+
+def test_a_set_without_changes_moves_to_a_new_epoch() -> None:
+    writer = fresh("owner")
+    outcome(writer.begin(SECOND))
+    assert writer.at("owner") == (SECOND, 0)
+
+
+@pytest.mark.parametrize("why", ["a later epoch has arrived as a snapshot", "the owner was forgotten"])
+def test_a_replica_forwards_no_outdated_base(why: str) -> None:
+    writer = holding(b"a")
+    outcome(writer.begin(SECOND))
+    reader = copy_of(writer)
+    reader.rebase(writer.head())
+    if why == "the owner was forgotten":
+        reader.forget("owner")
+    else:
+        writer.add(b"b")
+        outcome(writer.begin(Epoch(3, 1)))
+    reader.apply(known(writer.snapshot("owner")))
+    assert reader.head("owner") == replace(writer.head(), base_count=0, base_hash=b"")
+
+
+def test_a_snapshot_in_parts_that_arrives_too_late_leaves_nothing_behind() -> None:
+    reader = copy_of(holding(b"a", b"b"))
+    staged = reader.stage(FIRST, 1)
+    staged.extend((1,), (b"a",))
+    assert reader.install("owner", staged) is Outcome.STALE
+    assert reader.index.pairs == 2
+    assert not reader._staged

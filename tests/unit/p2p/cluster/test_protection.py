@@ -36,6 +36,7 @@ def test_the_most_specific_rule_applies_to_a_registry(registry: str, names: list
         ((("docker.io", False),), []),
         ((*CORP, ("docker.io", False)), [b"Pregistry.corp"]),
         ((("*", True), ("docker.io", False), ("*.open", False)), [b"P*,!docker.io,!*.open"]),
+        ((("a.*", False), ("*.corp", True)), [b"P!a.*,*.corp"]),
         ((("[fd00::7]:5000", True), ("a b,!", True)), [b"P[fd00::7]:5000,a%20b%2C%21"]),
     ],
 )
@@ -63,3 +64,9 @@ def test_rules_are_advertised_once_they_fit_and_until_they_are_removed(monkeypat
     assert node.holds(b"Pregistry.corp")
     cluster.advertise_rules(())
     assert not node.holds(b"Pregistry.corp")
+
+
+def test_too_many_exceptions_are_cut_so_that_the_protecting_rule_still_fits() -> None:
+    (key,) = protection_keys((("*", True), *((f"{number:0100}.open", False) for number in range(20))))
+    assert key.startswith(b"P*,!")
+    assert len(key) <= RULES_BYTES_MAX
