@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import py_compile
 import ssl
 import subprocess
@@ -9,12 +10,14 @@ import sys
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
 
 from mirror.core import key_pair
 from mirror.core.key_pair import KeyPair
+from tests.support.quick_keys import quick_pair
 
 pytestmark = pytest.mark.slow
 
@@ -51,3 +54,29 @@ def test_a_key_is_made_in_an_installation_that_has_only_bytecode(tmp_path) -> No
         py_compile.compile(str(Path(key_pair.__file__).with_stem(name)), str(tmp_path / f"{name}.pyc"))
     script = "import key_pair; key_pair.KeyPair.generate().server_context()"
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "message"),
+    [
+        (subprocess.TimeoutExpired("python", 60), "within 60 s"),
+        (subprocess.CompletedProcess([], -9, "half a key", ""), "exit status -9"),
+        (subprocess.CompletedProcess([], 0, "", ""), "exit status 0"),
+    ],
+)
+def test_a_child_that_hangs_is_killed_or_prints_nothing_gives_no_key(outcome, message, monkeypatch) -> None:
+    monkeypatch.setattr(subprocess, "run", Mock(side_effect=[outcome]))
+    with pytest.raises(OSError, match=message):
+        KeyPair.generate()
+
+
+def test_a_listener_speaks_only_tls_1_3_and_sends_no_session_tickets() -> None:
+    context = quick_pair().server_context()
+    assert (context.minimum_version, context.num_tickets) == (ssl.TLSVersion.TLSv1_3, 0)
+
+
+def test_a_process_without_free_descriptors_gets_the_kernels_error(monkeypatch) -> None:
+    monkeypatch.setattr(key_pair.ctypes, "CDLL", lambda *_, **__: Mock(memfd_create=lambda *_: -1))
+    monkeypatch.setattr(key_pair.ctypes, "get_errno", lambda: errno.EMFILE)
+    with pytest.raises(OSError, match="Too many open files"):
+        KeyPair("", "").server_context()

@@ -1,8 +1,9 @@
-"""Which challenge a client of a public repository gets, and who answers its token request. The servers are fakes."""
+"""Which challenge a client gets, and who answers its token request. The servers are fakes."""
 
 import asyncio
 import json
 from types import SimpleNamespace
+from unittest.mock import Mock
 from urllib.parse import urlencode, urlsplit
 
 import pytest
@@ -11,6 +12,7 @@ from starlette.datastructures import Headers
 from gossip import ClusterSecret
 from mirror.core.errors import UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
+from mirror.pull.access.clients import OWN_REALM
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.pull.token_relay import REDIRECT_AFTER_S, TokenRelay
 from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header
@@ -23,6 +25,7 @@ BEARER = ("www-authenticate", f'Bearer realm="{REALM}",scope="{SCOPE}"')
 BASIC = ("www-authenticate", 'Basic realm="registry"')
 NEGOTIATE = ("www-authenticate", "Negotiate")
 LOGIN = basic_header("ann", "secret")
+STAND_IN = basic_header("stand-in", "for ann")
 
 ANONYMOUS = {}
 GET = {"headers": [("authorization", LOGIN)]}
@@ -51,6 +54,8 @@ class Agent:
         self.logins = []
         self.urls = []
         self.seen = None
+        self.is_private = False
+        self.has_cover = True
         upstream = SimpleNamespace(
             tokens=SimpleNamespace(relay=self._issue, needs_tls_settings=lambda *_: has_ca),
             prefetch_logins=SimpleNamespace(expects=lambda *_: prefetches),
@@ -60,8 +65,9 @@ class Agent:
         )
         rules = {"refused": Refused.KEEP} if keeps else {}
         policy = Policy({"registry.test": RegistryPolicy(**rules)})
-        all_public = SimpleNamespace(guards=lambda _: False, has_cover=lambda _: True)
-        self._app = TokenRelay(secret, upstream, lambda: policy, all_public).in_front_of(self._refuse, itself)
+        self.private = Mock(guards=lambda _: self.is_private, has_cover=lambda _: self.has_cover, fetch=self._fetch)
+        self.private.stand_in.return_value = STAND_IN
+        self._app = TokenRelay(secret, upstream, lambda: policy, self.private).in_front_of(self._refuse, itself)
 
     async def pull(self, *headers, query="ns=registry.test"):
         """Return the headers of the refusal."""
@@ -81,11 +87,11 @@ class Agent:
         await self.pull(("authorization", f"Bearer {json.loads(response.body)['token']}"))
         return self.seen
 
-    async def send(self, url, headers=(), form=None):
+    async def send(self, url, headers=(), form=None, method="GET"):
         parts = urlsplit(url)
         scope = {
             "type": "http",
-            "method": "POST" if form else "GET",
+            "method": "POST" if form else method,
             "path": parts.path,
             "query_string": parts.query.encode(),
             "headers": encoded([("host", "agent.test"), *headers]),
@@ -101,6 +107,10 @@ class Agent:
         self.seen = Headers(scope=scope).get("authorization")
         await send({"type": "http.response.start", "status": 401, "headers": encoded(self.refusal)})
         await send({"type": "http.response.body", "body": b""})
+
+    async def _fetch(self, repository, url, login, *, is_download):
+        self.is_download = is_download
+        return await self._issue(repository.registry, url, login)
 
     async def _issue(self, _registry, url, login):
         self.logins.append(login)
@@ -336,3 +346,81 @@ def test_an_error_says_whether_the_token_server_refused_or_failed(status, code):
     agent.status = status
     response = run(agent.send(run(agent.token_url())))
     assert json.loads(response.body)["errors"][0]["code"] == code
+
+
+def test_with_keep_a_pod_whose_next_secret_has_worked_gets_the_refusal_of_the_first_again():
+    async def scene():
+        agent = Agent(**KEEPS)
+        agent.anonymous = 200
+        url = await agent.token_url()
+        for _ in range(2):
+            agent.status = 401
+            assert await agent.log_in(url, GET) == 401
+            agent.status = 200
+            assert await agent.log_in(url, {"form": {"username": "bob", "password": "right"}}) == ISSUED
+            await asyncio.sleep(10)
+
+    run(scene())
+
+
+def test_the_service_and_the_scopes_of_a_post_reach_the_token_server_and_nothing_else_does():
+    agent = Agent(**HAS_CA)
+    form = POST["form"] | {"service": "registry", "scope": "one two"}
+    run(agent.send(run(agent.token_url()).partition("?")[0], form=form))
+    assert agent.urls == [f"{REALM}?service=registry&scope=one&scope=two"]
+
+
+# Private repositories.
+
+
+def private_agent(*, has_cover):
+    agent = Agent()
+    agent.is_private = True
+    agent.has_cover = has_cover
+    return agent
+
+
+@pytest.mark.parametrize(
+    ("method", "reference", "is_download"),
+    [("GET", "sha256:" + "0" * 64, True), ("HEAD", "sha256:" + "0" * 64, False), ("GET", "v1", False)],
+)
+def test_a_login_continues_a_pull_only_after_the_challenge_of_a_download(method, reference, is_download):
+    agent = private_agent(has_cover=False)
+    refusal = run(agent.send(f"/v2/app/manifests/{reference}?ns=registry.test", method=method))
+    assert run(agent.log_in(Challenge.find(refusal.headers).url, GET)) == ISSUED
+    assert agent.is_download == is_download
+
+
+def test_a_challenge_that_names_no_repository_is_unchanged():
+    assert run(private_agent(has_cover=True).send("/v2/?ns=registry.test")).headers == [BEARER]
+
+
+@pytest.mark.parametrize("client", [POST, IDENTITY])
+def test_the_agents_own_challenge_is_always_answered_with_a_stand_in(client):
+    agent = Agent()
+    agent.refusal = [("www-authenticate", f'Bearer realm="{OWN_REALM}"')]
+    assert (log_in(agent, client), agent.logins) == ([STAND_IN], [])
+
+
+@pytest.mark.parametrize(
+    ("client", "has_cover", "expected"),
+    [(POST, False, ISSUED), (ANONYMOUS, True, ISSUED), (ANONYMOUS, False, "redirect")],
+)
+def test_the_agent_waits_for_a_slow_token_server_if_the_answer_can_change_a_grant(client, has_cover, expected):
+    agent = private_agent(has_cover=has_cover)
+    agent.delay_s = SLOW_S
+    assert log_in(agent, client) == [expected]
+
+
+@pytest.mark.parametrize(("is_private", "has_cover"), [(True, False), (True, True), (False, False)])
+def test_logins_bypass_the_agent_at_a_server_that_failed_it_unless_grants_could_cover_that(is_private, has_cover):
+    async def scene():
+        agent = private_agent(has_cover=has_cover)
+        agent.status = DOWN
+        await agent.log_in(await agent.token_url(), POST)
+        assert not agent.private.test_again.called
+        agent.is_private = is_private
+        assert (await agent.pull() == [BEARER]) == (not has_cover)
+        assert agent.private.test_again.called == (is_private and not has_cover)
+
+    run(scene())

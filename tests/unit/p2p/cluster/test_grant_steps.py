@@ -1,0 +1,302 @@
+"""Which answers replace a grant, who advertises it, and when it is saved. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import time
+from contextlib import asynccontextmanager
+from itertools import pairwise
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from gossip import Config
+from mirror.core.oci import Repository
+from mirror.p2p.cluster import grants as module
+from mirror.p2p.cluster import password_hashes
+from mirror.p2p.cluster.grants import ANYBODY, NODES, OWNERS, RENEWAL_S, REVIEW_S, SAVE_S, TAKE_BACK_S, Grants
+from mirror.p2p.cluster.grants_file import HEADER, read_keys, write_keys
+from mirror.p2p.cluster.keys import GRANT, repository_id
+from mirror.p2p.cluster.password_hashes import PasswordHashes
+from tests.support.fake_edges import FakeGossip
+
+pytestmark = pytest.mark.simulated_time
+
+APP = Repository("corp.test", "red/app")
+OTHERS = [Repository("corp.test", f"app{number}") for number in range(9)]
+OLD, NEW = b"o" * 32, b"n" * 32
+ANN = (b"a" * 16,)
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+class Cluster:
+    """Members that see each other at once. Its disk is `saved`, a list with the keys of each write."""
+
+    def __init__(self):
+        self.members = []
+        self.saved = []
+
+    def add(self, file=None, keys=(OLD,)) -> Grants:
+        node = FakeGossip(Config(f"node-{len(self.members)}"), self.members)
+        return Grants(node, file, PasswordHashes(keys), lambda _identity: True, SimpleNamespace(random=lambda: 0.5))
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    async def in_thread(work, *arguments):
+        work(*arguments)
+
+    cluster = Cluster()
+    monkeypatch.setattr(time, "time", lambda: 1.8e9 + now())
+    monkeypatch.setattr(module, "to_tick", lambda seconds: seconds)
+    monkeypatch.setattr(module, "in_thread", in_thread)
+    monkeypatch.setattr(module, "write_keys", lambda _file, keys: cluster.saved.append(keys))
+    return cluster
+
+
+@asynccontextmanager
+async def running(grants):
+    task = asyncio.create_task(grants.run())
+    await asyncio.sleep(SAVE_S / 2)
+    yield
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+def advertised(grants, repository=APP):
+    start = GRANT + repository_id(repository)
+    return [key for key in grants._node.keys_in_group(start[:2]) if key.startswith(start) and grants._node.holds(key)]
+
+
+# Answers.
+
+
+@pytest.mark.parametrize(("after_s", "age_s"), [(RENEWAL_S - 1, RENEWAL_S - 1), (RENEWAL_S + 1, 0)])
+async def test_an_unchanged_yes_is_published_again_only_when_it_is_old(cluster, after_s, age_s):
+    grants = cluster.add()
+    grants.allow(APP, ANN, now())
+    await asyncio.sleep(after_s)
+    grants.allow(APP, ANN, now())
+    assert grants.age_s(APP, ANN) == pytest.approx(age_s, abs=0.1)
+    assert len(advertised(grants)) == 1
+
+
+@pytest.mark.parametrize(
+    ("client", "was_allowed", "stays"),
+    [
+        pytest.param(ANYBODY, True, False, id="the repository turns private"),
+        pytest.param(ANYBODY, False, True, id="it has always been private"),
+        pytest.param(NODES, True, True, id="the nodes lose their access"),
+    ],
+)
+async def test_a_passwords_yes_ends_only_with_the_time_in_which_any_password_got_one(
+    cluster, client, was_allowed, stays
+):
+    grants = cluster.add()
+    if was_allowed:
+        grants.allow(APP, [client], now())
+    grants.allow(APP, ANN, now())
+    grants.refuse(APP, [client])
+    assert grants.last(APP, ANN) == grants.has_password(APP) == stays
+
+
+@pytest.mark.parametrize("where", ["here, and it never had a yes", "on another node"])
+async def test_a_token_from_before_a_refusal_brings_no_yes(cluster, where):
+    grants = refusing = cluster.add()
+    if where == "on another node":
+        refusing = cluster.add()
+        refusing.allow(APP, ANN, now())
+    logged_in_at = now()
+    await asyncio.sleep(1)
+    refusing.refuse(APP, ANN)
+    grants.allow(APP, ANN, logged_in_at)
+    assert not grants.last(APP, ANN)
+
+
+@pytest.mark.parametrize(
+    ("history", "after_s", "is_restored"),
+    [
+        pytest.param("yn", 0, True, id="a recent refusal"),
+        pytest.param("yn", TAKE_BACK_S + 1, False, id="an old one"),
+        pytest.param("Yyn", 0, False, id="the repository was public at the yes"),
+    ],
+)
+async def test_a_refusal_is_taken_back_only_for_a_password_that_has_proven_itself(
+    cluster, history, after_s, is_restored
+):
+    grants = cluster.add()
+    if "Y" in history:
+        grants.allow(APP, [ANYBODY], now())
+    grants.allow(APP, ANN, now())
+    grants.refuse(APP, [ANYBODY])
+    grants.refuse(APP, ANN)
+    await asyncio.sleep(after_s)
+    grants.take_back(APP, ANN)
+    assert grants.last(APP, ANN) == is_restored
+
+
+@pytest.mark.parametrize("client", [ANN, (ANYBODY,)])
+async def test_taking_back_does_not_renew_a_yes(cluster, client):
+    grants = cluster.add()
+    grants.allow(APP, client, now())
+    grants.refuse(APP, client)
+    grants.take_back(APP, client)
+    await asyncio.sleep(10)
+    grants.take_back(APP, client)
+    assert (grants.last(APP, client), grants.age_s(APP, client)) == (True, pytest.approx(10, abs=0.1))
+
+
+async def test_short_lived_passwords_do_not_push_out_a_lasting_one(cluster, monkeypatch):
+    monkeypatch.setattr(module, "CLIENTS_MAX", 2)
+    grants = cluster.add()
+    grants.allow(APP, lasting := grants.hashes_of("lasting"), now())
+    for token in "abc":
+        grants.allow(APP, grants.hashes_of(token, is_short_lived=True), now())
+    assert grants.last(APP, lasting)
+    assert len(advertised(grants)) == 2
+
+
+@pytest.mark.parametrize("damage", ["longer", "another kind", "another answer"])
+async def test_a_key_of_another_form_does_not_replace_a_grant(cluster, tmp_path, damage):
+    grants = cluster.add()
+    grants.allow(APP, ANN, now())
+    (yes,) = advertised(grants)
+    later = yes[:-7] + b"\xff" * 6
+    odd = {"longer": later + b"nn", "another kind": b"?" + later[1:] + b"n", "another answer": later + b"?"}[damage]
+    write_keys(tmp_path / "grants", [yes, odd])
+    assert Cluster().add(tmp_path / "grants").last(APP, ANN)
+
+
+# Advertising.
+
+
+async def test_a_node_advertises_only_its_newest_grants_and_adopts_none_beyond_that_limit(cluster, monkeypatch):
+    monkeypatch.setattr(module, "GRANT_KEYS_MAX", 2)
+    grants = cluster.add()
+    for repository in OTHERS[:4]:
+        grants.allow(repository, ANN, now())
+    async with running(grants):
+        assert [len(advertised(grants, each)) for each in OTHERS[:4]] == [0, 0, 1, 1]
+
+
+async def test_a_dropped_repository_is_no_longer_advertised(cluster, monkeypatch):
+    monkeypatch.setattr(module, "REPOSITORIES_MAX", 8)
+    grants = cluster.add()
+    for repository in OTHERS:
+        grants.allow(repository, ANN, now())
+    assert sum(len(advertised(grants, each)) for each in OTHERS) == 8
+
+
+async def test_the_chance_to_adopt_a_new_grant_grows_while_it_has_too_few_owners(cluster):
+    first, second, *_ = [cluster.add() for _ in range(3 * OWNERS + 1)]
+    async with running(second):
+        first.allow(APP, ANN, now())
+        await asyncio.sleep(SAVE_S)
+        assert not advertised(second)
+        await asyncio.sleep(SAVE_S)
+        assert advertised(second)
+
+
+async def test_a_yes_that_a_refusal_replaces_during_a_review_is_not_adopted(cluster, monkeypatch):
+    monkeypatch.setattr(module, "STEP_KEYS", 2)
+    first, second = cluster.add(), cluster.add()
+    for repository in (*OTHERS[:2], APP):
+        first.allow(repository, ANN, now())
+        second.last(repository, ANN)
+    task = asyncio.create_task(second.run())
+    await asyncio.sleep(0)
+    assert [len(advertised(second, each)) for each in (*OTHERS[:2], APP)] == [1, 1, 0], "other tasks run in between"
+    second.refuse(APP, ANN)
+    await asyncio.sleep(SAVE_S)
+    assert [key[-1:] for key in advertised(second)] == [b"n"]
+    task.cancel()
+
+
+async def test_an_idle_node_reads_nothing_again_and_counts_the_owners_of_others_grants_once_per_review(cluster):
+    *owners, idle = [cluster.add() for _ in range(OWNERS + 1)]
+    for each in owners:
+        each.allow(APP, ANN, now())
+        async with running(each):
+            assert advertised(each)
+    idle.allow(OTHERS[0], ANN, now())
+    async with running(idle):
+        idle._node.holders = holders = Mock(wraps=idle._node.holders)
+        idle._node.groups_grown_since = read = Mock()
+        await asyncio.sleep(REVIEW_S + SAVE_S)
+    assert (holders.call_count, read.call_count) == (1, 0)
+
+
+# Saving.
+
+
+async def test_the_file_is_written_once_after_each_change_and_not_otherwise(cluster, tmp_path):
+    grants = cluster.add(tmp_path / "grants")
+    async with running(grants):
+        assert not cluster.saved
+        grants.allow(APP, ANN, now())
+        await asyncio.sleep(3 * SAVE_S)
+        assert len(cluster.saved) == 1
+    assert len(cluster.saved) == 1
+
+
+async def test_another_nodes_refusal_just_before_a_stop_is_saved(cluster, tmp_path):
+    grants, other = cluster.add(tmp_path / "grants"), cluster.add()
+    other.allow(APP, ANN, now())
+    async with running(grants):
+        other.refuse(APP, ANN)
+    assert cluster.saved[-1] == advertised(other)
+
+
+async def test_a_password_stays_known_after_a_rotation_through_the_file_and_through_the_cluster(cluster, tmp_path):
+    before = cluster.add().hashes_of("word")
+    async with running(cluster.add(tmp_path / "rotating", keys=(NEW, OLD))):
+        (wrapped,) = cluster.saved
+    write_keys(tmp_path / "rotated", wrapped)
+    assert Cluster().add(tmp_path / "rotated", keys=(NEW,)).hashes_of("word")[1:] == before
+    new = cluster.add(tmp_path / "new", keys=(NEW,))
+    assert new.hashes_of("word")[1:] == before
+    async with running(new):
+        assert cluster.saved == [wrapped, wrapped]
+
+
+@pytest.mark.parametrize("has_news", [False, True])
+async def test_a_wrapped_key_that_is_already_saved_neither_causes_nor_prevents_a_write(cluster, tmp_path, has_news):
+    rotating = cluster.add(keys=(NEW, OLD))
+    write_keys(tmp_path / "grants", rotating.hashes.wrapped)
+    grants = cluster.add(tmp_path / "grants", keys=(NEW,))
+    if has_news:
+        grants.allow(APP, ANN, now())
+    async with running(rotating), running(grants):
+        assert len(cluster.saved) == has_news
+
+
+async def test_a_file_of_another_version_is_not_read(tmp_path):
+    body = HEADER.replace(b"1", b"2") + b"\x03key"
+    (tmp_path / "grants").write_bytes(body + hashlib.sha256(body).digest())
+    assert read_keys(tmp_path / "grants") == []
+
+
+async def test_the_file_is_whole_on_the_disk_before_it_replaces_the_last_one_also_after_a_crash(tmp_path, monkeypatch):
+    file = tmp_path / "grants"
+    (tmp_path / "grants.new").write_text("left by a crash")
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda _: synced.append((read_keys(tmp_path / "grants.new"), file.exists())))
+    write_keys(file, [b"key"])
+    assert synced == [([b"key"], False)]
+
+
+async def test_only_the_newest_of_very_many_earlier_secrets_are_kept(monkeypatch):
+    monkeypatch.setattr(password_hashes, "KEYS_MAX", 3)
+    keys = [bytes([number]) * 32 for number in range(5)]
+    hashes = PasswordHashes(keys[:2])
+    for _ in range(2):
+        hashes.learn(key for pair in pairwise(keys) for key in PasswordHashes(pair).wrapped)
+    assert hashes.of("word") == PasswordHashes(keys[:3]).of("word")
+    assert len(hashes.wrapped) == 2
