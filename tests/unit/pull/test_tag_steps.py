@@ -15,7 +15,7 @@ from mirror.core.registry_state import State
 from mirror.p2p.cluster.keys import TagStatus
 from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.pull.outages.detection import as_unanswered
-from mirror.pull.policy import Policy
+from mirror.pull.policy import Policy, RegistryPolicy, Tags
 from mirror.upstream.error_responses import InconclusiveError, OutageError
 from mirror.upstream.health import WAIT_S, Server
 from tests.support.gating import Alone, Heard, access_of, tags_of, unprobed_outages
@@ -39,7 +39,8 @@ async def as_job(ask, request):
 class Node:
     """The registry ends its requests in `failures`, one each, and then in `failure` or the image `NEW`."""
 
-    def __init__(self, known=KNOWN, failure=None, *, failures=(), is_public=True, **options):
+    def __init__(self, known=KNOWN, failure=None, *, failures=(), is_public=True, policy=None, **options):
+        rules = Mock(return_value=policy or Policy())
         self.failure = failure
         self.failures = list(failures)
         self.asked = []
@@ -48,9 +49,9 @@ class Node:
         self.outages = unprobed_outages()
         self.condition = self.outages.condition
         self.servers = Mock(testing_early=Mock(return_value=nullcontext()), examine=AsyncMock(return_value=None))
-        self.access = access_of(self, Policy, *[REPOSITORY] if is_public else [])
+        self.access = access_of(self, rules, *[REPOSITORY] if is_public else [])
         options |= {"outages": self.outages, "token_servers": self.servers, "remember": self.heard.remember}
-        self.tags = tags_of(Objects(), self.together, self.access, self.heard, Policy, clock=lambda: 9.0, **options)
+        self.tags = tags_of(Objects(), self.together, self.access, self.heard, rules, clock=lambda: 9.0, **options)
 
     async def resolve(self, request):
         self.asked.append(request)
@@ -132,8 +133,8 @@ async def test_a_registry_that_is_down_is_asked_without_a_detour_through_another
 
 @pytest.mark.parametrize(("log_in", "shares"), [(None, False), (as_job, True)])
 async def test_jobs_share_a_lookup_in_a_repository_that_is_not_known_to_be_public(log_in, shares):
-    node = Node(is_public=False)
-    await node.pull(log_in=log_in)
+    node = Node(None, is_public=False, policy=Policy({REGISTRY: RegistryPolicy(tags=Tags.CLUSTER)}))
+    await node.pull(LOGGED_IN, log_in)
     ((age_max_s, _),) = node.together.asked
     assert (age_max_s > 0) == shares
 

@@ -356,6 +356,7 @@ def test_with_keep_a_pod_whose_next_secret_has_worked_gets_the_refusal_of_the_fi
         for _ in range(2):
             agent.status = 401
             assert await agent.log_in(url, GET) == 401
+            await asyncio.sleep(1)
             agent.status = 200
             assert await agent.log_in(url, {"form": {"username": "bob", "password": "right"}}) == ISSUED
             await asyncio.sleep(10)

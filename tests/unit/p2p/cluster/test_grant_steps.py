@@ -48,12 +48,13 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+async def cluster(monkeypatch):
     async def in_thread(work, *arguments):
         work(*arguments)
 
     cluster = Cluster()
-    monkeypatch.setattr(time, "time", lambda: 1.8e9 + now())
+    clock = asyncio.get_running_loop().time
+    monkeypatch.setattr(time, "time", lambda: 1.8e9 + clock())
     monkeypatch.setattr(module, "to_tick", lambda seconds: seconds)
     monkeypatch.setattr(module, "in_thread", in_thread)
     monkeypatch.setattr(module, "write_keys", lambda _file, keys: cluster.saved.append(keys))

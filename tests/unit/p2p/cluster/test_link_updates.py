@@ -1,0 +1,150 @@
+"""When a node reads and publishes its links, and what it does at its limit. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from gossip import Config
+from mirror.core.errors import UnavailableError
+from mirror.core.oci import Digest, Repository, Tag
+from mirror.p2p.cluster import links as module
+from mirror.p2p.cluster.keys import LINK, repository_id
+from mirror.p2p.cluster.links import GATHER_S, OBJECT_ID_BYTES, PAUSE_S, Links
+from mirror.stores import ContentRemoved, TagSet
+from tests.support.fake_edges import FakeGossip, MemoryStore
+
+pytestmark = pytest.mark.simulated_time
+
+APP, OTHER = Repository("corp.test", "red/app"), Repository("corp.test", "blue/app")
+SOON_S = 3 * GATHER_S
+LATER_S = 2 * PAUSE_S
+
+
+class Holder:
+    """A node whose images list only themselves, and another member's view of it."""
+
+    def __init__(self):
+        members = []
+        self.store = MemoryStore()
+        self.store.blob_file = None
+        self.store.record_origins = self.reads = Mock(wraps=self.store.record_origins)
+        self.node = FakeGossip(Config("holder"), members)
+        self.links = Links(self.node, self.store, lambda *_: True)
+        self.seen = Links(FakeGossip(Config("other"), members), MemoryStore(), lambda *_: True)
+
+    def remove(self, digest):
+        del self.store.objects[digest], self.store.came_from[digest]
+        self.links.heard(ContentRemoved(digest))
+
+
+@pytest.fixture
+async def holder(monkeypatch):
+    monkeypatch.setattr(module, "in_thread", lambda *_: asyncio.sleep(0, SimpleNamespace(parts=())))
+    holder = Holder()
+    task = asyncio.create_task(holder.links.run())
+    yield holder
+    assert not task.done()
+    task.cancel()
+    await asyncio.wait([task])
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_an_origin_that_a_request_finds_in_the_store_is_published(holder, is_new):
+    digest = holder.store.put(APP, b"layer")
+    await asyncio.sleep(LATER_S)
+    holder.store.came_from[digest].add(OTHER if is_new else APP)
+    await holder.links.read_again(digest)
+    await asyncio.sleep(LATER_S)
+    assert (holder.seen.has(OTHER, digest), holder.reads.call_count) == (is_new, 1 + is_new)
+
+
+async def test_an_object_is_read_only_after_containerd_has_had_time_to_label_it(holder):
+    digest = holder.store.put(APP, b"layer")
+    await asyncio.sleep(GATHER_S / 2)
+    holder.store.came_from[digest].add(OTHER)
+    await asyncio.sleep(GATHER_S)
+    assert holder.seen.has(OTHER, digest)
+
+
+async def test_objects_are_published_with_pauses_that_only_an_image_ends_early(holder):
+    holder.store.put(APP, b"first")
+    await asyncio.sleep(SOON_S)
+    second = holder.store.put(APP, b"second")
+    await asyncio.sleep(SOON_S)
+    assert not holder.seen.has(APP, second)
+    holder.store.origin_changes.add_image(OTHER, second)
+    await asyncio.sleep(SOON_S)
+    assert holder.seen.has(OTHER, second)
+    assert holder.links.images == {OTHER: second}
+
+
+async def test_an_idle_pause_does_not_poll(holder, monkeypatch):
+    holder.store.put(APP, b"layer")
+    await asyncio.sleep(SOON_S)
+    sleep = asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", slept := Mock(wraps=sleep))
+    await sleep(LATER_S)
+    assert not slept.called
+
+
+async def test_an_image_whose_links_cannot_be_recorded_is_tried_again_after_a_pause(holder):
+    digest = holder.store.put(APP, b"manifest")
+    holder.store.origin_changes.add_image(OTHER, digest)
+    holder.reads.side_effect = UnavailableError
+    await asyncio.sleep(PAUSE_S)
+    assert holder.reads.call_count == 1
+    holder.reads.side_effect = None
+    await asyncio.sleep(LATER_S)
+    assert holder.seen.has(OTHER, digest)
+
+
+async def test_a_repository_is_known_from_its_tag_until_its_last_object_is_gone(holder):
+    digest = holder.store.put(APP, b"manifest")
+    holder.links.heard(TagSet(APP, Tag("v1"), digest, 0))
+    await asyncio.sleep(LATER_S)
+    assert holder.links.images == {APP: digest}
+    holder.store.origin_changes.add_image(APP, digest)
+    await asyncio.sleep(LATER_S)
+    holder.remove(digest)
+    await asyncio.sleep(LATER_S)
+    assert not holder.seen.is_held(repository_id(APP))
+    links = holder.links
+    assert not any([links.images, links._objects, links._in_images, links._changed]), "nothing stays in memory"
+
+
+async def test_a_repository_beyond_the_limit_is_advertised_once_there_is_room(holder, monkeypatch):
+    monkeypatch.setattr(module, "LINK_KEYS_MAX", 1)
+    first = holder.store.put(APP, b"first")
+    await asyncio.sleep(LATER_S)
+    second = holder.store.put(OTHER, b"second")
+    await asyncio.sleep(LATER_S)
+    assert (holder.links.has(OTHER, second), holder.seen.has(OTHER, second)) == (True, False)
+    holder.remove(first)
+    await asyncio.sleep(LATER_S)
+    holder.store.put(OTHER, b"third")
+    await asyncio.sleep(LATER_S)
+    assert holder.seen.has(OTHER, second)
+
+
+async def test_a_digest_across_the_border_of_two_objects_is_not_linked(holder):
+    wanted = Digest.of(b"private")
+    half = bytes(OBJECT_ID_BYTES // 2)
+    holder.node.add(LINK + repository_id(APP) + half + bytes.fromhex(wanted.hex)[:OBJECT_ID_BYTES] + half)
+    assert not holder.seen.has(APP, wanted)
+
+
+async def test_other_tasks_run_while_many_objects_and_repositories_are_published(holder, monkeypatch):
+    monkeypatch.setattr(module, "STEP_OBJECTS", 3)
+    stored = {Repository("corp.test", f"app{number}"): b"%d" % number for number in range(4)}
+    digests = {repository: holder.store.put(repository, data) for repository, data in stored.items()}
+    update = asyncio.create_task(holder.links._update(*holder.store.origin_changes.take()))
+    steps = set()
+    while not update.done():
+        read = sum(bool(holder.links.here(each)) for each in digests.values())
+        steps.add((read, sum(holder.seen.has(*each) for each in digests.items())))
+        await asyncio.sleep(0)
+    assert steps == {(0, 0), (3, 0), (4, 1), (4, 2), (4, 3), (4, 4)}

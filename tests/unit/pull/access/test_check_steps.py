@@ -1,0 +1,528 @@
+"""`Access` alone: whom it admits without the registry, and what it records of each answer. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError
+from mirror.core.oci import Tag
+from mirror.core.registry_state import State
+from mirror.p2p.cluster.grants import ANYBODY, NODES
+from mirror.pull.access.check import FRESH_TOKEN_S, PULL_S, SAME_OUTAGE_S
+from mirror.pull.access.clients import OWN_REALM, Shown
+from mirror.pull.access.guesses import GUESSES_MAX
+from mirror.pull.outages.detection import as_unanswered
+from mirror.pull.outages.waiting import loop_time
+from mirror.pull.policy import Refused, Unreachable
+from mirror.upstream.challenge import STAND_IN_USER, Challenge, basic_header
+from mirror.upstream.error_responses import InconclusiveError, LoginMissingError
+from mirror.upstream.prefetch_logins import USERNAME
+from tests.unit.pull.access.one_node import ANN, APP, BLOB, CHALLENGE, DATA, DOWN, MANIFEST, OneNode
+from tests.unit.pull.outages.certificate_errors import caused_by
+
+pytestmark = pytest.mark.simulated_time
+
+TAG = replace(MANIFEST, reference=Tag("v1"))
+KEEP = {"refused": Refused.KEEP}
+DENIED = RefusedError(403)
+MISSING = RefusedError(404)
+
+
+def called(mock):
+    return [name for name, _, _ in mock.mock_calls]
+
+
+def use_up_guesses(node, header=lambda number: basic_header("eve", str(number))):
+    for number in range(GUESSES_MAX):
+        request = replace(MANIFEST, authorization=header(number))
+        node.access.admit_unasked(request)
+        node.access.is_in_outage(APP, node.clients.of(request))
+
+
+# Who is asked.
+
+
+@pytest.mark.parametrize(
+    ("state", "who", "request_", "calls", "asks"),
+    [
+        ("private", "agent", MANIFEST, ["copies"], 0),
+        ("private", "agent", BLOB, [], 0),
+        ("pushed", "stranger", MANIFEST, [], 0),
+        ("public", "stranger", MANIFEST, ["check_pull"], 0),
+        ("private", "ann", BLOB, [], 1),
+    ],
+)
+async def test_only_a_client_of_a_private_repository_needs_the_registry(state, who, request_, calls, asks):
+    node = OneNode(state)
+    assert await node.admit(who, request_) is True
+    assert (called(node.public), len(node.asked)) == (calls, asks)
+
+
+async def test_a_repository_that_its_check_finds_private_admits_nobody_unasked():
+    node = OneNode("public", DENIED)
+    node.public.check_pull.side_effect = lambda *_, **__: node.grants.refuse(APP, [ANYBODY])
+    assert await node.admit("stranger") is DENIED
+
+
+@pytest.mark.parametrize(
+    ("state", "is_proven", "is_admitted"), [("pushed", False, True), ("private", True, True), ("public", False, False)]
+)
+async def test_the_ports_without_a_check_serve_only_pushed_or_proven_objects(state, is_proven, is_admitted):
+    with nullcontext() if is_admitted else pytest.raises(NotFoundError):
+        OneNode(state).access.admit_open(replace(BLOB, confirmed_public=is_proven))
+
+
+@pytest.mark.parametrize(
+    ("request_", "is_download", "data"), [(MANIFEST, True, DATA), (MANIFEST, False, None), (BLOB, True, None)]
+)
+async def test_only_the_download_of_a_manifest_is_repeated_as_a_download(request_, is_download, data):
+    node = OneNode()
+    assert (await node.access.admit(node.by("ann", request_), is_download=is_download)).answer.data == data
+
+
+@pytest.mark.parametrize(("state", "asks"), [("unknown", 1), ("private", 2)])
+async def test_equal_requests_for_a_blob_share_one_proof_unless_it_may_decide_an_outage(state, asks):
+    node = OneNode(state)
+    await asyncio.gather(node.admit("ann", BLOB), node.admit("ann", BLOB))
+    assert len(node.asked) == asks
+
+
+@pytest.mark.parametrize(
+    ("who", "first", "passes"),
+    [("stranger", MANIFEST, True), ("token", MANIFEST, True), ("ann", BLOB, True), ("stranger", BLOB, False)],
+)
+async def test_a_manifest_admits_to_the_blobs_of_its_pull_and_a_blob_only_with_a_grant(who, first, passes):
+    node = OneNode()
+    await node.admit(who, first)
+    assert await node.passes_unasked(who) == passes
+    assert not await node.passes_unasked(who, MANIFEST, is_download=True)
+
+
+@pytest.mark.parametrize(
+    ("who", "refusal", "then", "request_", "is_download", "asks"),
+    [
+        ("unchallenged", CHALLENGE, "unchallenged", BLOB, False, 1),
+        ("unchallenged", CHALLENGE, "unchallenged", MANIFEST, True, 1),
+        ("unchallenged", CHALLENGE, "unchallenged", MANIFEST, False, 2),
+        ("unchallenged", CHALLENGE, "stranger", BLOB, False, 2),
+        ("unchallenged", DENIED, "unchallenged", BLOB, False, 2),
+        ("stranger", CHALLENGE, "unchallenged", BLOB, False, 2),
+    ],
+)
+async def test_a_first_challenge_is_repeated_for_the_downloads_of_a_pull(
+    who, refusal, then, request_, is_download, asks
+):
+    node = OneNode("unknown", refusal)
+    await node.admit(who)
+    assert (await node.admit(then, request_, is_download=is_download)).status == refusal.status
+    assert len(node.asked) == asks
+
+
+@pytest.mark.parametrize(
+    ("state", "who", "may_share", "is_guarded", "is_admitted"),
+    [
+        ("public", "stranger", True, False, True),
+        ("unknown", "unchallenged", True, True, False),
+        ("unknown", "stranger", False, True, False),
+        ("private", "unchallenged", False, True, False),
+        ("private", "ann", False, True, True),
+        ("private", "agent", False, False, True),
+    ],
+)
+async def test_who_may_use_the_answer_that_another_pull_got_for_a_tag(state, who, may_share, is_guarded, is_admitted):
+    node = OneNode(state)
+    request = node.by(who, TAG)
+    found = node.access.may_share_lookup(request), node.access.guards(request), bool(node.access.admit_unasked(request))
+    assert found == (may_share, is_guarded, is_admitted)
+
+
+# What an accepted request records.
+
+
+@pytest.mark.parametrize(
+    ("state", "who", "request_", "anybody", "own", "checks"),
+    [
+        ("unknown", "unchallenged", TAG, True, True, []),
+        ("unknown", "anonymous", TAG, True, True, []),
+        ("unknown", "stand-in", TAG, True, None, []),
+        ("unknown", "ann", TAG, None, True, ["served_to_login"]),
+        ("unknown", "token", TAG, None, None, ["served_to_login"]),
+        ("unknown", "ann", replace(TAG, all_or_nothing=True), None, None, ["served_to_login"]),
+        ("public", "ann", TAG, True, None, ["served_to_login"]),
+        ("pushed", "ann", TAG, None, None, []),
+        ("unknown", "unchallenged", BLOB, None, None, []),
+        ("unknown", "ann", BLOB, None, None, []),
+    ],
+)
+async def test_only_a_manifest_gives_a_grant_and_only_to_the_client_that_the_registry_saw(
+    state, who, request_, anybody, own, checks
+):
+    node = OneNode(state)
+    await node.access.resolve(node.by(who, request_))
+    assert (node.last("anonymous"), node.last(who), called(node.public)) == (anybody, own, checks)
+
+
+async def test_the_agents_own_request_can_show_that_a_repository_is_public_but_admits_no_client():
+    node = OneNode("unknown")
+    await node.access.resolve(replace(node.by("agent", TAG), authorization=ANN))
+    assert (node.last("ann"), await node.passes_unasked("ann")) == (None, False)
+
+
+async def test_a_pull_from_a_public_repository_admits_to_nothing_once_that_is_private():
+    node = OneNode("public")
+    await node.access.resolve(node.by("token", TAG))
+    node.grants.refuse(APP, [ANYBODY])
+    assert not await node.passes_unasked("token")
+
+
+@pytest.mark.parametrize(("request_", "state"), [(MANIFEST, State.UP), (BLOB, State.DOWN)])
+async def test_only_a_manifest_ends_an_outage(request_, state):
+    node = OneNode()
+    node.outages.condition.report(APP.registry, State.DOWN)
+    await node.admit("ann", request_)
+    assert node.outages.condition.status(APP.registry).state is state
+
+
+@pytest.mark.parametrize(
+    ("state", "who", "request_", "checks"),
+    [
+        ("public", "token", MANIFEST, ["check_if_new"]),
+        ("public", "token", BLOB, []),
+        ("public", "unchallenged", MANIFEST, []),
+        ("private", "ann", MANIFEST, []),
+        ("pushed", "ann", MANIFEST, []),
+    ],
+)
+async def test_a_public_manifest_that_a_login_has_downloaded_may_need_a_check(state, who, request_, checks):
+    node = OneNode(state)
+    node.access.download_served(node.by(who, request_))
+    assert called(node.public) == checks
+
+
+async def test_a_resolved_tag_spares_the_manifests_of_its_pull_a_check():
+    node = OneNode("public")
+    node.access.tag_resolved(TAG)
+    node.public.tag_resolved.assert_called_with(TAG)
+
+
+# What a refusal records.
+
+
+async def refuse(node, request, how):
+    with suppress(SourceError):
+        await (node.access.resolve(request) if how == "tag" else node.access.admit(request, is_download=False))
+
+
+@pytest.mark.parametrize("how", ["tag", "digest"])
+@pytest.mark.parametrize(
+    ("who", "request_", "refusal", "shows_tags", "stays"),
+    [
+        pytest.param("ann", MANIFEST, RefusedError(401), True, False, id="the password is refused"),
+        pytest.param("ann", MANIFEST, DENIED, False, False, id="the repository is closed"),
+        pytest.param("ann", MANIFEST, DENIED, True, True, id="one image is blocked"),
+        pytest.param("ann", MANIFEST, RefusedError(400), False, True, id="the request is bad"),
+        pytest.param("ann", MANIFEST, LoginMissingError(401), False, True, id="a cache lacks a login"),
+        pytest.param("ann", BLOB, RefusedError(401), False, True, id="a blob is refused"),
+        pytest.param("stand-in", MANIFEST, RefusedError(401), False, True, id="the registry saw no password"),
+    ],
+)
+async def test_a_grant_ends_only_if_the_registry_refuses_its_password(how, who, request_, refusal, shows_tags, stays):
+    node = OneNode(error=refusal)
+    node.shows_tags.return_value = shows_tags
+    await refuse(node, node.by(who, request_), how)
+    assert node.last("ann") == stays
+
+
+@pytest.mark.parametrize(("age_s", "stays"), [(FRESH_TOKEN_S - 1, False), (FRESH_TOKEN_S + 1, True)])
+async def test_the_refusal_of_an_old_token_does_not_count_against_its_password(age_s, stays):
+    node = OneNode(error=CHALLENGE)
+    node.clients.issued(APP.registry, "anns", node.clients.of_login(ANN))
+    await asyncio.sleep(age_s)
+    await refuse(node, replace(TAG, authorization="Bearer anns"), "tag")
+    assert node.last("ann") == stays
+
+
+@pytest.mark.parametrize(
+    ("state", "who", "request_", "refusal"),
+    [
+        ("private", "stranger", TAG, DENIED),
+        ("private", "ann", BLOB, DENIED),
+        ("private", "ann", TAG, RefusedError(400)),
+        ("turned public", "ann", TAG, DENIED),
+    ],
+)
+async def test_a_refusal_causes_no_further_request_unless_it_could_end_a_grant(state, who, request_, refusal):
+    node = OneNode(error=refusal)
+    if state == "turned public":
+        node.grants.allow(APP, [ANYBODY], loop_time() + 1)
+    await refuse(node, node.by(who, request_), "tag")
+    assert not node.shows_tags.called
+
+
+@pytest.mark.parametrize(("rules", "goes_on"), [({}, False), (KEEP, True)])
+@pytest.mark.parametrize("who", ["ann", "token"])
+async def test_a_refusal_ends_the_clients_running_pull_unless_the_rule_keeps_it(who, rules, goes_on):
+    node = OneNode(**rules)
+    await node.admit(who)
+    node.access.login_refused(APP, node.clients.of(node.by(who)))
+    assert await node.passes_unasked(who) == goes_on
+
+
+async def test_only_the_refusal_of_a_password_is_published():
+    node = OneNode("unknown")
+    node.access.login_refused(APP, node.clients.of_login(None))
+    assert node.last("anonymous") is None
+
+
+async def test_a_refusal_on_another_node_ends_a_running_pull():
+    node = OneNode()
+    await node.admit("ann")
+    node.grants.refuse(APP, node.clients.of_login(ANN).hashes)
+    assert not await node.passes_unasked("ann")
+
+
+@pytest.mark.parametrize(
+    ("state", "who", "request_", "refusal", "checks"),
+    [
+        ("public", "token", MANIFEST, DENIED, ["refused"]),
+        ("public", "token", MANIFEST, MISSING, ["not_found"]),
+        ("public", "token", MANIFEST, RefusedError(400), []),
+        ("public", "token", BLOB, MISSING, []),
+        ("public", "agent", MANIFEST, DENIED, []),
+        ("pushed", "token", MANIFEST, DENIED, []),
+        ("unknown", "token", MANIFEST, MISSING, []),
+    ],
+)
+async def test_a_public_repository_is_checked_again_when_it_refuses_a_manifest(state, who, request_, refusal, checks):
+    node = OneNode(state, refusal)
+    await refuse(node, node.by(who, request_), "tag")
+    assert called(node.public) == checks
+
+
+@pytest.mark.parametrize(
+    ("state", "request_", "checks"),
+    [("public", MANIFEST, ["refused"]), ("public", BLOB, []), ("private", MANIFEST, [])],
+)
+async def test_a_refused_download_counts_only_for_a_public_manifest(state, request_, checks):
+    node = OneNode(state)
+    node.access.download_refused(node.by("ann", request_), DENIED)
+    assert called(node.public) == checks
+    assert node.last("ann") is not False
+
+
+# Deleted images.
+
+
+@pytest.mark.parametrize(
+    ("who", "shows_tags", "is_admitted", "grant"),
+    [("ann", True, True, True), ("ann", None, False, True), ("ann", False, False, False), ("token", True, True, None)],
+)
+async def test_a_deleted_image_stays_available_to_a_client_that_sees_the_repository(
+    who, shows_tags, is_admitted, grant
+):
+    node = OneNode(error=MISSING)
+    node.shows_tags.return_value = shows_tags
+    assert await node.admit(who) is (True if is_admitted else MISSING)
+    assert node.shows_tags.call_args.kwargs == {"needs_proof": who != "ann"}
+    assert (node.last(who), await node.passes_unasked(who)) == (grant, is_admitted)
+
+
+@pytest.mark.parametrize(
+    ("request_", "refusal", "is_held"), [(BLOB, MISSING, True), (MANIFEST, MISSING, False), (MANIFEST, DENIED, True)]
+)
+async def test_no_other_refusal_is_taken_for_a_deleted_image(request_, refusal, is_held):
+    node = OneNode(error=refusal)
+    node.is_held = is_held
+    node.shows_tags.return_value = True
+    assert await node.admit("stranger", request_) is refusal
+
+
+async def test_the_404_of_a_proxy_without_its_registry_admits_nobody():
+    node = OneNode("unknown", MISSING)
+    node.shows_tags.return_value = True
+    node.outages.is_gone = AsyncMock(return_value=True)
+    assert isinstance(await node.admit("stranger"), InconclusiveError)
+
+
+@pytest.mark.parametrize(("who", "is_public", "asks"), [("ann", False, 1), ("ann", True, 0), ("stranger", False, 0)])
+async def test_a_missing_tag_is_asked_for_by_digest_only_if_that_could_end_a_grant(who, is_public, asks):
+    node = OneNode(error=MISSING)
+    if is_public:
+        node.grants.allow(APP, [ANYBODY], loop_time() + 1)
+    await node.access.tag_missing(node.by(who, TAG), MANIFEST.digest)
+    assert (len(node.asked), node.last("ann")) == (asks, not asks)
+
+
+# Outages.
+
+
+@pytest.mark.parametrize("why", ["nothing", "not held", "grant", "public", "nodes", "rule", "job", "running pull"])
+async def test_a_request_waits_for_an_outage_only_if_someone_could_be_admitted(why):
+    states = {"grant": "private", "not held": "private", "public": "public"}
+    node = OneNode(states.get(why, "unknown"), **{"unreachable": Unreachable.OPEN} if why == "rule" else {})
+    node.is_held = why != "not held"
+    node.is_job = why == "job"
+    if why == "nodes":
+        node.grants.allow(APP, [NODES], loop_time())
+    if why == "running pull":
+        await node.admit("token")
+    assert node.access.may_cover(node.by("token")) == (why != "nothing")
+    node.error = DOWN
+    node.asked.clear()
+    assert (await node.admit("token") is True) == (why not in {"nothing", "not held", "grant"})
+    assert (len(node.asked) > 1) == (why not in {"nothing", "not held", "public"})
+
+
+async def test_only_the_first_of_the_repeated_requests_counts_for_the_pull():
+    node = OneNode(error=DOWN)
+    assert await node.admit("ann") is True
+    assert [each.trace is MANIFEST.trace for each in node.asked[:2]] == [True, False]
+
+
+async def test_a_slow_registry_admits_nobody():
+    node = OneNode(error=caused_by(TimeoutError()))
+    assert await node.admit("ann") is node.error
+
+
+async def test_a_tenant_cannot_open_a_repository_by_using_up_its_rate_limit():
+    node = OneNode("unknown", OverQuotaError("429", 60), unreachable=Unreachable.OPEN)
+    assert await node.admit("stranger") is node.error
+
+
+async def test_a_running_pull_outlasts_the_registry_only_for_a_token_whose_owner_is_unknown():
+    node = OneNode()
+    await node.admit("stranger", replace(MANIFEST, all_or_nothing=True))
+    node.error = DOWN
+    assert await node.admit("stranger") is DOWN
+
+
+@pytest.mark.parametrize(
+    ("who", "after_s", "request_", "is_download", "passes"),
+    [
+        ("ann", 0, MANIFEST, True, True),
+        ("ann", 0, MANIFEST, False, False),
+        ("ann", SAME_OUTAGE_S + 1, MANIFEST, True, False),
+        ("ann", SAME_OUTAGE_S + 1, BLOB, False, True),
+        ("ann", PULL_S + 1, BLOB, False, False),
+        ("stand-in", PULL_S + 1, BLOB, False, True),
+    ],
+)
+async def test_how_long_a_pull_that_a_grant_has_admitted_goes_on(who, after_s, request_, is_download, passes):
+    node = OneNode(error=DOWN)
+    await node.admit("ann")
+    await asyncio.sleep(after_s)
+    assert await node.passes_unasked(who, request_, is_download=is_download) == passes
+
+
+async def test_a_stand_in_alone_admits_to_nothing():
+    assert not await OneNode().passes_unasked("stand-in")
+
+
+async def test_manifests_are_checked_again_as_soon_as_the_registry_is_back():
+    node = OneNode(error=DOWN)
+    await node.admit("ann")
+    node.error = None
+    await node.admit("ann")
+    assert not await node.passes_unasked("ann", MANIFEST, is_download=True)
+
+
+async def test_a_pull_waits_once_although_it_shows_its_password_only_after_the_agents_challenge():
+    node = OneNode(error=DOWN)
+    realm = Challenge.find((await node.admit("unchallenged")).headers).realm
+    assert realm.startswith(OWN_REALM)
+    node.asked.clear()
+    header = node.clients.stand_in(APP, node.clients.of_login(ANN), node.clients.inherited(APP, realm))
+    await node.access.admit(replace(MANIFEST, authorization=header), is_download=False)
+    assert (await node.admit("unchallenged", BLOB)).has_challenge
+    assert not node.asked
+
+
+@pytest.mark.parametrize(
+    ("state", "who", "outcome"),
+    [
+        ("private", "ann", None),
+        ("private", "agent", None),
+        ("public", "stranger", None),
+        ("private", "stranger", DOWN),
+        ("private", "anonymous", DOWN),
+        ("unknown", "unchallenged", DOWN),
+    ],
+)
+@pytest.mark.parametrize("what", ["tag", "list"])
+async def test_tags_and_lists_follow_the_same_grants(state, who, outcome, what):
+    node = OneNode(state)
+    with pytest.raises(type(DOWN)) if outcome else nullcontext():
+        if what == "tag":
+            node.access.admit_as_before(node.by(who, TAG), as_unanswered("down", kept=True), DOWN)
+        else:
+            node.access.admit_to_list(node.by(who, TAG), DOWN)
+
+
+@pytest.mark.parametrize(
+    ("who", "refusal", "rules", "is_admitted"),
+    [
+        ("ann", CHALLENGE, KEEP, True),
+        ("unchallenged", DENIED, KEEP, True),
+        ("unchallenged", CHALLENGE, KEEP, False),
+        ("ann", RefusedError(400), KEEP, False),
+        ("ann", LoginMissingError(401), KEEP, False),
+        ("ann", DENIED, {}, False),
+    ],
+)
+async def test_with_keep_a_refusal_of_the_clients_last_attempt_counts_as_an_outage(who, refusal, rules, is_admitted):
+    node = OneNode(error=refusal, **rules)
+    node.grants.allow(APP, [NODES], loop_time())
+    assert await node.admit(who) is (True if is_admitted else refusal)
+
+
+@pytest.mark.parametrize(("rules", "is_admitted"), [(KEEP, True), ({}, False)])
+@pytest.mark.parametrize("state", ["private", "public"])
+async def test_only_keep_takes_back_a_refusal_from_before_the_rule(state, rules, is_admitted):
+    node = OneNode(state, **rules)
+    node.grants.refuse(APP, node.clients.of_login(ANN if state == "private" else None).hashes)
+    with nullcontext() if is_admitted else pytest.raises(type(DOWN)):
+        node.access.admit_to_list(node.by("ann", TAG), DOWN)
+
+
+# Guesses.
+
+
+@pytest.mark.parametrize("tried", ["wrong passwords", "right passwords", "tokens", "passwords before any grant"])
+async def test_only_wrong_passwords_use_up_the_guesses(tried):
+    node = OneNode("unknown" if tried == "passwords before any grant" else "private")
+    if tried == "right passwords":
+        for number in range(GUESSES_MAX):
+            node.grants.allow(APP, node.clients.of_login(basic_header("eve", str(number))).hashes, loop_time())
+    use_up_guesses(node, *[lambda number: f"Bearer {number}"] if tried == "tokens" else [])
+    node.grants.allow(APP, node.clients.of_login(ANN).hashes, loop_time())
+    assert bool(node.access.admit_unasked(node.by("ann"))) == (tried != "wrong passwords")
+
+
+# Recognizing clients.
+
+
+@pytest.mark.parametrize(
+    ("header", "own_key", "shown"),
+    [
+        (None, "a guess", Shown.UNCHALLENGED),
+        (ANN, "", Shown.PASSWORD),
+        ("Bearer unknown", "", Shown.TOKEN),
+        (basic_header(USERNAME, "a ticket"), "", Shown.TOKEN),
+        (basic_header(STAND_IN_USER, "forged"), "", Shown.TOKEN),
+    ],
+)
+async def test_only_a_real_password_counts_as_one(header, own_key, shown):
+    assert OneNode().clients.of(replace(MANIFEST, authorization=header, own_key=own_key)).shown is shown
+
+
+@pytest.mark.parametrize(("second", "shown"), [(ANN, Shown.PASSWORD), (None, Shown.TOKEN)])
+async def test_a_token_that_two_clients_got_proves_no_password(second, shown):
+    clients = OneNode().clients
+    for login in (ANN, second):
+        clients.issued(APP.registry, "same", clients.of_login(login))
+    assert clients.of(replace(MANIFEST, authorization="Bearer same")).shown is shown
