@@ -1,15 +1,17 @@
 """containerd's labels name an object's repositories without their ports, and no other registry takes their place."""
 
+import asyncio
 import json
 import time
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from mirror.core.oci import OCI_MANIFEST, Digest, Repository
 from mirror.p2p.cluster.links import Links
 from mirror.stores.containerd.names import SOURCE_LABEL
-from mirror.stores.containerd.origins import EXACT_LABEL, DefaultPorts, label_origins, read_origins
+from mirror.stores.containerd.origins import EXACT_LABEL, LIST_FROM_OBJECTS, DefaultPorts, label_origins, read_origins
 from tests.support.gating import lone_node
 
 PLAIN, PORTED, TENANTS = (Repository(f"corp.test{port}", "app") for port in ("", ":5000", ":6000"))
@@ -92,3 +94,17 @@ async def test_an_old_object_is_from_the_default_port_only_if_no_image_names_ano
     for each in images or ():
         store.ports.note_image(each)
     assert await store.record_origins({store.digest: ()}) == {store.digest: origins}
+
+
+async def test_an_object_that_is_deleted_while_it_is_labelled_gets_no_further_origin(tmp_path):
+    store = Labelled(tmp_path / "manifest")
+    store.set_content_labels = AsyncMock(return_value=None)
+    assert await store.record_origins({store.digest: [IPV6]}) == {store.digest: {PLAIN}}
+
+
+async def test_other_tasks_run_while_the_labels_of_many_objects_are_read(tmp_path):
+    store = Labelled(tmp_path / "manifest")
+    store.labelled_content = AsyncMock(return_value=[])
+    other_task = asyncio.create_task(AsyncMock()())
+    await store.record_origins({Digest.of(b"%d" % number): () for number in range(LIST_FROM_OBJECTS)})
+    assert other_task.done()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -16,9 +16,11 @@ from mirror.p2p.cluster.grants import ANYBODY, NODES
 from mirror.pull.access.check import FRESH_TOKEN_S, PULL_S, SAME_OUTAGE_S
 from mirror.pull.access.clients import OWN_REALM, Shown
 from mirror.pull.access.guesses import GUESSES_MAX
+from mirror.pull.access.provenance import Provenance
+from mirror.pull.admission import Admission
 from mirror.pull.outages.detection import as_unanswered
 from mirror.pull.outages.waiting import loop_time
-from mirror.pull.policy import Refused, Unreachable
+from mirror.pull.policy import Policy, Refused, Unreachable
 from mirror.upstream.challenge import STAND_IN_USER, Challenge, basic_header
 from mirror.upstream.error_responses import InconclusiveError, LoginMissingError
 from mirror.upstream.prefetch_logins import USERNAME
@@ -526,3 +528,28 @@ async def test_a_token_that_two_clients_got_proves_no_password(second, shown):
     for login in (ANN, second):
         clients.issued(APP.registry, "same", clients.of_login(login))
     assert clients.of(replace(MANIFEST, authorization="Bearer same")).shown is shown
+
+
+# The steps around the check.
+
+
+async def test_an_object_is_served_under_a_name_that_another_node_links_and_is_closed_under_any_other():
+    body = AsyncMock()
+    store = Mock(open=AsyncMock(return_value=Mock(body=body)))
+    links = Mock(here=lambda _: (), read_again=AsyncMock(return_value=()), has=lambda name, _: name == APP)
+    provenance = Provenance(store, links, OneNode().access.open)
+    await provenance.open(BLOB)
+    body.aclose.assert_not_awaited()
+    with pytest.raises(NotFoundError):
+        await provenance.open(replace(BLOB, repository=replace(APP, name="blue/app")))
+    body.aclose.assert_awaited()
+
+
+@pytest.mark.parametrize(("error", "check"), [(DENIED, "refused"), (None, "check_if_new")])
+async def test_the_end_of_a_public_pull_by_tag_reaches_the_check_of_its_repository(error, check):
+    node = OneNode("public")
+    tags = Mock(resolve=AsyncMock(return_value=Mock(digest=MANIFEST.digest)))
+    admission = Admission(Mock(open=AsyncMock(side_effect=error)), Mock(), tags, node.access, Policy)
+    with suppress(RefusedError):
+        await admission.open(node.by("token", TAG))
+    assert called(node.public) == ["tag_resolved", "check_pull", check]
