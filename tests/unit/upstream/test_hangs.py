@@ -58,8 +58,8 @@ class Backend:
         self.responses.append(Response(self.status))
         return self.responses[-1]
 
-    async def ask(self, hangs, service=REGISTRY, *, has_password=False):
-        return await hangs.send(service, self.exchange, None, has_password=has_password)
+    async def ask(self, hangs, service=REGISTRY, *, has_password=False, witness=None):
+        return await hangs.send(service, self.exchange, witness and witness.exchange, has_password=has_password)
 
 
 async def wait_s(hangs, service=REGISTRY):
@@ -144,3 +144,41 @@ async def test_closing_ends_the_requests_that_run_on():
     assert backend.open
     await hangs.aclose()
     assert not backend.open
+
+
+async def test_an_answer_ends_a_hang():
+    hangs = Hangs()
+    await wait_s(hangs)
+    await Backend(1).ask(hangs)
+    await asyncio.sleep(1)
+    assert await wait_s(hangs) == pytest.approx(HANG_S, abs=0.1)
+
+
+async def test_requests_that_have_ended_do_not_count_against_the_limit_for_repetitions():
+    hangs = Hangs()
+    for _ in range(OPEN_MAX):
+        await Backend(0).ask(hangs)
+    assert await Backend(HANGS, 1).ask(hangs)
+
+
+async def test_a_request_that_is_cancelled_shows_no_hang(caplog):
+    hangs = Hangs()
+    caller = asyncio.create_task(Backend().ask(hangs))
+    await asyncio.sleep(HANG_S - 1)
+    caller.cancel()
+    await hangs.aclose()
+    assert await wait_s(hangs) == pytest.approx(HANG_S, abs=0.1)
+    assert "Exception in callback" not in caplog.text
+
+
+@pytest.mark.parametrize(("delay_s", "status", "hangs"), [(1, 500, False), (1, 504, True), (HANGS, 200, True)])
+async def test_one_witness_is_sent_and_any_response_but_a_gateways_shows_that_the_server_is_only_slow(
+    delay_s, status, hangs, caplog
+):
+    witness = Backend(delay_s, status=status)
+    with pytest.raises(OutageError, match="hangs" if hangs else "no answer"):
+        await Backend().ask(Hangs(), witness=witness)
+    await asyncio.sleep(HANG_S)
+    assert len(witness.sent_at) == 1
+    assert all(each.is_closed for each in witness.responses)
+    assert "Exception in callback" not in caplog.text

@@ -20,7 +20,7 @@ from mirror.pull.access.provenance import Provenance
 from mirror.pull.admission import Admission
 from mirror.pull.outages.detection import as_unanswered
 from mirror.pull.outages.waiting import loop_time
-from mirror.pull.policy import Policy, Refused, Unreachable
+from mirror.pull.policy import OtherRuntime, Policy, Refused, Unreachable
 from mirror.upstream.challenge import STAND_IN_USER, Challenge, basic_header
 from mirror.upstream.error_responses import InconclusiveError, LoginMissingError
 from mirror.upstream.prefetch_logins import USERNAME
@@ -553,3 +553,11 @@ async def test_the_end_of_a_public_pull_by_tag_reaches_the_check_of_its_reposito
     with suppress(RefusedError):
         await admission.open(node.by("token", TAG))
     assert called(node.public) == ["tag_resolved", "check_pull", check]
+
+
+@pytest.mark.parametrize(("user_agent", "is_served"), [("containerd/2.1", True), ("docker/29.1", False)])
+async def test_a_second_runtime_with_other_hosts_is_left_to_them(user_agent, is_served):
+    policy = Policy(other_runtime=OtherRuntime("docker/", differs_by_default=True))
+    admission = Admission(AsyncMock(), Mock(), Mock(), OneNode("pushed").access, lambda: policy)
+    with nullcontext() if is_served else pytest.raises(NotFoundError, match="different hosts"):
+        await admission.resolve(replace(MANIFEST, user_agent=user_agent))

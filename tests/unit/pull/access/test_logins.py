@@ -125,3 +125,7 @@ async def test_a_failed_server_is_tried_again_in_the_background():
     server.logins.test_again(APP.registry, Challenge("https://auth.test/token"))
     await asyncio.sleep(1)
     assert server.requests == 1
+
+
+async def test_the_error_that_carries_a_stand_in_does_not_show_it():
+    assert ANN not in str(StandInError(ANN))

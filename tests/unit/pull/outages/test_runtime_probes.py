@@ -11,6 +11,7 @@ from starlette.responses import Response
 from mirror.core.errors import UnavailableError
 from mirror.pull.outages.probes import PULL_S_MAX, Probe, Probes, PullFailure
 from mirror.pull.outages.verdict import Result
+from mirror.upstream.challenge import Challenge
 from tests.support.fake_edges import call
 from tests.unit.pull.moving_tag import REPOSITORY
 
@@ -103,3 +104,54 @@ async def test_a_probe_shows_whether_the_runtimes_own_password_was_refused(error
     runtime = Runtime(error)
     await runtime.probe()
     assert runtime.last.is_login_refused == is_refused
+
+
+# Tokens that only the runtime can fetch.
+
+CHALLENGE = Challenge("https://auth.test/token", "registry", "repository:lib/app:pull")
+
+
+class LoggingIn:
+    """Answers a challenge with `token` twice, if it has one, and then goes on to a registry that hangs."""
+
+    def __init__(self, token):
+        self.token = token
+        self.probes = Probes(self)
+        self.is_loaded = False
+        self.is_pulling = False
+
+    async def needs_redirect(self):
+        self.is_loaded = True
+
+    async def pull_error(self, image):
+        assert self.is_loaded, "loading the runtime's client in a pull would block the agent"
+        self.tag = image.rpartition(":")[2]
+        self.is_pulling = True
+        try:
+            self.challenge = Challenge.find((await self.get({})).headers.items())
+            if self.token:
+                login = {"Authorization": f"Bearer {self.token}"}
+                self.again = asyncio.gather(self.get(login), self.get(login))
+            await asyncio.sleep(2 * PULL_S_MAX)
+        finally:
+            self.is_pulling = False
+
+    async def get(self, headers):
+        response = await call(self.probes.in_front_of(Response()), "HEAD", f"/v2/lib/app/manifests/{self.tag}", headers)
+        await response.aclose()
+        return response
+
+
+@pytest.mark.parametrize("token", ["anonymous", None])
+async def test_the_agent_gets_the_runtimes_token_and_then_ends_its_pull(token):
+    runtime = LoggingIn(token)
+    assert await runtime.probes.fetch_token(REPOSITORY, CHALLENGE) == token
+    await asyncio.sleep(1)
+    assert (runtime.challenge, runtime.is_pulling) == (CHALLENGE, False)
+    assert (await runtime.get({})).status == 404
+    if token:
+        assert [each.status for each in await runtime.again] == [404, 404]
+
+
+async def test_without_a_runtime_there_is_no_token():
+    assert await Probes(None).fetch_token(REPOSITORY, CHALLENGE) is None

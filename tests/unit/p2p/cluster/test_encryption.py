@@ -1,0 +1,96 @@
+"""Which members keep transfers from being encrypted, and what the log says about them. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from mirror.p2p.cluster import encryption
+from mirror.p2p.cluster.encryption import BATCH_S, NO_PIN, PEER_TLS, PIN, EncryptionGaps, PlainRequests
+
+pytestmark = pytest.mark.simulated_time
+
+ATTRIBUTES = {"default": {PIN: "hash"}, "off": {PIN: NO_PIN}, "ca": {PIN: NO_PIN, PEER_TLS: "1"}, "old": {}}
+
+
+def member(kind, name=""):
+    return SimpleNamespace(name=name or kind, attributes=ATTRIBUTES[kind])
+
+
+class Node:
+    """A gossip node of a kind, and its events. Each other member is named after its kind."""
+
+    def __init__(self, kind, *others):
+        self.me = member(kind, "me")
+        self.members = Mock(return_value=[member(each) for each in others])
+        self._events = asyncio.Queue()
+
+    def member(self, name):
+        return next((each for each in self.members.return_value if each.name == name), None)
+
+    def sees(self, *others):
+        self.members.return_value = [member(each) for each in others]
+        self._events.put_nowait("a change")
+
+    def events(self):
+        return self
+
+    def pending(self):
+        return [self._events.get_nowait() for _ in range(self._events.qsize())]
+
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        return await self._events.get()
+
+
+@pytest.mark.parametrize(
+    ("kind", "gaps"),
+    [
+        ("default", EncryptionGaps(["off", "old"], ["old"], [])),
+        ("ca", EncryptionGaps(["off", "old"], [], ["default", "off", "old"])),
+        ("off", EncryptionGaps([], [], [])),
+    ],
+)
+async def test_the_gaps_depend_on_this_nodes_own_encryption(kind, gaps):
+    assert EncryptionGaps.around(Node(kind, *ATTRIBUTES)) == gaps
+
+
+async def test_plain_requests_end_when_the_last_old_member_is_updated_and_rarely_need_all_members():
+    node = Node("default", "off", "old")
+    plain = PlainRequests(node)
+    assert [plain.are_needed(), plain.are_needed(), node.members.call_count] == [True, True, 1]
+    node.members.return_value = [member("off"), member("default", "old")]
+    assert not plain.are_needed()
+
+
+@pytest.mark.parametrize(
+    ("kind", "other", "begins", "ends"),
+    [
+        ("default", "old", "also answers plain HTTP", "only TLS from now on"),
+        ("default", "off", "set encrypt = true", ""),
+        ("ca", "default", "set peer_certificate", "all members have a peer_certificate"),
+    ],
+)
+async def test_a_gap_is_logged_once_and_a_burst_of_changes_causes_one_check(
+    kind, other, begins, ends, caplog, monkeypatch
+):
+    monkeypatch.setattr(encryption, "to_tick", lambda seconds: seconds)
+    caplog.set_level(logging.INFO, encryption.log.name)
+    node = Node(kind)
+    task = asyncio.create_task(encryption.log_encryption_gaps(node))
+    for others in ([other], [other], []):
+        for _ in range(3):
+            node.sees(*others)
+            await asyncio.sleep(BATCH_S / 10)
+        await asyncio.sleep(4 * BATCH_S)
+    task.cancel()
+    lines = [each.getMessage() for each in caplog.records if each.name == encryption.log.name]
+    expected = [begins, ends] if ends else [begins]
+    assert all(part in line for part, line in zip(expected, lines, strict=True))
+    assert node.members.call_count == 3
