@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from mirror.app.runtime_key import restore_trust
-from mirror.config.runtimes import podman_certificate
+from mirror.config.runtimes import podman_certificate, stale_certificates
 from mirror.config.runtimes.agent_key import ServedKey, provide_key
 from mirror.config.runtimes.atomic_files import Action
 from mirror.config.runtimes.containerd import ConfigureOptions, configure
@@ -86,3 +87,18 @@ def test_an_agent_that_no_client_has_asked_yet_can_restore_its_key(machine):
     key = machine.start_agent()
     machine.key_file.unlink()
     assert key.provide() == pair.certificate
+
+
+@pytest.mark.parametrize("reads", [0, 1])
+def test_a_file_that_is_removed_meanwhile_is_skipped(machine, monkeypatch, reads):
+    machine.configure("containerd")
+    texts = [machine.hosts_file.read_text()] * reads
+    monkeypatch.setattr(stale_certificates, "read", Mock(side_effect=[*texts, None]))
+    assert renew_certificates(*machine.places, [29990], lambda: "another") == []
+
+
+def test_a_file_that_is_no_longer_toml_is_left_alone(machine):
+    machine.configure("containerd")
+    machine.hosts_file.write_text(machine.hosts_file.read_text() + "[damaged")
+    machine.start_agent()
+    assert machine.expected_by("containerd") == EARLIER

@@ -209,9 +209,8 @@ async def test_a_download_does_not_wait_for_a_probe_that_cannot_change_the_verdi
 async def test_a_refusal_is_neither_probed_nor_recorded_as_an_outage():
     scene = Scene()
     assert decide(await scene.pull(REFUSAL, kept=True)) is Verdict.OUTAGE
+    assert not await scene.is_outage(REFUSAL)
     assert (scene.runtime_probes, scene.state) == ([], None)
-    scene.condition.report(REGISTRY, State.DOWN)
-    assert scene.condition.wait_s(REGISTRY) == WAIT_S
 
 
 async def test_failures_share_a_check_only_until_the_registry_has_worked():
@@ -299,11 +298,11 @@ async def test_a_request_that_outlasts_the_wait_wakes_its_pull_rarely(monkeypatc
     assert (steps_s[0], steps_s[-1]) == (waiting.STEP_S, WAIT_S)
 
 
-async def test_a_pull_that_is_left_to_the_runtime_does_not_shorten_later_waits():
+@pytest.mark.parametrize("error", [SLOW, REFUSAL], ids=["it is left to the runtime", "a kept refusal has not lasted"])
+async def test_a_pull_does_not_shorten_later_waits_if(error):
     scene = Scene()
-    assert decide(await scene.pull(SLOW)) is Verdict.FALL_BACK
-    assert scene.state is None
     scene.condition.report(REGISTRY, State.DOWN)
+    await scene.pull(error, kept=True)
     assert scene.condition.wait_s(REGISTRY) == WAIT_S
 
 
@@ -353,6 +352,7 @@ async def test_a_server_that_fails_tokens_and_refuses_passwords_is_down_only_by_
 async def test_direct_pulls_are_searched_once_and_only_if_the_runtimes_result_is_unclear(runtime, searches):
     scene = Scene(BLOCKED, runtime, pulled_directly=True)
     assert await scene.is_outage(BLOCKED) == (not searches)
+    await asyncio.sleep(1)
     assert scene.searches == searches
 
 
