@@ -408,6 +408,17 @@ async def test_no_image_is_deleted_until_a_node_advertises_all_its_images_again(
 
 
 @scene(1)
+async def test_an_image_whose_tag_moves_just_after_a_node_has_omitted_images_gets_a_name(world):
+    (machine,) = world.running
+    old = await push(machine, DEV)
+    uses = run_among(machine, USES_MAX, old)
+    await asyncio.sleep(2 * TIMING.members_s)
+    uses.tell([])
+    await push(machine, DEV)
+    assert names(machine) == {DEV, Name(APP, old)}
+
+
+@scene(1)
 async def test_removing_a_digest_deletes_its_image_although_a_node_omits_images(world):
     (machine,) = world.running
     digest = await push(machine, DEV)

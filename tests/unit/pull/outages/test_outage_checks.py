@@ -210,6 +210,7 @@ async def test_a_refusal_is_neither_probed_nor_recorded_as_an_outage():
     scene = Scene()
     assert decide(await scene.pull(REFUSAL, kept=True)) is Verdict.OUTAGE
     assert not await scene.is_outage(REFUSAL)
+    await asyncio.sleep(1)
     assert (scene.runtime_probes, scene.state) == ([], None)
 
 
