@@ -132,8 +132,11 @@ async def test_a_private_digest_in_another_registrys_name_is_refused_whatever_th
         assert any(each.startswith("GET") for each in asked), "the only remaining source was that registry"
         statuses = [(await ask(each, f"team/app/blobs/{layer}", registry.address))[0] for each in (nodes[0], jobs.node)]
         assert statuses == [401, 404], "another name of the same registry is another registry"
+    # The first node may send the tenant's own manifest and config, unless containerd has collected them.
     for agent in agents:
-        assert await agent.metric("skvaller_content_bytes_total", face="peer") == 0
+        sent = re.findall(r" (sha256:\w+): [^:]* sent to ", agent.process.log())
+        assert not [each for each in image.objects() if str(each).startswith(tuple(sent))]
+        assert bool(sent) == bool(await agent.metric("skvaller_content_bytes_total", face="peer"))
 
 
 @pytest.mark.parametrize(("login", "requests"), [(None, 1), (Login(*RIGHT, public=True), 2)], ids=["plain", "token"])
