@@ -304,8 +304,8 @@ CASES = {
 async def test_the_configuration_is_read_as_containerd_reads_it(
     tmp_path: Path, text: str, imports: dict[str, str]
 ) -> None:
-    if "version = 3" in text and containerd() < (2, 0):
-        pytest.skip("containerd 1 does not start with a file of version 3")
+    if "version = 3" in text and ((1, 6, 32) <= containerd() < (1, 7) or (1, 7, 17) <= containerd() < (2, 0)):
+        pytest.skip("containerd 1 refuses a file of version 3 since 1.6.32 and 1.7.17")
     for name, content in {"config.toml": text, **imports}.items():
         file = tmp_path / name
         file.parent.mkdir(exist_ok=True)

@@ -12,6 +12,7 @@ from starlette.requests import Request
 
 from mirror.admin.api import caller
 from mirror.admin.api.caller import read_caller
+from tests.lab.requirements import skip_or_fail
 
 
 @pytest.fixture(autouse=True, params=["sock_diag", "tables"])
@@ -29,8 +30,8 @@ def connection(listens_on="127.0.0.1", connects_to="127.0.0.1"):
         listener = socket.create_server(
             (listens_on, 0), family=socket.AF_INET6 if ":" in listens_on else socket.AF_INET
         )
-    except OSError:
-        pytest.skip(f"this machine has no {listens_on}")
+    except OSError as error:
+        skip_or_fail(f"this test needs to listen on {listens_on}: {error}")
     with listener, socket.create_connection((connects_to, listener.getsockname()[1])) as client:
         accepted, address = listener.accept()
         with accepted:

@@ -6,6 +6,8 @@ import os
 import ssl
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,6 +30,22 @@ def certificate() -> str:
     return KeyPair.generate(["127.0.0.1"]).certificate
 
 
+def change_owner(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make another user the owner of `file`. That needs root, so otherwise `stat` pretends it until it is replaced."""
+    if os.geteuid() == 0:
+        os.chown(file, 65534, -1)
+        return
+    real_stat = Path.stat
+    before = file.stat()
+    foreign = Mock(st_uid=os.geteuid() + 1, st_ino=before.st_ino, st_ctime_ns=before.st_ctime_ns)
+
+    def stat(path, **options):
+        status = real_stat(path, **options)
+        return foreign if os.path.samestat(status, before) else status
+
+    monkeypatch.setattr(Path, "stat", stat)
+
+
 def test_commands_that_run_at_once_get_the_same_private_key(tmp_path):
     file = tmp_path / "state" / "epoch.tls"
     with rehearsal():
@@ -39,14 +57,14 @@ def test_commands_that_run_at_once_get_the_same_private_key(tmp_path):
 
 
 @pytest.mark.parametrize("damage", ["empty", "cut", "another key", "another name", "another user's"])
-def test_a_key_file_that_no_runtime_should_accept_is_not_served_and_is_replaced(tmp_path, certificate, damage):
+def test_a_key_file_that_no_runtime_should_accept_is_not_served_and_is_replaced(
+    tmp_path, monkeypatch, certificate, damage
+):
     pair = KeyPair.generate(["other.test" if damage == "another name" else "127.0.0.1"])
     texts = {"empty": "", "cut": pair.certificate, "another key": certificate + pair.key}
     (file := tmp_path / "epoch.tls").write_text(texts.get(damage, pair.certificate + pair.key))
     if damage == "another user's":
-        if os.geteuid():
-            pytest.skip("only root can give a file away")
-        os.chown(file, 65534, -1)
+        change_owner(file, monkeypatch)
     served = ServedKey(file, encrypt=True)
     assert served.context() is None
     assert provide_key(file).certificate == served.certificate() != pair.certificate
