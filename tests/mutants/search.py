@@ -15,7 +15,7 @@ from tests.mutants.suite import Suite
 TRACE_TIMEOUT_S = 600
 HANG_S = 1
 HANG_FACTOR = 3
-"""A test hangs if it takes `HANG_S` more than so many times its traced duration."""
+"""A test hangs if it takes longer than `HANG_S` plus `HANG_FACTOR` times its traced duration."""
 
 _inherited = []
 """The forked workers find the search here, because collected tests cannot be pickled."""
@@ -167,7 +167,7 @@ def likeliest_first(change, tests, killers):
 
 
 def within(seconds, tests):
-    """Return the first test, and the following ones that fit into so many seconds."""
+    """Return the first test, and the following ones that fit into `seconds`."""
     chosen = {}
     for test, duration_s in tests.items():
         if duration_s <= seconds or not chosen:

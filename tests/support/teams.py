@@ -72,9 +72,10 @@ class _Response:
 
 
 class Registry:
-    """`style` is "tokens", "basic", "hides" (404 for strangers) or "lenient" (an anonymous token for a wrong password).
+    """`style` is "tokens", "basic", "hides" or "lenient".
 
-    - `readers` has the logins that may pull from each repository, with None for anybody.
+    - "hides" answers 404 to a client without permission. "lenient" issues an anonymous token for a wrong password.
+    - `readers` has the logins that may pull from each repository, with None if it is public.
     - `trouble` is "", "errors", "refuses", "hangs" or "tokens fail", and `delay_s` the time of each answer.
     - `answers` replaces the answer for each path that ends in one of its keys.
     - `has_claims` makes each token a JWT that lists its permissions.

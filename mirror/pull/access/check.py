@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 PULL_S: Final = 300.0
 """How long one answer admits the blobs of a pull. A refusal on any node ends that time."""
 STAND_IN_PULL_S: Final = 3600.0
-"""The same for a pull with a stand-in that a grant has admitted. The registry cannot judge a stand-in."""
+"""Replaces `PULL_S` if a grant has admitted a pull with a stand-in. The registry cannot verify a stand-in."""
 FRESH_TOKEN_S: Final = 30.0
 """The age up to which a 401 for a token counts against its password. An older token may just have expired."""
 SAME_OUTAGE_S: Final = 30.0
@@ -317,7 +317,10 @@ class Access:
         return Admitted(request)
 
     def admit_to_list(self, request: Request, failure: UnavailableError) -> None:
-        """The same for a list of tags or referrers. That request was not repeated, so it admits to nothing else."""
+        """Let the registry's last answer decide on a list of tags or referrers. Raises `failure`, or a challenge.
+
+        The failed request was not retried, so this authorizes no other request.
+        """
         if self.guards(request):
             self._check_grant(request, failure, failure, None)
 
@@ -411,7 +414,7 @@ class Access:
         if request.kind is Kind.MANIFEST and (is_anonymous or client.shown is Shown.ANONYMOUS):
             self._grants.allow(repository, [ANYBODY], client.since)
         elif request.kind is Kind.MANIFEST:
-            # podman shows its password only to a registry that answers, so a grant would promise it cover in vain.
+            # podman sends its password only to a registry that answers, so it could not use a grant in an outage.
             if client.shown is Shown.PASSWORD and repository not in self.open and not request.all_or_nothing:
                 self._grants.allow(repository, client.hashes, client.since)
             self._public.served_to_login(request.by_digest(digest))

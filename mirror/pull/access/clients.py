@@ -44,17 +44,17 @@ TOKENS_MAX: Final = 4096
 
 
 class Shown(Enum):
-    """What a client has shown."""
+    """The credentials that a client has presented."""
 
     UNCHALLENGED = auto()
     """Nothing yet. It may have a password."""
     ANONYMOUS = auto()
-    """It has logged in without a password."""
+    """The client has logged in without a password."""
     PASSWORD = auto()
     TOKEN = auto()
     """A token or a ticket whose owner is unknown. It never comes again, so it gets no grant."""
     AGENT = auto()
-    """It is this agent, which reads images to copy them and passes them on to no client."""
+    """The client is this agent, which reads images to copy them and passes them on to no client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class Client:
 
 
 class Clients:
-    """`own_key` is the secret with which the agent's own requests prove who they are. Anybody can send a User-Agent."""
+    """`own_key` is the secret that authenticates the agent's own requests. Any client could forge a User-Agent."""
 
     def __init__(self, grants: Grants) -> None:
         self.own_key = secrets.token_hex()

@@ -66,7 +66,10 @@ KEYS_MAX: Final = 256
 PULL_S: Final = 600.0
 """How long a runtime's GET of a manifest counts as part of the pull that it began with a HEAD."""
 PODMAN_PULL_S: Final = 3.0
-"""The same after podman's request for a tag. It is short, because podman begins a pull by digest with a GET too."""
+"""How long podman's GET of a manifest counts as part of the pull that it began with a request for a tag.
+
+It is short, because podman begins a pull by digest with a GET too.
+"""
 JUST_ANSWERED_S: Final = 3.0
 """An answer for a repository that is this recent belongs to the same pull, and is not checked again."""
 AFTER_MANIFESTS_S: Final = 2.0

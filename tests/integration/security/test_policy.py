@@ -156,7 +156,7 @@ async def test_a_public_image_of_a_protected_registry_needs_no_credentials_and_f
     assert await agents[1].metric("skvaller_requests_total", face="client", status="4xx") == requests - 1
 
 
-async def test_a_stranger_is_refused_while_the_registry_is_down_unless_unreachable_is_open(lab: Lab) -> None:
+async def test_an_anonymous_client_is_refused_while_the_registry_is_down_unless_unreachable_is_open(lab: Lab) -> None:
     registry = await lab.add_registry("registry.test", ALICE)
     image = await registry.publish("lib/app:v1", [MEGABYTE])
     one, two, three = nodes = await lab.add_nodes(3)

@@ -1,4 +1,4 @@
-"""`configure` takes the agent's certificate from the key file, and believes a port only if no stranger has it."""
+"""`configure` reads the agent's certificate from the key file, and trusts a port only if root or this user owns it."""
 
 from __future__ import annotations
 

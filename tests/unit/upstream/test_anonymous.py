@@ -65,7 +65,7 @@ async def ask(*answers, challenges=None, serves=False, may_be_deleted=False, has
         pytest.param(404, {}, (UNKNOWN, None), id="a host without logins lacks it"),
     ],
 )
-async def test_what_the_registrys_answer_shows(answer, options, found):
+async def test_visibility_follows_from_the_registrys_response(answer, options, found):
     assert await ask(answer, **options) == found
 
 
@@ -82,7 +82,7 @@ async def test_what_the_registrys_answer_shows(answer, options, found):
         pytest.param((403, DOWN), {"serves": True}, PUBLIC, id="the cache blocks only this image"),
     ],
 )
-async def test_what_a_cache_before_the_registry_shows(answers, options, visibility):
+async def test_visibility_behind_a_cache_follows_from_both_responses(answers, options, visibility):
     assert (await ask(*answers, **options))[0] is visibility
 
 
@@ -96,5 +96,5 @@ async def test_what_a_cache_before_the_registry_shows(answers, options, visibili
         pytest.param({"error": caused_by(PermissionError()), "is_cut_off": True}, UNKNOWN, id="it is forbidden"),
     ],
 )
-async def test_what_a_token_server_without_a_token_shows(token_server, visibility):
+async def test_visibility_without_a_token_follows_from_how_the_token_server_failed(token_server, visibility):
     assert await ask(200, challenges=401, **token_server) == (visibility, None)

@@ -42,7 +42,9 @@ def ask(monkeypatch):
         pytest.param("GET", 0, False, id="a dry run"),
     ],
 )
-async def test_who_makes_or_removes_the_key(ask, tmp_path, method, user, changes, encrypt):
+async def test_only_a_post_by_root_or_the_agents_user_makes_or_removes_the_key(
+    ask, tmp_path, method, user, changes, encrypt
+):
     file = tmp_path / "epoch.tls"
     if not encrypt:
         pair = quick_pair()

@@ -31,7 +31,7 @@ HjYU+B9oy7p0HaMFXnLYl+6y+zGhRANCAARQoEo3Smf09mXRJ8KzXjkuSCvWUqhw
 T+tliKC6HVSJJ1Bi/LweJ+7q/K7Revk1RvuBalxGShCcfy1ns8RH4yv5
 -----END PRIVATE KEY-----
 """
-"""It was made for this test, and no agent has it."""
+"""This key was generated for this test, and no agent uses it."""
 DEFAULT = f"""\
 # >>> skvaller made-file made-directories=1 >>>
 # Written by `skvaller configure` and taken out by `skvaller cleanup`. What stands between the marks is

@@ -1,4 +1,4 @@
-"""Who gets a private image, on whole agents in simulated time. `tests.property.test_private` has the general law."""
+"""Access to private images, on whole agents in simulated time. `tests.property.test_private` has the general law."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -250,7 +250,7 @@ def test_what_the_nodes_identity_may_pull_is_open_only_in_an_outage(identity, is
 
 
 @pytest.mark.parametrize(("trouble", "is_served"), [("", False), ("tokens fail", False), ("refuses", True)])
-def test_unreachable_open_serves_strangers_only_while_the_registry_does_not_answer(trouble, is_served):
+def test_unreachable_open_serves_anonymous_clients_only_while_the_registry_does_not_answer(trouble, is_served):
     async def scene(teams: Teams):
         image = await held(teams)
         teams.registry.trouble = trouble

@@ -136,7 +136,9 @@ async def test_a_first_challenge_is_repeated_for_the_downloads_of_a_pull(
         ("private", "agent", False, False, True),
     ],
 )
-async def test_who_may_use_the_answer_that_another_pull_got_for_a_tag(state, who, may_share, is_guarded, is_admitted):
+async def test_sharing_a_tag_lookup_depends_on_the_repository_and_the_client(
+    state, who, may_share, is_guarded, is_admitted
+):
     node = OneNode(state)
     request = node.by(who, TAG)
     found = node.access.may_share_lookup(request), node.access.guards(request), bool(node.access.admit_unasked(request))
