@@ -18,17 +18,17 @@ if TYPE_CHECKING:
 
     Hosts = Mapping[str, ExistingHosts]
 
-DOCKER: Final = "docker/"
-"""The start of Docker's User-Agent, with either image store."""
-CONTAINERD: Final = "containerd/"
+DOCKER: Final = ("docker/", "buildkit/")
+"""The starts of Docker's User-Agents, with either image store. `docker build` sends the second."""
+CONTAINERD: Final = ("containerd/",)
 
 
-def combine(main: Hosts, other: Hosts, other_user_agent: str) -> tuple[Hosts, OtherRuntime]:
+def combine(main: Hosts, other: Hosts, other_user_agents: tuple[str, ...]) -> tuple[Hosts, OtherRuntime]:
     """Return the hosts that the agent uses, and the registries for which it does not serve the other runtime."""
     differs = {name: _differ(name, main, other) for name in (FOR_ALL, *main, *other)}
     alike = {name: hosts for name, hosts in other.items() if not differs[name]}
     by_default = differs.pop(FOR_ALL)
-    return with_missing(main, alike), OtherRuntime(other_user_agent, differs, by_default)
+    return with_missing(main, alike), OtherRuntime(other_user_agents, differs, by_default)
 
 
 def with_missing(first: Hosts, second: Hosts) -> Hosts:

@@ -100,6 +100,7 @@ async def test_neither_runtime_gets_the_cache_of_the_other(
     for runtime, own in (("containerd", containerds), ("docker", dockers)):
         is_served = runtime == main or containerds == dockers
         assert await first_host(live, USER_AGENTS[runtime]) == (own if is_served else None)
+    assert await first_host(live, "buildkit/v0.20") == await first_host(live, USER_AGENTS["docker"]), "docker build"
 
 
 @pytest.mark.usefixtures("daemon_json")

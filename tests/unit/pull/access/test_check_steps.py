@@ -559,7 +559,7 @@ async def test_the_end_of_a_public_pull_by_tag_reaches_the_check_of_its_reposito
 
 @pytest.mark.parametrize(("user_agent", "is_served"), [("containerd/2.1", True), ("docker/29.1", False)])
 async def test_a_second_runtime_with_other_hosts_is_left_to_them(user_agent, is_served):
-    policy = Policy(other_runtime=OtherRuntime("docker/", differs_by_default=True))
+    policy = Policy(other_runtime=OtherRuntime(("docker/",), differs_by_default=True))
     admission = Admission(AsyncMock(), Mock(), Mock(), OneNode("pushed").access, lambda: policy)
     with nullcontext() if is_served else pytest.raises(NotFoundError, match="different hosts"):
         await admission.resolve(replace(MANIFEST, user_agent=user_agent))
