@@ -12,6 +12,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from mirror.admin.coverage.chart_values import with_chart_values
+from mirror.config.settings.store_choice import CONTAINERD
 from mirror.p2p.cluster.grants import ANYBODY, NODES
 from mirror.prefetch.credential_provider import DEFAULT_IMAGES
 from mirror.prefetch.credentials import covers
@@ -123,8 +124,10 @@ class MissingGrants:
     def _keeps_its_login(self, registry: str) -> bool:
         """Whether this node's runtime is Docker or podman, to which another node's accepted password is of no use."""
         settings = self.settings()
-        has_port = any(each.registry == registry for each in settings.registry_ports)
-        return settings.docker_socket is not None or has_port or not self.has_containerd
+        if settings.docker_socket is not None or not self.has_containerd:
+            return True
+        # Beside containerd's store, a registry's port serves a second runtime, whose containers are not checked.
+        return settings.store != CONTAINERD and any(each.registry == registry for each in settings.registry_ports)
 
     def _has_bypassed(self, registry: str) -> bool:
         """Whether this node's runtime has gone past the mirror with a login of its own."""
