@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from mirror.admin.doctor.docker import is_docker_host
 from mirror.admin.doctor.findings import Finding, Level
 from mirror.config.runtimes.hosts_toml import with_tls
 
@@ -46,7 +47,8 @@ def check_impostors(facts: NodeFacts) -> Iterator[Finding]:
 
 def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
     mirror = facts.agent_url.rstrip("/")
-    urls = [(file, url.rstrip("/")) for file in facts.hosts or () for url, _ in file.hosts]
+    reader = _reader_of_hosts_files(facts)
+    urls = [(file, url.rstrip("/")) for file in facts.hosts or () for url, _ in file.hosts if reader]
     plain = [file for file, url in urls if url == mirror]
     if plain and _is_open(mirror):
         if (low := facts.low_url(mirror)) != mirror:
@@ -66,7 +68,7 @@ def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
     elif not plain and any(
         url == with_tls(mirror) and file.certificate == facts.tls["certificate"] for file, url in urls
     ):
-        yield Finding("certificate", Level.OK, "containerd checks the agent's certificate.")
+        yield Finding("certificate", Level.OK, f"{reader} checks the agent's certificate.")
     if any(each.is_insecure and _is_open(f"//{each.location}") for each in facts.podman):
         command = facts.podman_review.command if facts.podman_review else "skvaller configure --runtime podman"
         remedy = f"Run `{command}`. The agent needs an epoch_file for its key."
@@ -83,6 +85,14 @@ def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
                 "Run `skvaller install --reload-docker --registry-ports docker.io=996`, with your other registry ports "
                 "added. If you wrote that entry of daemon.json, change its port too.",
             )
+
+
+def _reader_of_hosts_files(facts: NodeFacts) -> str | None:
+    """Name the runtime that takes its mirrors from hosts.toml files. Docker's classic store does not."""
+    machine = facts.docker.machine if facts.docker and is_docker_host(facts) else None
+    if machine is None or machine.docker is None or machine.nerdctl:
+        return "containerd"
+    return "Docker" if machine.docker.reads_hosts_toml else None
 
 
 def _is_open(url: str) -> bool:

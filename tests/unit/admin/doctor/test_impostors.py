@@ -7,9 +7,11 @@ from dataclasses import replace
 import pytest
 
 from mirror.admin.doctor.checks import check_hosts
-from mirror.admin.doctor.facts import PodmanMirror
+from mirror.admin.doctor.facts import DockerFacts, PodmanMirror
 from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.impostors import check_impostors
+from mirror.config.installation.detection import Machine
+from mirror.config.runtimes.docker_engine import Engine
 from mirror.config.runtimes.podman import Review
 from tests.unit.admin.doctor.healthy_node import URL, WELL, agent, hosts_file
 
@@ -49,3 +51,20 @@ def test_the_remedy_for_a_plain_entry_is_the_low_port_which_counts_as_the_mirror
     moved = replace(facts, hosts=(hosts_file(LOW),))
     assert not list(check_impostors(moved))
     assert (Level.PROBLEM in {each.level for each in check_hosts(moved)}) is not bool(low_ports)
+
+
+@pytest.mark.parametrize(
+    ("machine", "checking"),
+    [
+        (Machine(docker=Engine("28.5.2", containerd_store=True)), ["Docker"]),
+        (Machine(docker=Engine("20.10.24", containerd_store=False)), []),
+        (Machine(docker=Engine("20.10.24", containerd_store=False), nerdctl=True), ["containerd"]),
+        (Machine(docker=Engine("20.10.24", containerd_store=False), kubelet=True), ["containerd"]),
+    ],
+)
+def test_only_a_runtime_that_reads_hosts_files_is_said_to_check_the_certificate(machine, checking):
+    docker = DockerFacts(machine)
+    facts = replace(WELL, docker=docker, hosts=(CHECKED,), tls={"certificate": "ours", "encrypt": True})
+    assert [each.what for each in check_impostors(facts)] == [
+        f"{each} checks the agent's certificate." for each in checking
+    ]
