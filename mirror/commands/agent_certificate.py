@@ -26,6 +26,7 @@ from mirror.core.options import read_flag
 ANSWER_S_MAX: Final = 30.0
 """How long the agent may take to make a key."""
 RESTORE_S_MAX: Final = 10.0
+"""How long a running agent may take to write its key back."""
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n")
 
 
