@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -30,6 +31,8 @@ def peer(monkeypatch):
     peer.connection.certificate.return_value = b"the certificate"
     peer.exchange.return_value = peer.response
     peer.response.wait_for_body = AsyncMock()
+    peer.connection.is_plain = False
+    peer.response.came = 0
     monkeypatch.setattr(module, "open_socket", peer.open_socket)
     monkeypatch.setattr(module, "Connection", lambda _socket: peer.connection)
     monkeypatch.setattr(module, "exchange", peer.exchange)
@@ -70,6 +73,15 @@ async def test_the_error_says_whose_fault_it_is_and_how_far_the_request_came(pee
         await client().ask(URL, "GET", "/", {}, pin=PIN)
     assert type(caught.value) is raised
     assert message in str(caught.value)
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_a_body_has_begun_once_a_part_of_its_first_tls_record_has_arrived(peer, is_plain):
+    peer.connection.is_plain = is_plain
+    peer.response.came = 1400
+    peer.response.wait_for_body.side_effect = TimeoutError()
+    with pytest.raises(LateBodyError) if is_plain else nullcontext():
+        assert await client().ask(URL, "GET", "/", {}, pin=PIN) is peer.response
 
 
 async def test_a_header_with_a_line_break_is_not_sent(peer):
