@@ -75,6 +75,8 @@ async def ask_anonymously(
         # A mirror that has never served this agent may refuse everybody, while the registry is only down.
         if visibility is Visibility.PRIVATE and (endpoint is endpoints[-1] or upstream.has_served(endpoint)):
             found = visibility
+    if any(upstream.has_postponed_login(request.repository, each) for each in endpoints):
+        return Visibility.UNKNOWN, None
     return found, None
 
 
