@@ -359,6 +359,18 @@ async def test_a_node_that_lacks_the_list_lets_no_image_end(world):
     assert not names(machine)
 
 
+@scene(1)
+async def test_a_job_agent_keeps_no_replaced_image_although_it_never_has_the_list(world):
+    job_agent = world.add_machine()
+    job_agent.keeps_copies = job_agent.knows_list = False
+    await job_agent.start()
+    await asyncio.sleep(VOTE_S)
+    for _ in range(2):
+        await push(job_agent, DEV)
+    await asyncio.sleep(VOTE_S)
+    assert names(world.running[0]) == {DEV}
+
+
 # Nodes that use very many images.
 
 
