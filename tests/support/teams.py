@@ -80,6 +80,7 @@ class Registry:
     - `answers` replaces the answer for each path that ends in one of its keys.
     - `has_claims` makes each token a JWT that lists its permissions.
     - `said` has the latest answer about a manifest or a token, by repository and login.
+    - `seen_public` has the repositories that a client without any password has pulled from, since their last refusal.
     - `log` has the method, path, Authorization header and status of each request.
     """
 
@@ -93,7 +94,9 @@ class Registry:
         self.blocked: dict[str, int] = {}
         self.answers: dict[str, _Response] = {}
         self.said: dict[tuple[str, str | None], bool] = {}
+        self.seen_public: set[str] = set()
         self.log: list[tuple[str, str, str | None, int]] = []
+        self._for_wrong_passwords: set[str] = set()
         self._tokens: dict[str, tuple[str | None, set[str]]] = {}
 
     def push(self, name: str, *layers: bytes, readers=()) -> Image:
@@ -158,13 +161,16 @@ class Registry:
             return _Response(status)
         if kind == "manifests":
             self.said[repository, self._login(header)] = True
+            if self._login(header) is None and header not in self._for_wrong_passwords:
+                self.seen_public.add(repository)
         return _serve(method, kind, data, wanted)
 
     def _login(self, header: str | None) -> str | None:
         return header if self.style == "basic" else self._tokens[header][0]
 
     def _issue(self, login: str | None, repository: str) -> _Response:
-        if login and not self.knows(login):
+        is_wrong = login and not self.knows(login)
+        if is_wrong:
             self.said[repository, login] = False
             if self.style != "lenient":
                 return _Response(401)
@@ -175,6 +181,8 @@ class Registry:
             token += f".{base64.urlsafe_b64encode(json.dumps(claims).encode()).decode()}.signature"
         # As at real registries, a token keeps the permissions with which it was issued.
         self._tokens[f"Bearer {token}"] = login, {repository} if self.allows(repository, login) else set()
+        if is_wrong:
+            self._for_wrong_passwords.add(f"Bearer {token}")
         return _Response(200, body=json.dumps({"token": token}).encode())
 
     def _refuse(self, repository: str, kind: str, header: str | None) -> _Response | None:
@@ -184,6 +192,8 @@ class Registry:
             return None
         if has_logged_in and kind == "manifests":
             self.said[repository, self._login(header)] = False
+            if self._login(header) is None:
+                self.seen_public.discard(repository)
         if has_logged_in and self.style == "hides":
             return _Response(404, CIMultiDict({"Content-Type": "application/json"}))
         bearer = f'Bearer realm="https://auth.test/token",service="corp",scope="repository:{repository}:pull"'
