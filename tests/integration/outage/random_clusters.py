@@ -20,10 +20,12 @@ from typing import NamedTuple
 from aiohttp import web
 
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest
+from mirror.pull.policy import TAG_MOMENT_S
 from mirror.push.archives.compression import zstd
 from tests.integration.agents import ROOT, ROUTER_PORT, Agent, all_agree, all_joined, all_see
 from tests.lab import Lab, Node, PullError
 from tests.lab.images import HERE
+from tests.lab.process import CommandError
 from tests.lab.registry import Login
 from tests.waiting import until
 
@@ -195,6 +197,7 @@ class Cluster:
 
     async def web_page(self, node: Node, image: BuiltImage) -> None:
         """The registry lacks the tag for a moment, so containerd goes on to the web site."""
+        await asyncio.sleep(3 * TAG_MOMENT_S)  # earlier releases reuse the registry's answer for a moment
         self.page = self.dice.choice(list(PAGES))
         with self.registries[image.registry].refusing(404, {}, only=".*/manifests/v1"), suppress(PullError):
             await self.pull(node, image)
@@ -252,7 +255,8 @@ class Cluster:
         node = self.fresh.node
         for kind in ("images", "leases"):
             if names := (await node.ctr(kind, "list", "--quiet")).split():
-                await node.ctr(kind, "rm", *names)
+                with suppress(CommandError):  # a failed pull removes its own lease, and the caller repeats this
+                    await node.ctr(kind, "rm", *names)
         await node.collect_garbage()
         return not node.content()
 

@@ -4,7 +4,6 @@
 """
 
 import random
-import re
 import shlex
 from contextlib import AsyncExitStack
 
@@ -47,7 +46,7 @@ async def test_the_short_story_finds_a_withheld_layer_and_a_web_page_in_a_releas
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
-async def test_the_printed_remedies_cover_a_withheld_layer_and_a_second_entry(lab):
+async def test_a_base_layer_of_a_private_image_is_covered_and_the_printed_remedy_covers_a_second_entry(lab):
     dice = random.Random(0)
     base = new_layer(dice)
     names = f"{PROTECTED}/team/shop:1", f"{OPEN}/team/redis:1"
@@ -57,19 +56,15 @@ async def test_the_printed_remedies_cover_a_withheld_layer_and_a_second_entry(la
     async with AsyncExitStack() as stack:
         cluster = Cluster(lab, stack, dice)
         await cluster.start([KEEPS, KEEPS], RULES)
-        agent, (holder, other) = cluster.agents[0], cluster.holders
+        agent, (holder, _) = cluster.agents[0], cluster.holders
         for image in images:
             await cluster.publish(image)
             await cluster.pull(holder, image)
         rows = await cluster.check(agent, images)
-        assert [rows[each.name]["risk"] for each in images] == ["single_holder", "withheld", "missing_layers"]
+        assert [rows[each.name]["risk"] for each in images] == ["single_holder", "single_holder", "missing_layers"]
 
-        prefetch = re.search("`(.*?)`", rows[public.name]["remedy"])[1]
-        for command in (
-            prefetch.replace("IMAGE", public.name).replace("NODE", other.name),
-            rows[twofold.name]["command"],
-        ):
-            await agent.command(*shlex.split(command)[1:], "--secret-file", str(holder.directory / "secret"))
+        command = shlex.split(rows[twofold.name]["command"])[1:]
+        await agent.command(*command, "--secret-file", str(holder.directory / "secret"))
         assert all(row["covered"] for row in (await cluster.check(agent, images)).values())
         await cluster.begin_outage(images)
         assert [await cluster.pull_on_fresh_node(image) for image in images] == [""] * 3

@@ -1,7 +1,8 @@
 """Seeded stories of registry trouble, in which a runtime without the mirror and one with it pull the same moving tag.
 
 Both meet the same trouble. If the direct pull works, the pull through the mirror gives the same image. In a lasting
-outage it works, if the image's previous pull did. A failure names its seed, which is the test's parameter.
+outage it works, if the image's previous pull did and the agents have seen who may pull it. A failure names its seed,
+which is the test's parameter.
 These stories compare single attempts, also behind caches. `test_pods.py` compares pods.
 """
 
@@ -37,6 +38,8 @@ ROUTES = {
     "cache with the agent's login too": f"{BLOCKED}/agent/app:v1",
 }
 PRIVATE = ("runtime/app", "agent/app")
+UNCOVERED = ROUTES["cache with the runtime's login"]
+"""The agents never see that login, so in an outage they cannot tell who may have the image."""
 
 QUICK = ([], [429], [429] * 4, [503], [500, 503], ["eof"], [1.5])
 SLOW = ([8.0], [429, 6.0])
@@ -116,7 +119,9 @@ async def compare(registry: HostedRegistry, steps: list[Step], direct, mirrored,
             # A direct pull from a server that hangs would never end.
             pulls = (asyncio.sleep(0) if step.outage else direct(step.name), dice.choice(mirrored)(step.name))
             expected, got = await asyncio.gather(*pulls)
-        if step.outage and isinstance(held[step.name], str):
+        if step.outage and step.name == UNCOVERED:
+            assert not isinstance(got, str), f"seed {seed}, step {number}: {step}"
+        elif step.outage and isinstance(held[step.name], str):
             assert got == held[step.name], f"seed {seed}, step {number}: {step}"
         elif isinstance(expected, str):
             assert got == expected != held[step.name], f"seed {seed}, step {number}: {step}"

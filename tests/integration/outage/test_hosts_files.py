@@ -328,11 +328,11 @@ async def test_a_cache_that_works_only_for_the_runtime_gives_no_older_image(lab,
                 await asyncio.sleep(PAUSES_S[1])
             else:
                 cache.delay_s = delay_s
-            assert (latest := await site.roll_out(file, pods=4)) not in {old, None}
+            assert await site.roll_out(file, pods=4) not in {old, None}
             if file.registry.kind == "refused":
                 cache.is_down, cache.delay_s = True, 0
-                # Behind a login, the agent itself sees that the cache is down, which is an ordinary outage.
-                assert await site.pull(node, file) == (latest if kind == "node login" else None)
+                # Behind a login, this is an ordinary outage, but a login in the runtime gives no cover.
+                assert await site.pull(node, file) is None
                 cache.is_down = False
                 await asyncio.sleep(PAUSES_S[1])
                 assert await site.roll_out(file, pods=1), "a short failure is no outage"

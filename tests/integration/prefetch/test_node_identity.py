@@ -18,6 +18,7 @@ from tests.lab import PullError
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.docker import CLASSIC, docker_host, docker_hub
 from tests.lab.hosted_registry import LOGIN
+from tests.lab.process import CommandError
 from tests.lab.registry import Login as RegistryLogin
 from tests.support.accounts import accounts
 
@@ -123,7 +124,7 @@ async def test_dockers_classic_store_prefetches_a_private_image_without_showing_
 @pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
-async def test_skopeo_at_a_registrys_own_port_also_tries_its_password_before_it_gets_the_last_known_image(lab, scheme):
+async def test_with_refused_keep_skopeo_at_a_registrys_own_port_needs_its_password_and_gets_the_new_image(lab, scheme):
     rule, port = 'config=registries."registry.test".refused = "keep"', 29980
     async with ordinary_cluster(
         lab, 1, chart_set=(rule,), extra=(f"--registry-ports=registry.test={port}",)
@@ -134,8 +135,7 @@ async def test_skopeo_at_a_registrys_own_port_also_tries_its_password_before_it_
         await agent.pull(old, auth=LOGIN)
         new = await registry.publish("team/app:v1", [1000])
         await asyncio.sleep(TAG_MOMENT_S)
-        for flag, image in (("--no-creds", old), (f"--creds={':'.join(LOGIN)}", new)):
-            name = f"docker://127.0.0.1:{port}/team/app:v1"
-            assert str(image.manifest()) in await agent.node.run(
-                "skopeo", "inspect", "--raw", "--tls-verify=false", flag, name
-            )
+        inspect = "skopeo", "inspect", "--raw", "--tls-verify=false", f"docker://127.0.0.1:{port}/team/app:v1"
+        with pytest.raises(CommandError, match="unauthorized"):
+            await agent.node.run(*inspect, "--no-creds")
+        assert str(new.manifest()) in await agent.node.run(*inspect, f"--creds={':'.join(LOGIN)}")
