@@ -36,6 +36,7 @@ from mirror.pull.outages.waiting import SharedRequests
 from mirror.pull.policy import Refused, Unreachable
 from mirror.upstream.challenge import is_stand_in
 from mirror.upstream.error_responses import RETRY_S, InconclusiveError, LoginMissingError, OutageError
+from mirror.upstream.harbor import BLOCKED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Hashable
@@ -161,7 +162,7 @@ class Access:
             return self.admit_as_before(request, failure, failure.failure)
         except RefusedError as refusal:
             can_log_in = client.shown is Shown.UNCHALLENGED and refusal.has_challenge
-            if refusal.status not in _DENIED or can_log_in or not self._keeps(repository, refusal):
+            if refusal.status not in {*_DENIED, BLOCKED} or can_log_in or not self._keeps(repository, refusal):
                 raise
             return self.admit_as_before(request, as_unanswered(str(refusal), kept=True), refusal)
 

@@ -270,6 +270,18 @@ def test_refused_keep_serves_only_a_password_that_has_worked(style):
     play(scene, style, registries=f"{CORP}=https://{CORP},refused=keep")
 
 
+@pytest.mark.parametrize("rule", ["", ",refused=keep"])
+def test_only_refused_keep_lifts_harbors_block_and_only_for_a_password_that_has_worked(rule):
+    async def scene(teams: Teams):
+        image = await held(teams)
+        teams.registry.blocked[str(image.digest)] = 412
+        assert await teams.pull("b", image, RED) == bool(rule)
+        teams.registry.readers["red/app"].add(BLUE)
+        assert not any([await teams.pull("c", image, login) for login in (None, BLUE)])
+
+    play(scene, registries=f"{CORP}=https://{CORP}{rule}")
+
+
 @pytest.mark.parametrize(("login", "wait_s"), [(RED, 0), (None, 0), (RED, 700), (None, 700)])
 def test_keep_also_works_if_it_is_set_soon_after_the_refusal(login, wait_s, monkeypatch):
     monkeypatch.setattr("mirror.p2p.cluster.grants.TAKE_BACK_S", 600)
