@@ -137,7 +137,7 @@ class Cluster:
         lost: Collection[str] = (),
         refused: Collection[str] = (),
         either: Collection[str] = (),
-        uncovered: bool = False,
+        uncovered: Collection[str] = (),
         rule: str = "",
         only: Collection[str] = (),
         timeout_s: float = 0,
@@ -146,7 +146,7 @@ class Cluster:
 
         The judge must fail for the labels in `lost`, which have an outage, and for those in `refused`. It may fail for
         those in `either`, where its result depends on the server's timers. It must get all others.
-        `uncovered` marks an outage that is a known limit, in which the puller may fail where the judge does.
+        The labels in `uncovered` meet a known limit, so the puller may fail where the judge does.
         Returns the judge's results by label.
         """
         setups = [each for each in self.setups if not only or each.label in only]
@@ -159,7 +159,7 @@ class Cluster:
             judge, puller, label = judged[each.label], pulled[each.label], each.label
             if label not in either and bool(judge.image_id) == (label in lost or label in refused):
                 faults[label] = f"the event is not what the test says, for the judge has {judge!r}"
-            elif uncovered and not judge.image_id and not puller.image_id:
+            elif label in uncovered and not judge.image_id and not puller.image_id:
                 continue
             elif fault := _broken_rule(each, judge, puller, is_refused=label in refused):
                 faults[label] = f"{fault}: {puller!r}"
@@ -172,7 +172,8 @@ class Cluster:
                 if results[each.label].image_id != each.image_id:
                     faults.setdefault(each.label, f"{rule} does not help: {results[each.label]!r}")
         cells = {label: text + " WRONG" * (label in faults) for label, text in cells.items()}
-        event += " (a limit)" * uncovered
+        if uncovered:
+            event += " (a limit)"
         self._report(self.server.title, f"{event} [{rule}]" if rule else event, cells)
         assert not faults, "\n".join(f"{label}: {fault}" for label, fault in faults.items())
         return judged

@@ -73,7 +73,7 @@ async def test_a_slow_registry_gives_the_new_image_after_it_has_hung_behind_dist
 @pytest.mark.parametrize("fault", HANGS)
 async def test_a_zot_whose_registry_hangs_is_no_worse_than_without_an_agent(lab, sites, fault):
     """zot gives up on its registry about when the agent finds the hang, so the cover is not certain."""
-    await hang_origin(await sites.cache(lab, Zot), fault, either=BOTH, uncovered=True, timeout_s=150)
+    await hang_origin(await sites.cache(lab, Zot), fault, either=BOTH, uncovered=BOTH, timeout_s=150)
 
 
 @pytest.mark.parametrize(("images", "firewall"), [(1, "resets"), (2, "resets"), (2, "drops")])

@@ -19,4 +19,4 @@ async def test_a_part_that_hangs_is_an_outage(cluster, part):
 async def test_hung_storage_is_no_worse_than_without_an_agent(cluster):
     """Harbor answers for a made-up tag from its database, so it looks like a server that is only slow."""
     async with cluster.server.frozen("storage"):
-        await cluster.compare("storage hangs", lost=ALL, uncovered=True)
+        await cluster.compare("storage hangs", lost=ALL, uncovered=ALL)

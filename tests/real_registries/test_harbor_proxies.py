@@ -50,4 +50,5 @@ async def test_a_firewall_that_drops_harbors_packets_is_an_outage(lab, sites):
     async with sites.harbor(lab) as cluster:
         await cluster.renew()
         await cluster.origin.admit_only(drop=True)
-        await cluster.compare("firewall drops the cache too", either=PROXIED)
+        # After a minute, Harbor itself answers 404 for an index. A project in the name then needs the rule.
+        await cluster.compare("firewall drops the cache too", either=PROXIED, uncovered=[PROXY])
