@@ -15,23 +15,30 @@ START_TIMEOUT_S = 120.0
 
 
 class Skvaller:
-    """Agents of this checkout or of another commit, with default settings."""
+    """Agents of this checkout or of another commit, with default settings or without encryption."""
 
-    port = CLIENT_PORT
-
-    def __init__(self, commit: str = CHECKOUT) -> None:
-        self.name, self._code = "Skvaller" if commit == CHECKOUT else commit, code_of(commit)
+    def __init__(self, commit: str = CHECKOUT, *, is_plain: bool = False) -> None:
+        self.name = "Skvaller" if commit == CHECKOUT else commit
+        self._code = code_of(commit)
+        self._flags = ()
+        if is_plain:
+            self.name = "unencrypted"
+            self._flags = ("--encrypt", "false")
+        scheme = "https" if commit == CHECKOUT and not is_plain else "http"  # as in the runtime's entry
+        self.url = f"{scheme}://127.0.0.1:{CLIENT_PORT}"
 
     async def start(self, nodes: list[Node], registry: Registry) -> list[Process]:
         """Start an agent on each node, and configure containerd to use it."""
-        agents = await start_agents(nodes, registry, within_s=START_TIMEOUT_S, code=self._code)
+        agents = await start_agents(nodes, registry, extra=self._flags, within_s=START_TIMEOUT_S, code=self._code)
         return [agent.process for agent in agents]
 
 
 class Spegel:
     """A Spegel 0.8 binary with its chart's settings. A node bootstraps from the address of one other node."""
 
-    name, port = "Spegel", 5000
+    name = "Spegel"
+    port = 5000
+    url = f"http://127.0.0.1:{port}"
 
     def __init__(self, binary: Path) -> None:
         self._binary = binary
@@ -45,7 +52,7 @@ class Spegel:
             await process.start()
             await run(
                 *(self._binary, "configuration", "--containerd-registry-config-path", node.certs_d, *mirrored),
-                *("--mirror-targets", f"http://127.0.0.1:{self.port}", "--prepend-existing"),
+                *("--mirror-targets", self.url, "--prepend-existing"),
             )
         for node, process in zip(nodes, processes, strict=True):
             await until(partial(self._is_ready, node, process), START_TIMEOUT_S)
@@ -64,7 +71,7 @@ class Spegel:
     async def _is_ready(self, node: Node, process: Process) -> bool:
         assert process.running, process.log()
         try:
-            await node.run("curl", "--silent", "--fail", "--max-time", "5", f"http://127.0.0.1:{self.port}/readyz")
+            await node.run("curl", "--silent", "--fail", "--max-time", "5", f"{self.url}/readyz")
         except CommandError:
             return False
         return True

@@ -1,4 +1,4 @@
-"""Skvaller beside Spegel or an earlier commit: both do the same work in turns, on separate nodes of one lab.
+"""Skvaller beside Spegel or an earlier commit: all do the same work in turns, on separate nodes of one lab.
 
     python -m tests.benchmark.versus [SCENE ...] (--spegel BINARY | --commit COMMIT) [--rounds N]
 
@@ -7,8 +7,8 @@
     pull     a fresh containerd pulls an image that one other node holds
     rollout  eight nodes pull a new image at the same time, from a registry with and without a limit
 
-The figures are medians and ranges. It needs root and the lab's tools, and fetches containerd 2.1. For Spegel,
-which rejects that version, it builds the newest one with Go.
+Skvaller runs twice: with its defaults, and with `encrypt = false`. The figures are medians and ranges. It needs root
+and the lab's tools, and fetches containerd 2.1. For Spegel, which rejects that version, it builds the newest with Go.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Side:
     """The nodes of one mirror, and its process on each."""
 
     name: str
-    port: int
+    url: str
     nodes: list[Node]
     processes: list[Process]
 
@@ -71,9 +71,9 @@ class Comparison:
         sides = await self._start(2, images)
         for number, side in self._turns(sides):
             [layer] = images[number].layers()
-            url = f"http://127.0.0.1:{side.port}/v2/lib/app/blobs/{layer}?ns={self._registry.name}"
+            url = f"{side.url}/v2/lib/app/blobs/{layer}?ns={self._registry.name}"
             cpu_before = side.cpu_s()
-            printed = await side.nodes[1].run("curl", "-sSfo", os.devnull, "-w", "%{size_download} %{time_total}", url)
+            printed = await side.nodes[1].run("curl", "-ksSfo", os.devnull, "-w", "%{size_download} %{time_total}", url)
             size, seconds = map(float, printed.split())
             self.samples["500 MB from a peer, GB/s"][side.name].append(size / 1e9 / seconds)
             self.samples["500 MB from a peer, CPU-s/GB"][side.name].append((side.cpu_s() - cpu_before) / size * 1e9)
@@ -121,7 +121,7 @@ class Comparison:
                 await node.run("sysctl", "-qw", "net.ipv4.tcp_congestion_control=reno")
             for image in held:
                 await nodes[0].ctr("content", "fetch", "--hosts-dir", str(nodes[0].certs_d), image.name)
-            sides.append(Side(mirror.name, mirror.port, nodes, await mirror.start(nodes, self._registry)))
+            sides.append(Side(mirror.name, mirror.url, nodes, await mirror.start(nodes, self._registry)))
         await asyncio.sleep(SETTLE_S)
         self._registry.forget()
         return sides
@@ -142,7 +142,7 @@ def spread(values: list[float]) -> str:
 
 async def compare(scene: str, other: Skvaller | Spegel, rounds: int) -> None:
     """Run one scene and print its rows."""
-    mirrors = [Skvaller(), other]
+    mirrors = [Skvaller(), Skvaller(is_plain=True), other]
     async with Lab.open() as lab:
         comparison = Comparison(lab, await lab.add_registry(), mirrors, rounds)
         await getattr(comparison, scene)()
