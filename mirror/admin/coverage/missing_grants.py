@@ -12,7 +12,6 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from mirror.admin.coverage.chart_values import with_chart_values
-from mirror.config.settings.store_choice import CONTAINERD
 from mirror.p2p.cluster.grants import ANYBODY, NODES
 from mirror.prefetch.credential_provider import DEFAULT_IMAGES
 from mirror.prefetch.credentials import covers
@@ -93,6 +92,7 @@ class MissingGrants:
     """Finds the causes. Any accepted password counts as cover, because no agent knows which secrets pods have.
 
     `has_containerd` is whether containerd runs on this node. Other runtimes show no password in an outage.
+    `uses_its_store` is whether the agent serves containerd's images.
     """
 
     open: OpenRepositories
@@ -100,6 +100,7 @@ class MissingGrants:
     bypasses: Bypasses
     health: RegistryHealth
     has_containerd: bool
+    uses_its_store: bool
 
     def cause(self, repository: Repository) -> MissingGrant | None:
         """Return why the repository's pods would be refused in an outage, or None if they would not."""
@@ -127,7 +128,7 @@ class MissingGrants:
         if settings.docker_socket is not None or not self.has_containerd:
             return True
         # Beside containerd's store, a registry's port serves a second runtime, whose containers are not checked.
-        return settings.store != CONTAINERD and any(each.registry == registry for each in settings.registry_ports)
+        return not self.uses_its_store and any(each.registry == registry for each in settings.registry_ports)
 
     def _has_bypassed(self, registry: str) -> bool:
         """Whether this node's runtime has gone past the mirror with a login of its own."""

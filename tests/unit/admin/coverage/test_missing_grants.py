@@ -10,22 +10,22 @@ from mirror.core.oci import Repository
 from mirror.pull.policy import Policy
 
 PORT = {"registry_ports": "docker.io=29996"}
-LAYOUT = {"store": "oci-layout"}
 
 
 @pytest.mark.parametrize(
-    ("flags", "has_containerd", "is_covered"),
+    ("flags", "has_containerd", "uses_its_store", "is_covered"),
     [
-        ({"store": "containerd"}, True, True),
-        ({"store": "containerd"} | PORT, True, True),
-        ({"store": "containerd", "docker_socket": "/run/docker.sock"}, True, False),
-        (LAYOUT, True, True),
-        (LAYOUT | PORT, True, False),
-        (LAYOUT, False, False),
+        ({}, True, True, True),
+        (PORT, True, True, True),
+        ({"docker_socket": "/run/docker.sock"}, True, True, False),
+        ({}, True, False, True),
+        (PORT, True, False, False),
+        ({}, False, False, False),
     ],
 )
-def test_a_pull_secret_that_has_worked_covers_only_containerds_pods(flags, has_containerd, is_covered):
+def test_a_pull_secret_that_has_worked_covers_only_containerds_pods(flags, has_containerd, uses_its_store, is_covered):
     settings = load(flags, {}, None)
     grants = Mock(last=Mock(return_value=None), has_password=Mock(return_value=True))
-    missing = MissingGrants(MagicMock(grants=grants, policy=Policy), lambda: settings, Mock(), Mock(), has_containerd)
+    repositories = MagicMock(grants=grants, policy=Policy)
+    missing = MissingGrants(repositories, lambda: settings, Mock(), Mock(), has_containerd, uses_its_store)
     assert missing.cause(Repository("docker.io", "team/app")) is (None if is_covered else MissingGrant.RUNTIME_LOGIN)
