@@ -8,7 +8,7 @@ from mirror.core.errors import SourceError
 from mirror.pull.tag_resolution import RENEWAL_S
 from tests.simulation.tag_world import APP, ARCHITECTURES, PUBLISHED, SKEW_S, World, restart_in_an_outage
 
-pytestmark = pytest.mark.usefixtures("_no_pauses")
+pytestmark = [pytest.mark.usefixtures("_no_pauses"), pytest.mark.simulated_time]
 
 
 @pytest.fixture

@@ -20,7 +20,8 @@ from tests.simulation.tag_world import (
     restart_in_an_outage,
 )
 
-pytestmark = pytest.mark.usefixtures("_no_pauses")
+# An agent probes a failed registry in the background. On a real clock, the machine's speed would decide at which step.
+pytestmark = [pytest.mark.usefixtures("_no_pauses"), pytest.mark.simulated_time]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -47,6 +48,20 @@ async def test_wrong_clocks_do_not_reorder_answers(seed, skew_s, tmp_path):
         world.now += world.rng.choice([2, 30, 4000])
         await restart_in_an_outage(world, *world.rng.sample(world.machines, world.rng.choice([0, 1, 5])))
         assert {await each.agent.resolve(PUBLISHED) for each in world.machines} == {world.published}
+
+
+async def test_a_repeated_answer_on_a_fast_clock_does_not_outrank_the_next_build(tmp_path):
+    world = World(0, tmp_path)
+    first, fast, third = world.machines[:3]
+    for machine in world.machines:
+        machine.skew_s = 30 if machine is fast else 0
+    old, new = (world.build(*ARCHITECTURES) for _ in range(2))
+    for puller, image in ((first, old), (fast, old), (third, new)):
+        world.published = image
+        world.now += 2
+        await world.pull(puller, PUBLISHED)
+    await restart_in_an_outage(world, *world.machines)
+    assert {await each.agent.resolve(PUBLISHED) for each in world.machines} == {new}
 
 
 async def test_the_released_agents_do_not_satisfy_the_oracle(released, tmp_path):

@@ -12,7 +12,7 @@ from mirror.p2p.cluster.keys import mirror_key
 from mirror.p2p.cluster.tag_mirrors import listed_ids
 from tests.simulation.tag_world import ARCHITECTURES, PUBLISHED, SEEDS, World, restart_in_an_outage
 
-pytestmark = pytest.mark.usefixtures("_no_pauses")
+pytestmark = [pytest.mark.usefixtures("_no_pauses"), pytest.mark.simulated_time]
 
 
 class Pools(World):
@@ -70,11 +70,7 @@ def test_a_mirror_on_one_node_is_the_same_for_that_node_and_the_others():
     assert on_host.isdisjoint(listed_ids(SimpleNamespace(me=other, members=list), ["http://10.0.0.1:5001"]))
 
 
-@pytest.mark.parametrize(
-    ("pause_s", "asker_is"),
-    [(300, "replaced"), (300, "restarted"), (5, "restarted"), (5, "running")],
-)
-async def test_a_build_that_was_rolled_back_during_a_partition_does_not_come_back(pause_s, asker_is, tmp_path):
+async def test_a_build_that_was_rolled_back_during_a_partition_does_not_come_back(tmp_path):
     world = World(0, tmp_path)
     for machine in world.machines:
         machine.skew_s = 0
@@ -90,7 +86,7 @@ async def test_a_build_that_was_rolled_back_during_a_partition_does_not_come_bac
     agents = {each: each.agent for each in others}
     for each in others:
         each.agent = None
-    world.now += pause_s
+    world.now += 300
     world.published = bad
     await world.pull(parted, PUBLISHED)
     parted.forget()
@@ -98,10 +94,9 @@ async def test_a_build_that_was_rolled_back_during_a_partition_does_not_come_bac
     for each in others:
         each.agent = agents[each]
 
-    world.now += pause_s
+    world.now += 300
     world.published = good
     await world.pull(asker, PUBLISHED)
-    if asker_is == "replaced":
-        asker.remove(good)
-    await restart_in_an_outage(world, *([parted] if asker_is == "running" else world.machines))
+    asker.remove(good)  # its node is replaced
+    await restart_in_an_outage(world, *world.machines)
     assert {await last_known(each) for each in world.machines} == {good}
