@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 KEEP_DELETED, KEEP_REFUSED = 'deleted = "keep"', 'refused = "keep"'
 
 JUDGE_TIMEOUT_S = 45.0
-"""It is longer than the 30 seconds after which zot and Go's dialer give up on a silent host."""
+"""The judge's timeout exceeds the 30 seconds after which zot and Go's dialer give up on a silent host."""
 PULL_TIMEOUT_S = 140.0
 """It leaves the agent the time to find that a cache and its registry both hang."""
 SLOW_S = 8.0
-"""It is longer than errors must last during an outage, and well below the wait for a hung server."""
+"""A slow answer's delay: longer than errors must last in an outage, and well below the wait for a hung server."""
 ATTEMPTS, BACK_OFF_S = 2, 10.0
 """A kubelet waits this long before its second attempt."""
 

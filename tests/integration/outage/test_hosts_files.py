@@ -295,7 +295,7 @@ async def test_every_node_names_a_cache_that_works_only_for_the_runtime_and_the_
         auths.write_text(json.dumps({"auths": {f"{lab.gateway}:{files[0].hosts[0].port}": login}}))
         site.servers.private.cert_pem.write_to_path(ca)
         rules.write_text(f'[registries."{lab.gateway}:{files[1].registry.port}"]\nca_file = "{ca}"\n')
-        for number in range(len(site.agents)):  # a holder finds out that anybody may pull the images
+        for number in range(len(site.agents)):  # a holder finds out that the images are public
             await site.restart(number, "--registry-auth-file", auths, "--config", rules)
 
         async def survives(file: HostsFile, image: str) -> None:
