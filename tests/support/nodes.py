@@ -13,9 +13,10 @@ A node opens no socket, so a scene also runs in simulated time, with `run`. The 
 from __future__ import annotations
 
 import asyncio
+import random
 import time
-from collections.abc import AsyncGenerator, Coroutine, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Coroutine, Generator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -66,6 +67,20 @@ def run(scene: Coroutine[Any, Any, T]) -> T:
         clock = runner.get_loop().time
         with patch("time.monotonic", clock), patch("time.time", lambda: began + clock()):
             return runner.run(scene)
+
+
+@contextmanager
+def seeded(seed: int) -> Generator[None]:
+    """Derive from `seed` each generator that the agents would seed from the system. Start the clock at a tick too."""
+    seeds = random.Random(seed)
+    plain_seed = random.Random.seed
+
+    def derive(self: random.Random, given: Any = None) -> None:
+        plain_seed(self, seeds.getrandbits(64) if given is None else given)
+
+    began = time.time() // 3600 * 3600
+    with patch.object(random.Random, "seed", derive), patch("time.time", lambda: began):
+        yield
 
 
 @dataclass

@@ -25,10 +25,11 @@ from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, Digest, Repository
 from mirror.upstream.challenge import Challenge, basic_header
 from mirror.upstream.connecting import ConnectError
 from mirror.upstream.error_responses import OutageError
+from mirror.upstream.hangs import MADE_UP_PREFIX
 from mirror.upstream.sender import READ_TIMEOUT_S
 from mirror.upstream.urls import Origin
 from tests.support.fake_edges import MemoryStore
-from tests.support.nodes import PEER_PORT, Node, cluster_in, run
+from tests.support.nodes import PEER_PORT, Node, cluster_in, run, seeded
 
 CORP, EVIL = "corp.test", "evil.test"
 """The teams' registry, and a tenant's own one, which confirms every digest but has no bytes."""
@@ -79,7 +80,8 @@ class Registry:
     - `trouble` is "", "errors", "refuses", "hangs" or "tokens fail", and `delay_s` the time of each answer.
     - `answers` replaces the answer for each path that ends in one of its keys.
     - `has_claims` makes each token a JWT that lists its permissions.
-    - `said` has the latest answer about a manifest or a token, by repository and login.
+    - `said` has the latest answer about a manifest or a token, by repository and login. A probe's made-up tag has
+      no manifest, and with "hides" it gets the same 404 from a public repository as from a private one.
     - `seen_public` has the repositories that a client without any password has pulled from, since their last refusal.
     - `log` has the method, path, Authorization header and status of each request.
     """
@@ -151,7 +153,8 @@ class Registry:
             return replaced
         asked = re.fullmatch(r"/v2/(.+)/(manifests|blobs|tags)/(.+)", path)
         repository, kind, reference = asked.groups() if asked else ("", "", "")
-        if refusal := self._refuse(repository, kind, header):
+        is_answer = kind == "manifests" and not reference.startswith(MADE_UP_PREFIX)
+        if refusal := self._refuse(repository, header, is_answer=is_answer):
             return refusal
         if kind == "tags":
             return _list([each for each in self.objects.get(repository, ()) if ":" not in each])
@@ -185,12 +188,12 @@ class Registry:
             self._for_wrong_passwords.add(f"Bearer {token}")
         return _Response(200, body=json.dumps({"token": token}).encode())
 
-    def _refuse(self, repository: str, kind: str, header: str | None) -> _Response | None:
+    def _refuse(self, repository: str, header: str | None, *, is_answer: bool) -> _Response | None:
         is_basic = self.style == "basic"
         has_logged_in = is_basic or header in self._tokens
         if has_logged_in and (self.allows(repository, header) if is_basic else repository in self._tokens[header][1]):
             return None
-        if has_logged_in and kind == "manifests":
+        if has_logged_in and is_answer:
             self.said[repository, self._login(header)] = False
             if self._login(header) is None:
                 self.seen_public.discard(repository)
@@ -332,8 +335,8 @@ async def _cancel(task: asyncio.Task) -> None:
     assert task.cancelled(), task.result()
 
 
-def play(scene, style: str = "tokens", names: str = "abc", **flags):
-    """Run `scene(teams)` with an agent for each letter of `names`."""
+def play(scene, style: str = "tokens", names: str = "abc", seed: int = 0, **flags):
+    """Run `scene(teams)` with an agent for each letter of `names`. `seed` decides the agents' random waits."""
 
     async def staged():
         with TemporaryDirectory() as directory:
@@ -346,7 +349,8 @@ def play(scene, style: str = "tokens", names: str = "abc", **flags):
                 finally:
                     await teams.stop_all()
 
-    return run(staged())
+    with seeded(seed):
+        return run(staged())
 
 
 def password_of(login: str) -> bytes:

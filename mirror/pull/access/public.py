@@ -5,7 +5,7 @@ request anonymously (`mirror.upstream.anonymous`), and publishes the answer as t
 the background:
 
 - after a login has got a manifest, if the last answer is old, or if a public repository has a new manifest;
-- after a public repository has refused a client, and at most once a minute after a 404;
+- after a public repository has refused a client or the report of a pull, and at most once a minute after a 404;
 - for each stored repository without an answer of today, which covers images from before the agent.
 
 Nodes wait a random time first, and the first answer spares the others their requests.
@@ -190,8 +190,12 @@ class PublicRepositories:
         """Check a public repository that has refused a client. A first challenge for a token says nothing."""
         is_first_challenge = request.authorization is None and Challenge.find(refusal.headers) is not None
         if not is_first_challenge:
-            pause_s = JUST_ANSWERED_S - self._grants.age_s(request.repository, [ANYBODY])
-            self._start(request.repository, request.reference, 0.0, max(pause_s, 0.0))
+            self._start_after_answer(request)
+
+    def report_refused(self, request: Request) -> None:
+        """Check a public repository that has refused the report of a pull (`mirror.pull.retention`)."""
+        if self._grants.last(request.repository, [ANYBODY]):
+            self._start_after_answer(request)
 
     def not_found(self, request: Request) -> None:
         """Check a public repository after a 404, with which some registries hide a private one from a token."""
@@ -228,6 +232,10 @@ class PublicRepositories:
             with suppress(TimeoutError):
                 async with asyncio.timeout(STORED_RETRY_S + 1):
                     await self._links.has_new_images.wait()
+
+    def _start_after_answer(self, request: Request) -> None:
+        pause_s = JUST_ANSWERED_S - self._grants.age_s(request.repository, [ANYBODY])
+        self._start(request.repository, request.reference, 0.0, max(pause_s, 0.0))
 
     def _start(
         self,

@@ -30,8 +30,10 @@ class Scene:
         self.requests, self.allowed, self.failure = [], {ALICE, ANONYMOUS}, ""
         self.condition = SimpleNamespace(is_down=lambda _: self.failure == "outage")
         policy = SimpleNamespace(of=lambda _: RegistryPolicy(report_pulls=rule))
+        self.refused = []
+        refused = self.refused.append
         self.agents = [
-            PullReports(self.cluster.add(str(number)), self, lambda: policy, random.Random(number))
+            PullReports(self.cluster.add(str(number)), self, lambda: policy, random.Random(number), refused=refused)
             for number in range(20)
         ]
 
@@ -109,6 +111,7 @@ def test_a_refused_anonymous_report_is_not_repeated_and_does_not_stop_one_with_c
     async def story(scene):
         scene.allowed = {ALICE}
         assert await scene.pull() == [None, "token", ANONYMOUS]
+        assert [each.digest for each in scene.refused] == [scene.manifests()[0].digest]
         assert await scene.pull() == []
         assert await scene.pull("Basic wrong", nodes=1) == ["Basic wrong"]
         assert await scene.pull(ALICE) == [ALICE, ALICE]
@@ -122,6 +125,7 @@ def test_only_the_next_pull_repeats_a_failed_report(failure, requests, authoriza
     async def story(scene):
         scene.failure = failure
         assert len(await scene.pull(authorization, nodes=1)) == requests
+        assert scene.refused == []
         scene.failure = ""
         assert (await scene.pull(authorization))[-2:] == [authorization or ANONYMOUS] * 2
 

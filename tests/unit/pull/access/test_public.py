@@ -6,7 +6,8 @@ import pytest
 
 from mirror.core.oci import Digest
 from mirror.pull.access.public import PAUSE_S, STORED_RETRY_S, WAIT_S, YES_S
-from tests.support.teams import RED, Teams, play
+from mirror.pull.retention import DELAY_S
+from tests.support.teams import RED, SETTLE_S, Teams, play
 
 LAYER = b"a public layer"
 
@@ -101,6 +102,23 @@ def test_a_deleted_image_stays_available_by_digest(style):
         image = await held(teams)
         teams.registry.objects["library/app"].clear()
         assert await teams.pull("b", image, None)
+
+    play(scene, style)
+
+
+@pytest.mark.parametrize("style", ["tokens", "basic", "hides"])
+def test_a_refused_report_of_a_pull_closes_a_repository_that_has_become_private(style):
+    async def scene(teams: Teams):
+        image = teams.registry.push("library/app:1", LAYER, readers=[None, RED])
+        for _, data in image.objects:  # no agent has downloaded it, so the next pull is reported
+            teams.nodes["a"].hold(image.repository, data)
+        teams.nodes["a"].agent.links.note_image(image.repository, image.digest)
+        await asyncio.sleep(PAUSE_S)
+        assert await teams.client("b", None).pull(image)
+        assert teams.registry.count("GET", "/manifests/") == 0
+        teams.registry.readers["library/app"] = {RED}
+        await asyncio.sleep(DELAY_S[1] + SETTLE_S)
+        assert await teams.client("c", None).get(image.repository, "blobs", Digest.of(LAYER)) is None
 
     play(scene, style)
 

@@ -297,6 +297,14 @@ async def test_any_refusal_but_a_first_challenge_causes_one_check_after_the_pull
     assert await node.count_after() == 2 * count
 
 
+@pytest.mark.parametrize(("state", "count"), [("public", 1), ("private", 0), ("unknown", 0)])
+async def test_a_refused_report_causes_a_check_of_a_public_repository(checks, state, count):
+    node = checks(state)
+    await asyncio.sleep(0.1)
+    node.public.report_refused(MANIFEST)
+    assert await node.count_after() == count
+
+
 async def test_another_nodes_answer_during_the_wait_spares_the_check(checks):
     node = checks("unknown")
     node.public.served_to_login(LOGGED_IN)
