@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from mirror.admin.doctor.docker import is_docker_host
 from mirror.admin.doctor.findings import Finding, Level
 from mirror.config.runtimes.hosts_toml import with_tls
+from mirror.config.settings.low_ports import low_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -56,7 +57,7 @@ def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
         else:
             remedy = (
                 "Run `skvaller configure`; the agent needs an epoch_file for its key. If you or the platform wrote the "
-                "entry, turn on low_ports (in the chart: lowPorts), and use port 990 there."
+                f"entry, turn on low_ports (in the chart: lowPorts), {_low_port_step(mirror)}."
             )
         yield Finding(
             "certificate",
@@ -85,6 +86,13 @@ def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
                 "Run `skvaller install --reload-docker --registry-ports docker.io=996`, with your other registry ports "
                 "added. If you wrote that entry of daemon.json, change its port too.",
             )
+
+
+def _low_port_step(mirror: str) -> str:
+    port = urlsplit(mirror).port or 0
+    if low_port(port) == port:
+        return "give client_port the form 299NN, and use port 9NN there"
+    return f"and use port {low_port(port)} there"
 
 
 def _reader_of_hosts_files(facts: NodeFacts) -> str | None:

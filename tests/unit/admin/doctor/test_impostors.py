@@ -53,6 +53,14 @@ def test_the_remedy_for_a_plain_entry_is_the_low_port_which_counts_as_the_mirror
     assert (Level.PROBLEM in {each.level for each in check_hosts(moved)}) is not bool(low_ports)
 
 
+@pytest.mark.parametrize(("port", "advice"), [(29990, "port 990"), (29917, "port 917"), (5000, "form 299NN")])
+def test_the_remedy_for_a_plain_entry_follows_the_client_port(port, advice):
+    url = f"http://127.0.0.1:{port}"
+    facts = replace(WELL, agent_url=url, hosts=(hosts_file(url),), tls={"certificate": "", "encrypt": True})
+    [finding] = check_impostors(facts)
+    assert advice in finding.remedy
+
+
 @pytest.mark.parametrize(
     ("machine", "checking"),
     [
