@@ -10,6 +10,8 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
+from mirror.p2p.cluster.keys import is_advertised
+
 if TYPE_CHECKING:
     from gossip import Node
     from mirror.core.content.source import Request
@@ -46,7 +48,7 @@ class Proofs:
         today = int(now // DAY_S)
         for age in range(DAYS_MAX + 1):
             key = _key(name, today - age)
-            if self._node.holds(key) or self._node.holders(key, 1):
+            if is_advertised(self._node, key):
                 self._keep(name, key)
                 return age
         return None

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.core.content.source import Request, read_chunks
 from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
-from mirror.p2p.cluster.keys import content_key
+from mirror.p2p.cluster.keys import content_key, is_advertised
 from mirror.push.manifests import OBJECTS_MAX, InvalidManifestError, Manifest
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class Fetcher:
     def _is_in_a_runtime(self, digest: Digest) -> bool:
         """Whether some node's store has the object. Gossip's `holders` are not push directories here, but stores."""
         key = content_key(digest)
-        return self._node.holds(key) or bool(self._node.holders(key, 1))
+        return is_advertised(self._node, key)
 
     async def _fetch(self, request: Request, from_runtimes: bool) -> None:
         """Download a blob unless it is already here. Concurrent calls for the same blob wait for one download.

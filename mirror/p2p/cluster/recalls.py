@@ -21,7 +21,7 @@ from mirror.core.content.manifest import listed
 from mirror.core.oci import MANIFEST_BYTES_MAX, Digest, Kind
 from mirror.core.threads import in_thread_or_here
 from mirror.core.ticks import to_tick
-from mirror.p2p.cluster.keys import RECALL_GROUP, content_key
+from mirror.p2p.cluster.keys import RECALL_GROUP, content_key, is_advertised
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -116,7 +116,7 @@ def _recall_entries(node: Node, entries: Mapping[Digest, list[Digest]]) -> None:
 def is_held(node: Node, image: Digest) -> bool:
     """Whether this node or another one holds an image's manifest."""
     key = content_key(image)
-    return node.holds(key) or bool(node.holders(key, 1))
+    return is_advertised(node, key)
 
 
 def _prefix(mark: bytes, image: Digest) -> bytes:

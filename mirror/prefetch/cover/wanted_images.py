@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.oci import Digest, parse_image_name
 from mirror.p2p.cluster.images_in_use import PLATFORM
-from mirror.p2p.cluster.keys import agent_image_key, content_key
+from mirror.p2p.cluster.keys import agent_image_key, content_key, is_advertised
 from mirror.p2p.cluster.recalls import is_recalled
 from mirror.p2p.cluster.tags import ClusterTags
 from mirror.prefetch.cover.listed import ListOrigin
@@ -141,11 +141,11 @@ class WantedImages:
 
     def is_exempt(self, digest: Digest) -> bool:
         """Whether an image gets no copies, because it is recalled or an agent runs in it."""
-        return self._is_advertised(agent_image_key(digest)) or is_recalled(self._node, digest, time.time())
+        return is_advertised(self._node, agent_image_key(digest)) or is_recalled(self._node, digest, time.time())
 
     def has_holder(self, digest: Digest) -> bool:
         """Whether any node has an object."""
-        return self._is_advertised(content_key(digest))
+        return is_advertised(self._node, content_key(digest))
 
     def _resolve(self, name: str, parsed: _Name) -> Digest | None:
         if isinstance(parsed.reference, Digest):
@@ -156,6 +156,3 @@ class WantedImages:
             parsed.version = version
             parsed.digest = None if known.is_withheld else known.last
         return parsed.digest
-
-    def _is_advertised(self, key: bytes) -> bool:
-        return self._node.holds(key) or bool(self._node.holders(key, 1))

@@ -32,7 +32,7 @@ from mirror.core.errors import Code, RefusedError, SourceError, error_body
 from mirror.core.expiring_cache import expiring_cache
 from mirror.core.oci import ACCEPT, Digest, Kind
 from mirror.p2p.cluster.grants import ANYBODY, NODES, RENEWAL_S, REPOSITORIES_MAX
-from mirror.p2p.cluster.keys import content_key
+from mirror.p2p.cluster.keys import content_key, is_advertised
 from mirror.pull.policy import Refused
 from mirror.upstream.anonymous import Visibility, ask_anonymously
 from mirror.upstream.challenge import Challenge, read_claims
@@ -134,7 +134,7 @@ class PublicRepositories:
         if not is_download:
             self._pulls[repository] = None
         wanted = _hash(repository, request.digest)
-        if not self._is_advertised(content_key(request.digest)) or self._is_advertised(_YES + wanted):
+        if not is_advertised(self._node, content_key(request.digest)) or is_advertised(self._node, _YES + wanted):
             return
         if self._keeps(repository):
             return
@@ -143,7 +143,7 @@ class PublicRepositories:
             await asyncio.wait([check], timeout=WAIT_S)
             if check.done() and not check.cancelled() and (refusal := check.result()):
                 raise RefusedError(refusal.status, refusal.headers, refusal.body)
-        if self._is_advertised(_BLOCKED + wanted) and not self._is_advertised(_YES + wanted):
+        if is_advertised(self._node, _BLOCKED + wanted) and not is_advertised(self._node, _YES + wanted):
             body = error_body(Code.DENIED, f"{repository.registry} last refused {request.digest}")
             raise RefusedError(403, (("Content-Type", "application/json"),), body)
 
@@ -177,7 +177,7 @@ class PublicRepositories:
 
     def check_if_new(self, request: Request) -> bool:
         """Check a public repository if no node has the manifest that a login has just got, and return whether so."""
-        is_new = not self._is_advertised(content_key(request.digest))
+        is_new = not is_advertised(self._node, content_key(request.digest))
         if is_new:
             self._start(request.repository, request.digest, JUST_ANSWERED_S, AFTER_MANIFESTS_S, exists=True)
         return is_new
@@ -308,9 +308,6 @@ class PublicRepositories:
 
     def _keeps(self, repository: Repository) -> bool:
         return self._policy().of(repository.registry).refused is Refused.KEEP
-
-    def _is_advertised(self, key: bytes) -> bool:
-        return self._node.holds(key) or bool(self._node.holders(key, 1))
 
     def _advertise(self, key: bytes, seconds: float) -> None:
         if timer := self._expiries.pop(key, None):
