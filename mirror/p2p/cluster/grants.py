@@ -41,6 +41,8 @@ NODES: Final = (1).to_bytes(HASH_BYTES)
 """The nodes' own identity. The kubelet pulls with it for every pod, and its passwords never come again."""
 _TURNED_PRIVATE: Final = (2).to_bytes(HASH_BYTES)
 """Dates the end of a repository's time as a public one. An earlier yes proves nothing, because any client got it."""
+HAS_LOGIN: Final = (3).to_bytes(HASH_BYTES)
+"""Admits nobody. It dates the last time that an agent had a login for a repository, which may be why it is public."""
 
 CLIENTS_MAX: Final = 64
 """The maximum number of passwords for one repository. Short-lived ones are dropped first, and then old ones."""
@@ -68,7 +70,7 @@ _KEY_BYTES: Final = _DATE_AT + _DATE_BYTES + 1
 _YES: Final = b"y"
 _NO: Final = b"n"
 _SHORT_LIVED: Final = b"\xff" * 4  # replaces the start of the hash, so that all members drop the same grants
-_SPECIAL: Final = frozenset({ANYBODY, NODES, _TURNED_PRIVATE})
+_SPECIAL: Final = frozenset({ANYBODY, NODES, _TURNED_PRIVATE, HAS_LOGIN})
 
 log = logging.getLogger("mirror.cluster")
 

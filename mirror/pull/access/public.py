@@ -6,7 +6,8 @@ the background:
 
 - after a login has got a manifest, if the last answer is old, or if a public repository has a new manifest;
 - after a public repository has refused a client or the report of a pull, and at most once a minute after a 404;
-- for each stored repository without an answer of today, which covers images from before the agent.
+- for each stored repository without an answer of today, which covers images from before the agent;
+- for each stored repository that may be public only through a login that the operator has taken from the agent.
 
 Nodes wait a random time first, and the first answer spares the others their requests.
 
@@ -31,7 +32,7 @@ from mirror.core.content.source import Request
 from mirror.core.errors import Code, RefusedError, SourceError, error_body
 from mirror.core.expiring_cache import expiring_cache
 from mirror.core.oci import ACCEPT, Digest, Kind
-from mirror.p2p.cluster.grants import ANYBODY, NODES, RENEWAL_S, REPOSITORIES_MAX
+from mirror.p2p.cluster.grants import ANYBODY, HAS_LOGIN, NODES, RENEWAL_S, REPOSITORIES_MAX
 from mirror.p2p.cluster.keys import content_key, is_advertised
 from mirror.pull.policy import Refused
 from mirror.upstream.anonymous import Visibility, ask_anonymously
@@ -205,33 +206,49 @@ class PublicRepositories:
 
     async def check_stored(self, node_login: NodeLogin | None) -> None:
         """Check the repositories that this node has images of, until cancelled."""
-        tried: TTLCache[Hashable, None] = expiring_cache(STORED_RETRY_S, 2 * REPOSITORIES_MAX)
-        confirmed: set[Repository] = set()
+        tried: TTLCache[Hashable, None] = expiring_cache(STORED_RETRY_S, 3 * REPOSITORIES_MAX)
+        without_login: dict[Repository, float] = {}  # since when
         while True:
             self._links.has_new_images.clear()
             await self._spread()
             images = list(self._links.images.items())
             self._rng.shuffle(images)  # so that nodes with the same images check different ones
             for repository, digest in images:
-                policy = self._policy()
-                if self._open.is_unchecked(repository) or not policy.mirrors(repository, digest):
+                if self._open.is_unchecked(repository) or not self._policy().mirrors(repository, digest):
                     continue
-                # The agent's login may have opened the repository before the operator forbade that login.
-                is_doubtful = policy.forbids_logins(repository.registry) and repository not in confirmed
-                age_s_max = STORED_RETRY_S if is_doubtful and repository in self._open else STORED_S
-                is_due = self._grants.age_s(repository, [ANYBODY]) > age_s_max
+                if (repository, HAS_LOGIN) not in tried:
+                    tried[repository, HAS_LOGIN] = None
+                    await self._review_login(repository, digest, without_login)
+                is_due = self._is_stale(repository, without_login.get(repository))
                 if is_due and (repository, ANYBODY) not in tried and (repository, None) not in self._running:
                     tried[repository, ANYBODY] = None
-                    confirmed.add(repository)
                     await self._check(repository, digest, None)
                 is_due = self._grants.age_s(repository, [NODES]) > STORED_S and repository not in self._open
                 if node_login and is_due and (repository, NODES) not in tried:
                     tried[repository, NODES] = None
                     await self._check_nodes(repository, digest, node_login)
-            confirmed.intersection_update(self._links.images)
+            without_login = {each: at for each, at in without_login.items() if each in self._links.images}
             with suppress(TimeoutError):
                 async with asyncio.timeout(STORED_RETRY_S + 1):
                     await self._links.has_new_images.wait()
+
+    async def _review_login(
+        self, repository: Repository, digest: Digest, without_login: dict[Repository, float]
+    ) -> None:
+        now = asyncio.get_running_loop().time()
+        if await self._upstream.has_login(Request(repository, Kind.MANIFEST, digest)):
+            without_login.pop(repository, None)
+            self._grants.allow(repository, [HAS_LOGIN], now, STORED_S)
+        else:
+            without_login.setdefault(repository, now)
+
+    def _is_stale(self, repository: Repository, without_login_since: float | None) -> bool:
+        """Whether the answer for `ANYBODY` is a day old, or may be a yes to a login that this agent no longer has."""
+        age_s = self._grants.age_s(repository, [ANYBODY])
+        had_login = self._grants.age_s(repository, [HAS_LOGIN]) < 2 * STORED_S  # it is renewed only once a day
+        if had_login and without_login_since is not None and repository in self._open:
+            return age_s > min(asyncio.get_running_loop().time() - without_login_since, STORED_S)
+        return age_s > STORED_S
 
     def _start_after_answer(self, request: Request) -> None:
         pause_s = JUST_ANSWERED_S - self._grants.age_s(request.repository, [ANYBODY])

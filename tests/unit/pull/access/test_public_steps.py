@@ -16,7 +16,7 @@ from gossip import Config
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.core.registry_state import State
-from mirror.p2p.cluster.grants import ANYBODY, NODES, RENEWAL_S
+from mirror.p2p.cluster.grants import ANYBODY, HAS_LOGIN, NODES, RENEWAL_S
 from mirror.p2p.cluster.keys import content_key
 from mirror.p2p.cluster.links import Links
 from mirror.pull.access import public as module
@@ -33,7 +33,7 @@ from mirror.pull.access.public import (
     YES_S,
     PublicRepositories,
 )
-from mirror.pull.policy import Authorize, Refused
+from mirror.pull.policy import Refused
 from mirror.upstream.anonymous import Visibility
 from tests.support.fake_edges import FakeGossip, MemoryStore
 from tests.unit.pull.access.one_node import APP, BLOB, CHALLENGE, MANIFEST, OneNode
@@ -71,6 +71,7 @@ class Checks:
             self.peer.add(content_key(each.digest))
         self.links = Links(self.gossip, MemoryStore(), lambda *_: True)
         self.upstream = SimpleNamespace(condition=self.node.outages.condition, confirm=AsyncMock())
+        self.upstream.has_login = AsyncMock(return_value=False)
         rng = SimpleNamespace(uniform=lambda _low, high: high, shuffle=list.reverse)
         parts = self.gossip, self.upstream, self.links, self.node.access.open, rng
         self.public = PublicRepositories(*parts, runtime_token=None)
@@ -382,8 +383,6 @@ async def test_a_check_without_an_answer_is_not_repeated_for_every_login(checks)
         pytest.param("public", {}, [0, 0], id="an answer of today"),
         pytest.param("pushed", {}, [0, 0], id="pushed"),
         pytest.param("unknown", {"mirror": False}, [0, 0], id="not mirrored"),
-        pytest.param("public", {"authorize": Authorize.UPSTREAM}, [0, 1], id="the agent's login may have opened it"),
-        pytest.param("private", {"authorize": Authorize.UPSTREAM}, [0, 0], id="it is closed in any case"),
     ],
 )
 async def test_which_stored_repositories_are_checked(checks, state, rules, counts):
@@ -399,8 +398,50 @@ async def test_a_stored_repository_is_checked_again_after_a_day(checks):
         assert len(node.asked) == 1
 
 
+@pytest.mark.parametrize(
+    ("state", "answer", "login_age_s", "counts"),
+    [
+        pytest.param("public", SERVED, 1, [1, 1], id="the login may have opened it"),
+        pytest.param("public", SERVED, 1.5 * STORED_S, [1, 1], id="the login's date was about to be renewed"),
+        pytest.param("public", SILENT, 1, [1, 3], id="until the registry answers"),
+        pytest.param("public", SERVED, 2 * STORED_S, [0, 0], id="a daily check has seen that"),
+        pytest.param("private", SERVED, 1, [0, 0], id="it is closed in any case"),
+    ],
+)
+async def test_an_agent_that_starts_without_the_earlier_login_checks(checks, state, answer, login_age_s, counts):
+    node = checks(state, answer)
+    node.grants.allow(APP, [HAS_LOGIN], 0)
+    await asyncio.sleep(login_age_s)
+    if state == "public":
+        node.grants.allow(APP, [ANYBODY], login_age_s, 0)
+    await asyncio.sleep(1)
+    async with node.storing():
+        assert [len(node.asked), await node.count_after(2.5 * STORED_RETRY_S)] == counts
+
+
+async def test_each_removal_of_a_login_is_noticed_without_a_restart(checks):
+    node = checks()
+    node.upstream.has_login.return_value = True
+    counts = []
+    async with node.storing():
+        for has_login in True, False, True, False:
+            node.upstream.has_login.return_value = has_login
+            counts.append(await node.count_after(2.5 * STORED_RETRY_S))
+    assert counts == [0, 1, 1, 2]
+    assert not node.grants.has_password(APP)
+
+
+async def test_new_images_do_not_make_the_agent_read_its_logins_for_the_others(checks):
+    node = checks()
+    async with node.storing():
+        node.public.copies(replace(MANIFEST, repository=Repository(APP.registry, "second")))
+        await asyncio.sleep(1)
+    assert node.upstream.has_login.call_count == 2
+
+
 async def test_a_repository_that_was_removed_and_comes_back_is_doubted_again(checks):
-    node = checks("unknown", authorize=Authorize.UPSTREAM)
+    node = checks("unknown")
+    node.grants.allow(APP, [HAS_LOGIN], 0)
     async with node.storing():
         node.links.images.clear()
         await asyncio.sleep(2 * STORED_RETRY_S)
