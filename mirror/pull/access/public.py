@@ -160,7 +160,7 @@ class PublicRepositories:
     def _start_for_pull(self, request: Request) -> asyncio.Task[RefusedError | None] | None:
         key = request.repository, request.reference
         if key not in self._running and len(self._running) < CHECKS_MAX:
-            self._running[key] = self._tasks.start(self._check(request.repository, request.reference, request))
+            self._running[key] = self._tasks.start(self._check(request, is_pull=True))
             self._running[key].add_done_callback(lambda _: self._running.pop(key))
         return self._running.get(key)
 
@@ -174,13 +174,13 @@ class PublicRepositories:
             # Docker Hub and Harbor show in a token that it is anonymous.
             self._grants.allow(repository, [ANYBODY], asyncio.get_running_loop().time())
         elif not (is_public and self.check_if_new(request)) and repository not in self._paused:
-            self._start(repository, request.digest, RENEWAL_S, exists=True)
+            self._start(request, RENEWAL_S, exists=True)
 
     def check_if_new(self, request: Request) -> bool:
         """Check a public repository if no node has the manifest that a login has just got, and return whether so."""
         is_new = not is_advertised(self._node, content_key(request.digest))
         if is_new:
-            self._start(request.repository, request.digest, JUST_ANSWERED_S, AFTER_MANIFESTS_S, exists=True)
+            self._start(request, JUST_ANSWERED_S, AFTER_MANIFESTS_S, exists=True)
         return is_new
 
     def copies(self, request: Request) -> None:
@@ -193,16 +193,20 @@ class PublicRepositories:
         if not is_first_challenge:
             self._start_after_answer(request)
 
-    def report_refused(self, request: Request) -> None:
+    def report_refused(self, request: Request, refusal: RefusedError) -> None:
         """Check a public repository that has refused the report of a pull (`mirror.pull.retention`)."""
-        if self._grants.last(request.repository, [ANYBODY]):
+        if not self._grants.last(request.repository, [ANYBODY]):
+            return
+        if refusal.status == 404:
+            self._start(request, PAUSE_S)
+        else:
             self._start_after_answer(request)
 
     def not_found(self, request: Request) -> None:
         """Check a public repository after a 404, with which some registries hide a private one from a token."""
         if request.authorization:
             stored = self._links.images.get(request.repository)  # it says more than a name that may be mistyped
-            self._start(request.repository, stored or request.reference, PAUSE_S)
+            self._start(request.by_digest(stored) if stored else request, PAUSE_S)
 
     async def check_stored(self, node_login: NodeLogin | None) -> None:
         """Check the repositories that this node has images of, until cancelled."""
@@ -222,7 +226,7 @@ class PublicRepositories:
                 is_due = self._is_stale(repository, without_login.get(repository))
                 if is_due and (repository, ANYBODY) not in tried and (repository, None) not in self._running:
                     tried[repository, ANYBODY] = None
-                    await self._check(repository, digest, None)
+                    await self._check(Request(repository, Kind.MANIFEST, digest))
                 is_due = self._grants.age_s(repository, [NODES]) > STORED_S and repository not in self._open
                 if node_login and is_due and (repository, NODES) not in tried:
                     tried[repository, NODES] = None
@@ -252,17 +256,10 @@ class PublicRepositories:
 
     def _start_after_answer(self, request: Request) -> None:
         pause_s = JUST_ANSWERED_S - self._grants.age_s(request.repository, [ANYBODY])
-        self._start(request.repository, request.reference, 0.0, max(pause_s, 0.0))
+        self._start(request, 0.0, max(pause_s, 0.0))
 
-    def _start(
-        self,
-        repository: Repository,
-        reference: Reference,
-        age_s_max: float,
-        pause_s: float = 0.0,
-        *,
-        exists: bool = False,
-    ) -> None:
+    def _start(self, request: Request, age_s_max: float, pause_s: float = 0.0, *, exists: bool = False) -> None:
+        repository = request.repository
         key = repository, None
         is_due = self._grants.age_s(repository, [ANYBODY]) >= age_s_max
 
@@ -271,7 +268,7 @@ class PublicRepositories:
             await asyncio.sleep(pause_s)
             await self._spread()
             if self._grants.age_s(repository, [ANYBODY]) >= asyncio.get_running_loop().time() - began_at:
-                await self._check(repository, reference, None, exists=exists)
+                await self._check(request, exists=exists)
 
         if key not in self._running and len(self._running) < CHECKS_MAX and is_due:
             self._paused[repository] = None
@@ -281,24 +278,24 @@ class PublicRepositories:
     async def _spread(self) -> None:
         await asyncio.sleep(self._rng.uniform(0, min(SPREAD_S * len(self._node.members()), SPREAD_S_MAX)))
 
-    async def _check(
-        self, repository: Repository, reference: Reference, pull: Request | None, *, exists: bool = False
-    ) -> RefusedError | None:
-        """Ask for a manifest anonymously, and publish the answer. Return the refusal if the manifest is blocked.
+    async def _check(self, cause: Request, *, is_pull: bool = False, exists: bool = False) -> RefusedError | None:
+        """Repeat a request anonymously, and publish the answer. Return the refusal if its manifest is blocked.
 
         `exists` means that a login has just got the manifest, so that a 404 can only hide it.
         """
         asked_at = asyncio.get_running_loop().time()
+        repository = cause.repository
+        reference = cause.reference
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT)
-        if pull:  # the same hosts, and some of them admit only a User-Agent that they know
-            request = replace(request, all_or_nothing=pull.all_or_nothing, user_agent=pull.user_agent)
+        # The same hosts, and some of them admit only a User-Agent that they know.
+        request = replace(request, all_or_nothing=cause.all_or_nothing, user_agent=cause.user_agent)
         may_be_deleted = bool(self._grants.last(repository, [ANYBODY])) and not exists
         visibility, refusal = await ask_anonymously(
             self._upstream, request, self._runtime_token, may_be_deleted=may_be_deleted
         )
         if visibility is Visibility.PUBLIC:
-            self._grants.allow(repository, [ANYBODY], asked_at, RENEWAL_S if pull else 0.0)
-            if pull and isinstance(reference, Digest):
+            self._grants.allow(repository, [ANYBODY], asked_at, RENEWAL_S if is_pull else 0.0)
+            if is_pull and isinstance(reference, Digest):
                 wanted = _hash(repository, reference)
                 self._withdraw((_YES if refusal else _BLOCKED) + wanted)
                 self._advertise(_BLOCKED + wanted if refusal else _YES + wanted, BLOCKED_S if refusal else YES_S)

@@ -31,11 +31,13 @@ class Scene:
         self.condition = SimpleNamespace(is_down=lambda _: self.failure == "outage")
         policy = SimpleNamespace(of=lambda _: RegistryPolicy(report_pulls=rule))
         self.refused = []
-        refused = self.refused.append
         self.agents = [
-            PullReports(self.cluster.add(str(number)), self, lambda: policy, random.Random(number), refused=refused)
+            PullReports(self.cluster.add(str(number)), self, lambda: policy, random.Random(number), refused=self.note)
             for number in range(20)
         ]
+
+    def note(self, request, refusal):
+        self.refused.append((request.digest, refusal.status))
 
     async def open(self, request):
         self.requests.append(request.authorization)
@@ -111,7 +113,7 @@ def test_a_refused_anonymous_report_is_not_repeated_and_does_not_stop_one_with_c
     async def story(scene):
         scene.allowed = {ALICE}
         assert await scene.pull() == [None, "token", ANONYMOUS]
-        assert [each.digest for each in scene.refused] == [scene.manifests()[0].digest]
+        assert scene.refused == [(scene.manifests()[0].digest, 401)]
         assert await scene.pull() == []
         assert await scene.pull("Basic wrong", nodes=1) == ["Basic wrong"]
         assert await scene.pull(ALICE) == [ALICE, ALICE]

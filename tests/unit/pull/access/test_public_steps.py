@@ -298,12 +298,24 @@ async def test_any_refusal_but_a_first_challenge_causes_one_check_after_the_pull
     assert await node.count_after() == 2 * count
 
 
-@pytest.mark.parametrize(("state", "count"), [("public", 1), ("private", 0), ("unknown", 0)])
-async def test_a_refused_report_causes_a_check_of_a_public_repository(checks, state, count):
+@pytest.mark.parametrize(
+    ("state", "status", "after_s", "count"),
+    [
+        ("public", 401, 1, 1),
+        ("public", 404, 1, 0),
+        ("public", 404, PAUSE_S + 1, 1),
+        ("private", 401, 1, 0),
+        ("unknown", 401, 1, 0),
+    ],
+)
+async def test_a_refused_report_causes_a_check_of_a_public_repository(checks, state, status, after_s, count):
     node = checks(state)
-    await asyncio.sleep(0.1)
-    node.public.report_refused(MANIFEST)
+    await asyncio.sleep(after_s)
+    node.public.report_refused(replace(LOGGED_IN, user_agent="known", all_or_nothing=True), RefusedError(status))
     assert await node.count_after() == count
+    assert all(
+        (each.user_agent, each.all_or_nothing, each.authorization) == ("known", True, None) for each in node.asked
+    )
 
 
 async def test_another_nodes_answer_during_the_wait_spares_the_check(checks):
