@@ -97,12 +97,15 @@ class Cluster:
     async def is_at_risk(self):
         return not await self.is_covered()
 
+    async def assert_refuses_strangers(self):
+        with pytest.raises(PullError):
+            await self.other.pull(self.image.pinned, auth=("mallory", "a guess"))
+
     async def outage(self, *, is_private=False):
         await all_see_image(self.agents, self.image, self.holder.name)
         with self.registry.refusing(503, {}):
             if is_private:
-                with pytest.raises(PullError):
-                    await self.other.pull(self.image.pinned, auth=("mallory", "a guess"))
+                await self.assert_refuses_strangers()
             with suppress(PullError):  # a kubelet tries again
                 await self.other.pull(self.image.name, auth=self.auth)
             await self.other.pull(self.image.name, auth=self.auth)
@@ -137,6 +140,7 @@ async def test_a_cloud_identity(lab):
     await cluster.install()
     await cluster.pull()
     await cluster.roll()
+    await cluster.assert_refuses_strangers()
     cluster.auth = "AWS", "a password that no agent has seen"
     await cluster.finish()
 
@@ -149,6 +153,7 @@ async def test_another_credential_provider(lab):
     await cluster.install()
     await cluster.pull()
     await cluster.roll()
+    await cluster.assert_refuses_strangers()
     await cluster.finish()
 
 
@@ -245,13 +250,14 @@ async def test_a_rule_that_only_one_node_had(lab):
     await cluster.other.pull(cluster.image.name, auth=LOGIN)  # that release has no cover with this rule
 
 
-async def test_a_strict_limit_on_requests_and_fast_links(lab):
+async def test_shared_tags_and_encryption_turned_off(lab):
     cluster = await Cluster.of(lab, None, auth=None)
     shared = step("A strict limit", 'tags = "cluster"')
     cluster.set(before := cluster.rule(shared, step("A strict limit", "tag_ttl_s = 10")))
     await cluster.install()
     await cluster.pull()
     await cluster.roll()
+    step("Links of 10 Gbit/s", "turn it off")
     cluster.set("encrypt = false\n" + cluster.rule(shared, "tag_ttl_s = 1"))
     await cluster.roll()
     await cluster.finish(for_rollback=before)
