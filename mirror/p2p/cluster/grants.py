@@ -2,7 +2,7 @@
 
 A *grant* is the registry's latest yes or no, for one repository and one *client*: `ANYBODY`, the `NODES`, or the hash
 of a password (`mirror.p2p.cluster.password_hashes`). Only a later answer replaces it. Time does not, because a stable
-cluster may not pull for months.
+cluster may not pull for months. Two further clients, `HAS_LOGIN` and `_TURNED_PRIVATE`, only carry dates.
 
 A grant's key is `Z<repository's id><client><at_ms><y or n>`. Every agent keeps and saves all grants that it has seen
 (`mirror.p2p.cluster.grants_file`). A few advertise each one, so that new nodes learn it.

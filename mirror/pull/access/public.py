@@ -7,7 +7,7 @@ the background:
 - after a login has got a manifest, if the last answer is old, or if a public repository has a new manifest;
 - after a public repository has refused a client or the report of a pull, and at most once a minute after a 404;
 - for each stored repository without an answer of today, which covers images from before the agent;
-- for each stored repository that may be public only through a login that the operator has taken from the agent.
+- for each stored repository whose answer may depend on a login that the agent has just lost or got.
 
 Nodes wait a random time first, and the first answer spares the others their requests.
 
@@ -25,7 +25,8 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from math import inf
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mirror.core.background_tasks import BackgroundTasks
 from mirror.core.content.source import Request
@@ -89,6 +90,17 @@ CHECKS_MAX: Final = 256
 
 _YES: Final = b"B"
 _BLOCKED: Final = b"b"
+
+
+class _Login(NamedTuple):
+    """Whether this agent has a login for a repository, and when it noticed the last change."""
+
+    exists: bool
+    since: float
+
+
+_UNCHANGED: Final = _Login(exists=True, since=-inf)
+"""Assumed before the first review, because an agent that starts without a login may have just lost it."""
 
 
 class PublicRepositories:
@@ -211,7 +223,7 @@ class PublicRepositories:
     async def check_stored(self, node_login: NodeLogin | None) -> None:
         """Check the repositories that this node has images of, until cancelled."""
         tried: TTLCache[Hashable, None] = expiring_cache(STORED_RETRY_S, 3 * REPOSITORIES_MAX)
-        without_login: dict[Repository, float] = {}  # since when
+        logins: dict[Repository, _Login] = {}
         while True:
             self._links.has_new_images.clear()
             await self._spread()
@@ -222,8 +234,8 @@ class PublicRepositories:
                     continue
                 if (repository, HAS_LOGIN) not in tried:
                     tried[repository, HAS_LOGIN] = None
-                    await self._review_login(repository, digest, without_login)
-                is_due = self._is_stale(repository, without_login.get(repository))
+                    logins[repository] = await self._review_login(repository, digest, logins.get(repository))
+                is_due = self._is_stale(repository, logins.get(repository, _UNCHANGED))
                 if is_due and (repository, ANYBODY) not in tried and (repository, None) not in self._running:
                     tried[repository, ANYBODY] = None
                     await self._check(Request(repository, Kind.MANIFEST, digest))
@@ -231,27 +243,25 @@ class PublicRepositories:
                 if node_login and is_due and (repository, NODES) not in tried:
                     tried[repository, NODES] = None
                     await self._check_nodes(repository, digest, node_login)
-            without_login = {each: at for each, at in without_login.items() if each in self._links.images}
+            logins = {each: login for each, login in logins.items() if each in self._links.images}
             with suppress(TimeoutError):
                 async with asyncio.timeout(STORED_RETRY_S + 1):
                     await self._links.has_new_images.wait()
 
-    async def _review_login(
-        self, repository: Repository, digest: Digest, without_login: dict[Repository, float]
-    ) -> None:
+    async def _review_login(self, repository: Repository, digest: Digest, last: _Login | None) -> _Login:
         now = asyncio.get_running_loop().time()
-        if await self._upstream.has_login(Request(repository, Kind.MANIFEST, digest)):
-            without_login.pop(repository, None)
+        has_login = await self._upstream.has_login(Request(repository, Kind.MANIFEST, digest))
+        if has_login:
             self._grants.allow(repository, [HAS_LOGIN], now, STORED_S)
-        else:
-            without_login.setdefault(repository, now)
+        last = last or _UNCHANGED
+        return last if last.exists == has_login else _Login(has_login, now)
 
-    def _is_stale(self, repository: Repository, without_login_since: float | None) -> bool:
-        """Whether the answer for `ANYBODY` is a day old, or may be a yes to a login that this agent no longer has."""
+    def _is_stale(self, repository: Repository, login: _Login) -> bool:
+        """Whether the answer for `ANYBODY` is a day old, or may have changed with this agent's login."""
         age_s = self._grants.age_s(repository, [ANYBODY])
         had_login = self._grants.age_s(repository, [HAS_LOGIN]) < 2 * STORED_S  # it is renewed only once a day
-        if had_login and without_login_since is not None and repository in self._open:
-            return age_s > min(asyncio.get_running_loop().time() - without_login_since, STORED_S)
+        if had_login and login.exists != (repository in self._open) and not self._keeps(repository):
+            return age_s > min(asyncio.get_running_loop().time() - login.since, STORED_S)
         return age_s > STORED_S
 
     def _start_after_answer(self, request: Request) -> None:

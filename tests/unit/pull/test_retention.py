@@ -6,6 +6,7 @@ import random
 import time
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -119,6 +120,19 @@ def test_a_refused_anonymous_report_is_not_repeated_and_does_not_stop_one_with_c
         assert await scene.pull(ALICE) == [ALICE, ALICE]
 
     run(story(Scene()))
+
+
+@pytest.mark.parametrize(
+    ("registry", "status", "count"), [("harbor.test", 404, 1), ("docker.io", 404, 0), ("docker.io", 403, 1)]
+)
+def test_a_refusal_is_passed_on_unless_docker_hub_was_spared(registry, status, count):
+    async def story(scene):
+        scene.open = scene.open_without_hub = AsyncMock(side_effect=RefusedError(status))
+        scene.has_only_hub = lambda _: False
+        await scene.pull(nodes=1, count=1)
+        assert len(scene.refused) == count
+
+    run(story(Scene(registry)))
 
 
 @pytest.mark.parametrize("authorization", [None, ALICE])

@@ -443,6 +443,28 @@ async def test_each_removal_of_a_login_is_noticed_without_a_restart(checks):
     assert not node.grants.has_password(APP)
 
 
+async def test_a_repository_opens_again_once_a_damaged_file_of_logins_is_repaired(checks):
+    node = checks()
+    node.upstream.has_login.return_value = True
+    states = []
+    async with node.storing():
+        for has_login, node.answer in (False, (Visibility.PRIVATE, None)), (True, SERVED):
+            node.upstream.has_login.return_value = has_login
+            await asyncio.sleep(2.5 * STORED_RETRY_S)
+            states.append(node.grants.last(APP, [ANYBODY]))
+    assert (states, len(node.asked)) == ([False, True], 2)
+
+
+@pytest.mark.parametrize(("state", "rules", "has_login"), [("private", {}, True), ("public", KEEP, False)])
+async def test_a_start_causes_no_check_that_would_change_nothing(checks, state, rules, has_login):
+    node = checks(state, **rules)
+    node.grants.allow(APP, [HAS_LOGIN], 0)
+    node.upstream.has_login.return_value = has_login
+    await asyncio.sleep(1)
+    async with node.storing():
+        assert await node.count_after(2.5 * STORED_RETRY_S) == 0
+
+
 async def test_new_images_do_not_make_the_agent_read_its_logins_for_the_others(checks):
     node = checks()
     async with node.storing():
