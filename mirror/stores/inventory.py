@@ -41,7 +41,7 @@ class Inventory(NamedTuple):
       list, or cannot be read.
     - `complete` says whether the store has the image's config and every layer without external `urls`. It is false if
       the manifest cannot be read.
-    - `parts` are the objects that the image refers to.
+    - `parts` are the objects that the image refers to, without those of its `attestations`.
     - `decisive` are the parts of which one must be added or removed before the inventory can change. Of the layers of
       an incomplete image, that is only the largest missing one.
     """
@@ -50,6 +50,7 @@ class Inventory(NamedTuple):
     complete: bool
     parts: frozenset[Digest]
     decisive: frozenset[Digest] = frozenset()
+    attestations: frozenset[Digest] = frozenset()
 
 
 def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory:
@@ -108,7 +109,9 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
             _names([platform]), is_complete, frozenset(each.digest for each in objects), frozenset(decisive)
         )
 
-    entries = [each for each in entries if _platform(each) != "unknown/unknown"] or entries  # without attestations
+    attestations = [each for each in entries if _platform(each) == "unknown/unknown"]
+    attested = [part for each in attestations if each.digest in steps for part in steps[each.digest].objects]
+    entries = [each for each in entries if each not in attestations] or entries
     # `images` has the config and layers of each entry whose manifest is in the store.
     images = {each.digest: steps[each.digest].objects for each in entries if each.digest in steps}
     present = [each for each in entries if each.digest in images]
@@ -119,6 +122,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         any(has_all(images[each.digest]) for each in best_first(present)[:1] or present),
         frozenset(each.digest for some in (entries, *images.values()) for each in some),
         frozenset(decisive.union(each.digest for each in entries)),
+        frozenset(each.digest for each in (*attestations, *attested)),
     )
 
 

@@ -131,7 +131,7 @@ class Links:
         listed: dict[Digest, set[Repository]] = {digest: set() for digest in objects}
         for repository, root in images:
             inventory = await in_thread(take_inventory, root, self._store.blob_file)
-            for digest in (root, *inventory.parts):
+            for digest in (root, *inventory.parts, *inventory.attestations):
                 if self._may_link(repository, digest):
                     listed.setdefault(digest, set()).add(repository)
         in_images = [digest for digest, origins in listed.items() if origins]

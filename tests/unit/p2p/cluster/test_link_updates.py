@@ -43,7 +43,7 @@ class Holder:
 
 @pytest.fixture
 async def holder(monkeypatch):
-    monkeypatch.setattr(module, "in_thread", lambda *_: asyncio.sleep(0, SimpleNamespace(parts=())))
+    monkeypatch.setattr(module, "in_thread", lambda *_: asyncio.sleep(0, SimpleNamespace(parts=(), attestations=())))
     holder = Holder()
     task = asyncio.create_task(holder.links.run())
     yield holder

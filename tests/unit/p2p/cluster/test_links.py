@@ -10,7 +10,7 @@ from gossip import Config, Node
 from mirror.core.content.source import Request
 from mirror.core.disk import DiskGuard
 from mirror.core.errors import UnavailableError
-from mirror.core.oci import OCI_MANIFEST, Digest, Kind, Repository, Tag
+from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Digest, Kind, Repository, Tag
 from mirror.p2p.cluster.links import OBJECTS_PER_KEY_MAX, Links
 from mirror.stores import ContentRemoved, layout_files
 from mirror.stores.oci_layout import OciLayout
@@ -96,3 +96,19 @@ async def test_a_layout_links_what_an_import_lists_but_not_what_a_pulled_manifes
         store.origin_changes.add_image(OTHER, root)
         await until(lambda: other.has(OTHER, layer))
         assert not other.has(OTHER, absent)
+
+
+async def test_an_image_links_its_attestations_which_docker_pulls_with_it(tmp_path):
+    store = OciLayout(tmp_path, 10**6, guard=DiskGuard())
+    objects, entries = [], []
+    for system, architecture in ("linux", "amd64"), ("unknown", "unknown"):
+        layer = await put(store, APP, system.encode())
+        manifest = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "layers": [{"digest": str(layer), "size": 5}]}
+        objects += layer, await put(store, APP, json.dumps(manifest).encode())
+        platform = {"os": system, "architecture": architecture}
+        entries.append({"mediaType": OCI_MANIFEST, "digest": str(objects[-1]), "size": 1, "platform": platform})
+    index = json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries}).encode()
+    async with following(store) as (_, other):
+        store.origin_changes.add_image(OTHER, await put(store, OTHER, index))
+        await until(lambda: other.has(OTHER, objects[0]))
+        assert [other.has(OTHER, each) for each in objects] == [True] * 4
