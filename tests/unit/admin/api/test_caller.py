@@ -13,6 +13,7 @@ from starlette.requests import Request
 from mirror.admin.api import caller
 from mirror.admin.api.caller import read_caller
 from tests.lab.requirements import skip_or_fail
+from tests.support.ports import free_port
 
 
 @pytest.fixture(autouse=True, params=["sock_diag", "tables"])
@@ -24,7 +25,7 @@ def only_one_way(request, monkeypatch):
 
 
 @contextmanager
-def connection(listens_on="127.0.0.1", connects_to="127.0.0.1"):
+def connection(listens_on="127.0.0.1", connects_to="127.0.0.1", source=None):
     """Yield a client's socket, and the scope of its request."""
     try:
         listener = socket.create_server(
@@ -32,7 +33,7 @@ def connection(listens_on="127.0.0.1", connects_to="127.0.0.1"):
         )
     except OSError as error:
         skip_or_fail(f"this test needs to listen on {listens_on}: {error}")
-    with listener, socket.create_connection((connects_to, listener.getsockname()[1])) as client:
+    with listener, socket.create_connection((connects_to, listener.getsockname()[1]), source_address=source) as client:
         accepted, address = listener.accept()
         with accepted:
             yield client, {"type": "http", "client": address[:2], "server": accepted.getsockname()[:2]}
@@ -57,7 +58,8 @@ async def test_a_client_that_has_closed_its_socket_is_not_taken_for_root():
 
 
 async def test_a_listener_on_the_port_of_a_client_that_is_gone_is_not_taken_for_the_caller():
-    with connection() as (client, scope):
+    # The kernel would choose a port that connections of other tests may share.
+    with connection(source=("127.0.0.1", free_port())) as (client, scope):
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
         with socket.create_server(scope["client"]):
