@@ -51,6 +51,8 @@ class Visit:
         text = ""
         with suppress(TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
+                # The text of a hidden element has no line breaks, so a test could read it before its view opens.
+                await self.page.locator(selector).first.wait_for(timeout=0)
                 while not re.search(pattern, text := await self.text(selector), re.DOTALL):
                     await asyncio.sleep(0.05)
                 return text
