@@ -297,7 +297,7 @@ class PublicRepositories:
         repository = cause.repository
         reference = cause.reference
         request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT)
-        # The same hosts, and some of them admit only a User-Agent that they know.
+        # Ask the hosts that the client would ask, with its User-Agent, because some hosts admit only known ones.
         request = replace(request, all_or_nothing=cause.all_or_nothing, user_agent=cause.user_agent)
         may_be_deleted = bool(self._grants.last(repository, [ANYBODY])) and not exists
         visibility, refusal = await ask_anonymously(
