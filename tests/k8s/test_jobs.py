@@ -40,6 +40,12 @@ def test_job_agents_are_ordinary_pods_without_access_to_their_node(arguments: tu
     assert not objects(*arguments)["DaemonSet"]["spec"]["selector"]["matchLabels"].items() <= labels
 
 
+@pytest.mark.parametrize("value", ["lowPorts=true", "platform=gke", "platform=openshift"])
+def test_job_agents_get_no_low_ports_because_they_may_not_bind_them(value: str) -> None:
+    assert "SKVALLER_LOW_PORTS" in str(objects(f"--set={value}")["DaemonSet"])
+    assert "SKVALLER_LOW_PORTS" not in str(jobs(f"--set={value}")["Deployment"])
+
+
 def test_their_environment_makes_a_job_agent_whose_limits_fit_its_volume() -> None:
     more = "--set=extraEnv[0].name=HTTPS_PROXY,extraEnv[0].value=http://proxy,jobs.diskGigabytes=3"
     parts = jobs(PUSH, more)
