@@ -90,6 +90,11 @@ class LoginFiles:
         has_own_file = self.file_for(repository, is_requested=is_requested)[1] == _PREFETCH
         return self._find_setting(repository, has_own_file=has_own_file)
 
+    async def uses_pull_secret(self, image: str) -> bool:
+        """Whether `prefetch_auth_file` has a login for an image now, and the image's registry is not open."""
+        await self._reload()
+        return self.setting_for(image) == _PREFETCH
+
     def explain(self, image: str, reason: str) -> str:
         """Correct the reason for a job's failure. A job cannot see that the agent has added a login to its requests."""
         anonymous = f"refuses it {WITHOUT_LOGIN}"

@@ -12,6 +12,7 @@ from tests.integration.impatient import IMPATIENT
 from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, ordinary_cluster
 from tests.lab.hosted_registry import LOGIN
 from tests.lab.pods import create_container, pod, publish_pause
+from tests.lab.process import CommandError
 from tests.lab.registries.imitation import Imitation
 from tests.lab.registry import Login
 from tests.waiting import until
@@ -146,3 +147,32 @@ async def test_layers_come_back_from_a_cache_that_fetches_an_image_on_demand(lab
         if not is_spare_copy:
             await agent.command("prefetch", "--restore", name, f"--secret-file={node.directory}/secret")
         await until(lambda: image.objects() <= node.content(), 60)
+
+
+@pytest.mark.timeout(300)
+async def test_a_restore_gives_a_private_image_no_name_that_any_pod_could_use(lab):
+    async with ordinary_cluster(lab, nodes=1, values="", disk_percent=40, side=CHECKOUT) as cluster:
+        registry = cluster.registry
+        [agent] = cluster.agents
+        node = agent.node
+        registry.hide("team/shop")
+        private = await registry.publish("team/shop:v1")
+        public = await registry.publish("team/web:v1")
+        auth_file = node.directory / "auth.json"
+        login = {"auth": base64.b64encode(":".join(LOGIN).encode()).decode()}
+        auth_file.write_text(json.dumps({"auths": {registry.name: login}}))
+        agent.environment |= {"SKVALLER_PREFETCH_AUTH_FILE": str(auth_file)}
+        await agent.update(agent.code)
+
+        await agent.command("prefetch", "--restore", public.name)
+        with pytest.raises(CommandError, match=r"every pod .* containerd\.pinBytesMax"):
+            await agent.command("prefetch", "--restore", private.name)
+        assert not private.objects() & node.content()
+
+        agent.environment |= {PINS: "100M"}
+        await agent.update(agent.code)
+        with pytest.raises(CommandError, match="secret"):  # no pod's secret has worked yet
+            await agent.command("prefetch", "--restore", private.name)
+        assert private.objects() <= node.content()
+        names = await node.ctr("images", "list", "--quiet")
+        assert (public.name in names, "team/shop" in names) == (True, False)

@@ -1,12 +1,13 @@
 """Which jobs only pin an image's blobs, and with which logins."""
 
+import json
 from contextlib import asynccontextmanager
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from mirror.core.disk import NoSpaceError
+from mirror.core.disk import DiskGuard, NoSpaceError
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.prefetch.cover.pinned_copies import PinningCopier
@@ -87,6 +88,25 @@ async def test_a_restore_pulls_its_image_on_a_node_without_pins(tmp_path):
     scene.copier.is_on = False
     await scene.run(Source.RESTORE)
     assert (scene.images.there, scene.copier.begun) == ({PINNED}, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", [None, NoSpaceError("full")], ids=["no pins", "pinning fails"])
+@pytest.mark.parametrize("harmless", [None, "no kubelet", "other login", "open", "present", "public"])
+async def test_a_restore_never_preloads_an_image_that_needs_a_pull_secret(tmp_path, error, harmless):
+    scene = CopyScene(tmp_path)
+    scene.copier.is_on = bool(error)
+    scene.copier.failing = [error] if error else []
+    scene.guard = DiskGuard(kubelet=harmless != "no kubelet")
+    host = "other.test" if harmless == "other login" else PINNED.partition("/")[0]
+    scene.limits.prefetch_auth_file = tmp_path / "auth.json"
+    scene.limits.prefetch_auth_file.write_text(json.dumps({"auths": {host: {"username": "a", "password": "b"}}}))
+    scene.is_open = harmless == "open"
+    scene.images.there = {PINNED} if harmless == "present" else set()
+    scene.private = harmless != "public"
+    state = await scene.run(Source.RESTORE)
+    assert (state is State.FAILED, scene.images.there) == ((False, {PINNED}) if harmless else (True, set()))
+    assert harmless or str(error or "Set prefetch_copies") in scene.wishes.get(PINNED).reason
 
 
 async def test_a_command_that_joins_a_running_copy_gets_its_image(tmp_path):

@@ -74,6 +74,7 @@ class Staged(Images):
 class Limits:
     prefetch_disk_percent_max: int = 100
     registry_auth_file: Path | None = None
+    cache_auth_file: Path | None = None
     prefetch_auth_file: Path | None = None
 
 
