@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,8 +12,8 @@ from mirror.admin.api.client import NotOperatorError, add_agent_option
 from mirror.commands import Commands
 from mirror.commands.configure import CONFIG
 from mirror.config.runtimes.podman import REGISTRIES_CONF
-from mirror.config.settings.installed import SETTINGS_FILE
-from mirror.config.settings.settings import CONFIG_VARIABLE, read_variable
+from mirror.config.settings.installed import SETTINGS_FILE, settings_file
+from mirror.config.settings.settings import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
     import argparse
@@ -57,20 +56,14 @@ def _run(options: argparse.Namespace) -> int:
     files = (options.certs_dir, options.containerd_config, options.containerd_socket, options.registries_conf)
     # With a custom path for containerd, the user is checking that containerd, so Docker is not checked.
     docker = files[:3] == (None, CONFIG, None)
-    return _examine(
-        DoctorPaths(options.agent, *files, options.config or _settings_file(), docker), as_json=options.json
-    )
+    return _examine(DoctorPaths(options.agent, *files, options.config or settings_file(), docker), as_json=options.json)
 
 
 def examine(agent_url: str) -> int:
     """Run the checks like `skvaller doctor` without flags, and return its exit code."""
     from mirror.admin.doctor import DoctorPaths
 
-    return _examine(DoctorPaths(agent_url, None, CONFIG, settings=_settings_file(), docker=True), as_json=False)
-
-
-def _settings_file() -> Path:
-    return Path(read_variable(os.environ, CONFIG_VARIABLE) or SETTINGS_FILE)
+    return _examine(DoctorPaths(agent_url, None, CONFIG, settings=settings_file(), docker=True), as_json=False)
 
 
 def _examine(places: DoctorPaths, *, as_json: bool) -> int:

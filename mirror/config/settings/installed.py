@@ -6,9 +6,10 @@ import os
 from pathlib import Path
 from typing import Final
 
-from mirror.config.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, read_variable
+from mirror.config.settings.settings import CONFIG_VARIABLE, ENVIRONMENT_PREFIX, Settings, load, read_variable
 from mirror.config.settings.toml_lines import TOML_ERRORS, parse_toml
 from mirror.core.addresses import host_port
+from mirror.core.options import SettingsError
 
 SETTINGS_FILE: Final = Path("/etc/skvaller/skvaller.toml")
 SECRET_FILE: Final = Path("/etc/skvaller/secret")
@@ -31,10 +32,22 @@ def configured(name: str) -> str:
     if text := read_variable(os.environ, ENVIRONMENT_PREFIX + name.upper()):
         return text
     try:
-        file = Path(read_variable(os.environ, CONFIG_VARIABLE) or SETTINGS_FILE)
-        return str(parse_toml(file.read_text(encoding="utf-8")).get(name, ""))
+        return str(parse_toml(settings_file().read_text(encoding="utf-8")).get(name, ""))
     except (OSError, *TOML_ERRORS):
         return ""  # `serve` and `doctor` report what is wrong with the file
+
+
+def settings_file() -> Path:
+    """The path of the settings file of this machine's agent."""
+    return Path(read_variable(os.environ, CONFIG_VARIABLE) or SETTINGS_FILE)
+
+
+def settings_or_defaults(file: Path) -> Settings:
+    """The settings in a file, or the defaults if it cannot be read."""
+    try:
+        return load({}, {}, file)
+    except SettingsError:
+        return Settings()
 
 
 def url_of(address: str, port: object) -> str:

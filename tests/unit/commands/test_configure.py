@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import tomllib
 
 import pytest
 
@@ -122,3 +123,20 @@ async def test_a_running_agent_knows_podmans_other_mirrors_when_the_command_ends
             assert ("https://cache.test" in live.registries.configured_urls) is has_mirror
             assert ("Waiting" in capsys.readouterr().err) is has_mirror
         watching.cancel()
+
+
+@pytest.mark.parametrize(("mirror", "is_own"), [(MIRROR, True), ("http://127.0.0.1:29980", False)])
+def test_a_run_without_flags_keeps_pushed_images_from_falling_back(tmp_path, monkeypatch, mirror, is_own):
+    install_containerd(tmp_path, monkeypatch, "true")
+    (tmp_path / "epoch.registries").write_text("a.corp\n")
+    (tmp_path / "skvaller.toml").write_text(
+        f'push = true\npush_registries = ["*.corp", "own.test"]\nepoch_file = "{tmp_path}/epoch"\n'
+        f'secret_file = "{tmp_path}/secret"\n'
+    )
+    monkeypatch.setenv("SKVALLER_CONFIG", str(tmp_path / "skvaller.toml"))
+    monkeypatch.setattr("mirror.config.runtimes.silent_port.is_silent", lambda _: False)
+    monkeypatch.setattr("mirror.commands.agent_certificate.find_certificate", lambda _: "")
+    assert run(["configure", f"--mirror={mirror}", f"--certs-dir={tmp_path}/certs.d"]) == 0
+    files = [each.resolve() for each in (tmp_path / "certs.d").glob("*/hosts.toml")]
+    closed = {each.parent.name for each in files if tomllib.loads(each.read_text()).get("server") == mirror}
+    assert closed == ({"skvaller.internal", "a.corp", "own.test"} if is_own else set())
