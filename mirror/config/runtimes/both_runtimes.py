@@ -3,7 +3,7 @@
 Each runtime has its own caches, and a cache may give a tag another image than the registry does. The agent has one list
 of hosts for each registry, which is that of its *main* runtime. Where the other runtime lists other hosts, the agent
 answers it with 404, so that it asks those itself. Where they list the same, the agent serves both, and also takes the
-other's address and certificates for a registry if the main runtime has no settings for it.
+other's scheme and certificates for a registry if the main runtime has no settings for it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from mirror.pull.policy import OtherRuntime
-from mirror.upstream.endpoints import FOR_ALL, KNOWN, ExistingHosts, read_host, usual_endpoint
+from mirror.upstream.endpoints import FOR_ALL, ExistingHosts, read_host, usual_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,14 +42,9 @@ def with_missing(first: Hosts, second: Hosts) -> Hosts:
 
 
 def _differ(name: str, *runtimes: Hosts) -> bool:
-    """Whether the runtimes ask different servers for a registry's images.
-
-    A `server` that only one of them has just says where the registry is, unless its address is known.
-    """
+    """Whether the runtimes ask different servers for a registry's images. A `server` can be a cache too."""
     files = [each.get(name) or each.get(FOR_ALL, ExistingHosts()) for each in runtimes]
     caches = {tuple(cache.url for cache in each.others) for each in files}
     obstacles = {(each.problem, not each.itself or each.itself.gives) for each in files}
-    known = KNOWN[name].url if name in KNOWN else ""
-    urls = ((each.itself and each.itself.url) or known for each in files)
-    addresses = {read_host(url) for url in urls if url}
+    addresses = {read_host((each.itself and each.itself.url) or usual_endpoint(name).url) for each in files}
     return len(caches) > 1 or len(obstacles) > 1 or len(addresses) > 1

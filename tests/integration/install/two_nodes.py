@@ -49,6 +49,10 @@ async def follow_pages(lab: Lab) -> Session:
 
         for machine in machines.values():
             await start_containerd(machine, corp)
+            # The agent uses a server only if both runtimes list it.
+            await machine.run(
+                f"mkdir -p /etc/docker/certs.d && cp -r /etc/containerd/certs.d/{corp.name} /etc/docker/certs.d"
+            )
         await first.run(f"{SKVALLER} install --restart-containerd --reload-docker")
         await join(second, first, "--restart-containerd --reload-docker")
         await follow("getting-started/two-nodes.md")

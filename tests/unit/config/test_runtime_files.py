@@ -113,17 +113,21 @@ async def test_a_rules_url_applies_to_both_runtimes(tmp_path) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "dockers", "is_shared"),
     [
-        ("own.test", 'server = "https://a.test"', "", True),
+        ("own.test", 'server = "http://own.test"', "", True),
+        ("own.test", 'server = "https://a.test"', 'server = "https://a.test"', True),
+        ("own.test", 'server = "https://a.test"', "", False),
+        ("_default", 'server = "https://a.test"', "", False),
         ("own.test", 'server = "https://a.test"', 'server = "https://b.test"', False),
         ("own.test", 'server = "https://a.test"\ncapabilities = ["push"]', "", False),
         ("docker.io", 'server = "https://a.test"', "", False),
     ],
 )
-def test_a_registrys_address_is_shared_if_only_one_runtime_has_one(name, text, dockers, is_shared, tmp_path) -> None:
+def test_a_server_is_shared_only_if_both_runtimes_would_ask_its_host(name, text, dockers, is_shared, tmp_path) -> None:
     write_hosts(tmp_path / "containerd" / name, text)
     write_hosts(tmp_path / "docker" / name, dockers)
     live = start(tmp_path, ON_DOCKER)
-    assert (live.registries.endpoints(name)[-1].url == "https://a.test") == is_shared
+    name = name.replace("_default", "any.test")
+    assert (f'"{live.registries.endpoints(name)[-1].url}"' in text) == is_shared
     assert live.policy.other_runtime.has_other_hosts(name, USER_AGENTS["containerd"]) != is_shared
 
 
