@@ -1,5 +1,6 @@
 """The tutorial from top to bottom, on fixed nodes that discard layers. `test_autoscaling` starts with all additions."""
 
+import re
 from contextlib import suppress
 
 import pytest
@@ -69,4 +70,6 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
     with pytest.raises(CommandError, match="no agent has seen"):
         await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
     await show_pull_secret(cluster, tmp_path, report)
-    assert "2 of 2 running and listed images" in await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
+    # The listed image counts as running until the agent sees that the last command's pod has gone.
+    check = await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
+    assert re.search("2 of 2 running( and listed)? images", check), check
