@@ -218,6 +218,9 @@ async def test_agents_that_met_through_a_lease_survive_their_seed_and_the_api_se
     await cluster.rolled_out()
     assert await holder() in by_address
 
+    # The kubelets back off too, and one that has not resumed its watch would miss the hook.
+    await cluster.deploy(f"{cluster.registry.name}/{PAUSE}", replicas=len(cluster.nodes))
+
     # A node crashes and misses the uninstall. The hook restores its files when it is back.
     crashed = cluster.nodes[0]
     await crashed.kubelet.kill()
