@@ -33,6 +33,7 @@ TESTS: Final = tuple(
         "doctor",
         "registries",
         "company_registry",
+        "destination_policy",
     )
 )
 RUN_TIMEOUT_S: Final = 1800

@@ -10,6 +10,7 @@ containerd is asked through its CRI plugin, and Docker through its Engine API.
 
 from __future__ import annotations
 
+import re
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
@@ -27,6 +28,7 @@ REDIRECT_SINCE: Final = (1, 7)
 
 containerd 2.1 needs the redirect and 1.6 does not. The versions in between work either way.
 """
+_TAG_URL: Final = re.compile(r"(?P<scheme>\w+)://(?P<host>[^/]+)/v2/(?P<name>.+)/manifests/(?P<tag>[^?]+)")
 
 
 class ContainerdPulls:
@@ -54,6 +56,19 @@ class ContainerdPulls:
             return PullFailure(str(error), 404 if error.is_missing else 0)
         return None
 
+    async def direct_error(self, url: str) -> PullFailure | None:
+        """The error of a pull of the tag at `url`. Raises `UnavailableError`, also if no image name stands for it."""
+        from mirror.stores.containerd.cri import PullError  # noqa: PLC0415
+        from mirror.stores.containerd.transfer import pull_directly  # noqa: PLC0415
+
+        if not (tag := _TAG_URL.match(url)):
+            raise UnavailableError("the registry's API is not at /v2/")
+        try:
+            await pull_directly(self._socket, tag["scheme"], f"{tag['host']}/{tag['name']}:{tag['tag']}")
+        except PullError as error:
+            return PullFailure(str(error), 404 if error.is_missing else 0)
+        return None
+
 
 class DockerPulls:
     """The Docker Engine that listens at `socket`."""
@@ -77,3 +92,7 @@ class DockerPulls:
         except DockerError as error:
             return PullFailure(str(error), error.status)
         return None
+
+    async def direct_error(self, url: str) -> PullFailure | None:
+        """Raises `UnavailableError`."""
+        raise UnavailableError("Docker cannot pull without its mirrors")

@@ -56,8 +56,11 @@ class Agent:
         self.seen = None
         self.is_private = False
         self.has_cover = True
+        self.is_internal = False
         upstream = SimpleNamespace(
-            tokens=SimpleNamespace(relay=self._issue, needs_tls_settings=lambda *_: has_ca),
+            tokens=SimpleNamespace(
+                relay=self._issue, needs_tls_settings=lambda *_: has_ca, is_internal=lambda *_: self.is_internal
+            ),
             prefetch_logins=SimpleNamespace(expects=lambda *_: prefetches),
             condition=SimpleNamespace(failing_s=lambda *_: self.failing_s),
             prober=SimpleNamespace(probe=lambda *_: asyncio.sleep(0, self.probe_failure)),
@@ -178,6 +181,44 @@ def test_a_client_that_needs_the_agent_logs_in_there(setup, refusal, rest, token
     assert urlsplit(Challenge.find([challenge]).realm).hostname == "agent.test"
     assert others == rest
     assert log_in(agent, GET) == [token]
+
+
+CONTAINERD = ("user-agent", "containerd/v2.4.4")
+
+
+@pytest.mark.parametrize(
+    ("client", "is_internal", "host"),
+    [(CONTAINERD, True, "agent.test"), (CONTAINERD, False, "auth.test"), (("user-agent", "skopeo"), True, "auth.test")],
+)
+def test_containerd_gets_the_token_of_an_internal_registry_from_the_agent(client, is_internal, host):
+    agent = Agent()
+    agent.is_internal = is_internal
+    assert urlsplit(Challenge.find(run(agent.pull(client))).realm).hostname == host
+
+
+@pytest.mark.parametrize(
+    ("client", "is_private", "status", "expected", "next_host"),
+    [
+        (ANONYMOUS, False, 200, ISSUED, "agent.test"),
+        (ANONYMOUS, False, 401, "redirect", "agent.test"),
+        (ANONYMOUS, False, 500, "redirect", "agent.test"),
+        (ANONYMOUS, False, DOWN, "redirect", "auth.test"),
+        (ANONYMOUS, True, 401, 401, "agent.test"),
+        (POST, False, 200, ISSUED, "agent.test"),
+        (POST, False, 401, 401, "agent.test"),
+    ],
+)
+def test_containerd_may_try_an_internal_token_server_that_fails_the_agent(
+    client, is_private, status, expected, next_host
+):
+    async def scene():
+        agent = Agent()
+        agent.is_internal, agent.is_private, agent.status = True, is_private, status
+        url = Challenge.find(await agent.pull(CONTAINERD)).url
+        assert await agent.log_in(url, client | {"headers": [CONTAINERD]}) == expected
+        assert urlsplit(Challenge.find(await agent.pull(CONTAINERD)).realm).hostname == next_host
+
+    run(scene())
 
 
 def test_the_agents_own_client_gets_the_registrys_challenge():

@@ -21,6 +21,10 @@ URL = "https://registry.test/v2/lib/app/manifests/probe"
 REDIRECT = 307, URL
 NOT_FOUND = 404, None
 NO_ROUTE = PullFailure("dial tcp: no route to host")
+FORBIDDEN = PullFailure(
+    'failed to do request: destination policy: Head "https://10.0.0.1/v2/lib/app/manifests/probe": '
+    "dial tcp 10.0.0.1:443: callscreen: blocked 10.0.0.1 port 443 (private): class not permitted"
+)
 
 
 @dataclass
@@ -31,6 +35,7 @@ class Runtime:
     is_recent: bool = True
     query: str | None = "?ns=registry.test"
     pull_s: float = 0
+    direct: PullFailure | Exception | None = None
 
     async def probe(self, mirror_status=0):
         self.probes = Probes(self)
@@ -47,6 +52,12 @@ class Runtime:
         if isinstance(self.error, Exception):
             raise self.error
         return self.error
+
+    async def direct_error(self, url):
+        assert url == URL
+        if isinstance(self.direct, Exception):
+            raise self.direct
+        return self.direct
 
     async def get(self, tag):
         app = self.probes.in_front_of(Response(b"an image"))
@@ -90,6 +101,18 @@ async def test_the_tag_of_a_finished_probe_is_not_redirected_and_other_tags_pass
 )
 async def test_only_the_failure_of_a_runtime_that_uses_the_mirror_counts(runtime, result):
     assert await runtime.probe() is result
+
+
+@pytest.mark.parametrize(
+    ("direct", "result"),
+    [
+        (PullFailure("pull access denied"), Result.ANSWERED),
+        (NO_ROUTE, Result.FAILED),
+        (UnavailableError(), Result.UNKNOWN),
+    ],
+)
+async def test_a_direct_pull_replaces_a_redirect_that_the_runtime_may_not_follow(direct, result):
+    assert await Runtime(FORBIDDEN, direct=direct).probe() is result
 
 
 async def test_without_a_runtime_nothing_is_known():
