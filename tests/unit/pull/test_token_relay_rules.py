@@ -221,6 +221,15 @@ def test_containerd_may_try_an_internal_token_server_that_fails_the_agent(
     run(scene())
 
 
+@pytest.mark.parametrize(
+    ("is_internal", "failing_s", "expected"), [(True, 0, ISSUED), (True, None, "redirect"), (False, 0, "redirect")]
+)
+def test_the_agent_waits_for_a_slow_internal_token_server_that_it_reaches(is_internal, failing_s, expected):
+    agent = Agent(**PREFETCHES)
+    agent.is_internal, agent.failing_s, agent.delay_s = is_internal, failing_s, SLOW_S
+    assert log_in(agent, POST) == [expected]
+
+
 def test_the_agents_own_client_gets_the_registrys_challenge():
     assert run(Agent(**KEEPS).pull(("user-agent", OWN_CLIENT))) == [BEARER]
 
