@@ -108,7 +108,7 @@ class ClusterSecret:
         try:
             listed = _materials(content.replace(b"\r", b"\n") if is_ascii else _decode(content))
             cls(*listed)  # only validates; if the lines are no valid secrets, the file is binary
-        except (ConfigError, UnicodeError):
+        except ConfigError, UnicodeError:
             return secret
         if listed == materials:
             return secret

@@ -23,7 +23,7 @@ jobs:
     runs-on: ${{ inputs.runner }}
     timeout-minutes: 90
     container:
-      image: docker.io/library/debian:bookworm
+      image: docker.io/library/python:3.14-bookworm
       options: --privileged --init # without an init process, orphans stay as zombies
       volumes: # containerd and buildah cannot put their overlays on the container's own
         - /tmp
@@ -32,7 +32,7 @@ jobs:
       ENVIRONMENTS: ${{ inputs.environments }}
       PACKAGES: ${{ inputs.packages }}
     steps:
-      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git nodejs python3-venv
+      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git nodejs
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false

@@ -152,7 +152,7 @@ def _is_local(host: str) -> bool:
         family = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as trial:
             trial.bind((host, 0))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -42,7 +42,8 @@ class Resolver:
                 target=_resolve_in_thread, args=(host, loop, self._running), name="resolver", daemon=True
             )
             thread.start()
-            result = await asyncio.shield(self._running)
+            await asyncio.wait([running := self._running])  # a timeout must not cancel it
+            result = running.result()
         if isinstance(result, OSError):
             raise result
         return result

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from gossip.state.or_set import BOTTOM, Interval
 from gossip.wire.messages import (
@@ -53,9 +53,6 @@ rest waits for the next publication.
 """
 REST_SHARE: Final = 0.2
 """The share of `Config.coalesce_s` to wait after a publication that could not hold all pending updates."""
-
-_Key = TypeVar("_Key")
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -176,12 +173,12 @@ class Dissemination:
         return delta if content_bytes(delta) <= PUBLISHED_BYTES_MAX else None
 
 
-def _pop(pending: dict[_Key, _T]) -> list[tuple[_Key, _T]]:
+def _pop[Key, T](pending: dict[Key, T]) -> list[tuple[Key, T]]:
     """Remove and return the oldest `AT_ONCE_MAX` entries."""
     return [(key, pending.pop(key)) for key in list(islice(pending, AT_ONCE_MAX))]
 
 
-def _batches(items: Sequence[_T], most: int) -> Iterator[Sequence[_T]]:
+def _batches[T](items: Sequence[T], most: int) -> Iterator[Sequence[T]]:
     for start in range(0, len(items), most):
         yield items[start : start + most]
 

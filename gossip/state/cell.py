@@ -17,7 +17,7 @@ import heapq
 from array import array
 from bisect import bisect_left, bisect_right
 from itertools import chain, islice, pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gossip.state.index import audit_of
 
@@ -38,7 +38,6 @@ CHANGED_MAX: Final = 1024
 """The maximum number of elements that an `Interval` or a `LiveSet` may remove from a cell, or copy into a new cell.
 That many take a few milliseconds.
 """
-_T = TypeVar("_T")
 _LENGTHS: Final = [length.to_bytes(2) for length in range(KEY_BYTES_MAX + 1)]
 
 
@@ -192,7 +191,7 @@ def _delete(numbers: array[int], positions: Sequence[int]) -> None:
     del numbers[end:]
 
 
-def _drained(items: list[_T]) -> Iterator[_T]:
+def _drained[T](items: list[T]) -> Iterator[T]:
     """Pop the items from last to first. Freeing a long list at once would block the event loop."""
     while items:
         yield items.pop()

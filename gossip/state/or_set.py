@@ -230,7 +230,7 @@ class ORSet:
         """Return whether this node's own set contains a key."""
         return key in self._own
 
-    def begin(self, epoch: Epoch, former: Iterable[bytes] = ()) -> Generator[None, None, None]:
+    def begin(self, epoch: Epoch, former: Iterable[bytes] = ()) -> Generator[None]:
         """Start a new epoch of this node's set. The set keeps its keys, and by default they become the base.
 
         `former` lists the keys that the other replicas hold from the previous epoch. If it is given, those keys become
@@ -251,14 +251,14 @@ class ORSet:
         yield from self._begin(epoch)
         yield from self._change(removed_since, added_since)
 
-    def _change(self, removed: Iterable[bytes], added: Iterable[bytes]) -> Generator[None, None, None]:
+    def _change(self, removed: Iterable[bytes], added: Iterable[bytes]) -> Generator[None]:
         changes = chain(zip(repeat(self.remove), removed, strict=False), zip(repeat(self.add), added, strict=False))
         for number, (change, key) in enumerate(changes, 1):
             change(key)
             if number % CHANGED_KEYS == 0:
                 yield
 
-    def _begin(self, epoch: Epoch) -> Generator[None, None, None]:
+    def _begin(self, epoch: Epoch) -> Generator[None]:
         """Make the current keys the base of `epoch`. If they already are the base, only the epoch changes."""
         cell = self._own_cell
         version = cell.version

@@ -118,7 +118,7 @@ def _put_numbers(out: bytearray, numbers: Sequence[int]) -> None:
 
 def _differences(numbers: Sequence[int]) -> Iterator[int]:
     """Return the difference of each number from the previous one, starting from 0."""
-    return map(sub, numbers, chain((0,), numbers))
+    return map(sub, numbers, chain((0,), numbers), strict=False)
 
 
 def _write_varint(out: bytearray, number: int) -> None:

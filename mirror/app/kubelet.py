@@ -73,7 +73,7 @@ def _is_from_platform(settings: Settings) -> bool:
     """Whether `disk_free_min` has the value that the chart's `platform` gave it."""
     try:
         return settings.disk_free_min == read_free_min(os.environ["CHART_PLATFORM_FREE_MIN"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False
 
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Hashable
 
-T = TypeVar("T")
 
-
-class SingleFlight(Generic[T]):
+class SingleFlight[T]:
     """Runs one call for each key at a time. A call continues when its callers stop waiting."""
 
     def __init__(self) -> None:

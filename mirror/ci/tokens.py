@@ -11,7 +11,7 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from mirror.ci.single_flight import SingleFlight
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from mirror.core.oci import Descriptor, Repository
     from mirror.upstream.source import Upstream
 
-T = TypeVar("T")
 
 TOKEN_S_MAX: Final = 3600.0
 """How long a token is cached. A token is replaced earlier if the registry responds with 401."""
@@ -51,7 +50,7 @@ class Tokens:
         self._headers: TTLCache[Hashable, str] = expiring_cache(TOKEN_S_MAX)
         self._fetching: SingleFlight[None] = SingleFlight()
 
-    async def ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
+    async def ask[T](self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
         """Call `ask` with the request and the cached token. After a 401 with a challenge, retry once with a new token.
 
         Raises `SourceError`.
@@ -106,7 +105,7 @@ class AuthenticatedRegistries:
         account = self._accounts.of(registry, login)
         return bool(account.refusal) or account.is_backed_off
 
-    async def _ask(self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
+    async def _ask[T](self, ask: Callable[[Request], Awaitable[T]], request: Request) -> T:
         if not request.confirmed_public:
             return await ask(request)
         if await self.has_login(request.repository):

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-T = TypeVar("T")
 
 log = logging.getLogger("mirror.tasks")
 
@@ -20,13 +19,13 @@ class BackgroundTasks:
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine as a task, and log its failure."""
         task = self.adopt(asyncio.create_task(work))
         task.add_done_callback(_log_failure)
         return task
 
-    def adopt(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+    def adopt[T](self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         """Keep a task whose result or failure the caller handles."""
         self._running.add(task)
         task.add_done_callback(self._running.discard)
@@ -42,6 +41,14 @@ class BackgroundTasks:
         for task in self._running:
             task.cancel()
         await self.wait()
+
+
+async def shielded[T](work: asyncio.Future[T]) -> T:
+    """Like `asyncio.shield`, which would log a traceback if the work fails after its caller was cancelled."""
+    if not work.done():
+        work.add_done_callback(lambda _: work.cancelled() or work.exception())
+        await asyncio.wait([work])
+    return work.result()
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:

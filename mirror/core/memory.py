@@ -16,7 +16,7 @@ def read_headroom_bytes(root: Path = Path("/sys/fs/cgroup"), process: Path = Pat
     try:
         resident_bytes = int((process / "statm").read_text().split()[1]) * mmap.PAGESIZE
         return max(0, _read_limit_bytes(root, (process / "cgroup").read_text()) - resident_bytes)
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return 0
 
 

@@ -317,7 +317,7 @@ def manifest_media_type(data: bytes) -> str | None:
     """
     try:
         document = json.loads(check_json_size(data))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(document, dict):
         return None

@@ -12,21 +12,18 @@ import contextvars
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from concurrent.futures import Executor
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class NoThreadError(OSError):
     """No thread was available. The work has not started, and never will."""
 
 
-async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run blocking work in a thread, and return its result. Raises `NoThreadError`, or what the work raises.
 
     Work that has started continues if the caller is cancelled.
@@ -34,7 +31,7 @@ async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> 
     return await begin_in_thread(None, partial(work, *args, **kwargs))
 
 
-async def in_thread_or_here(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread_or_here[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `in_thread`, but run the work on the event loop if no thread is available.
 
     Use it for work that must not be skipped, such as closing a file.
@@ -45,7 +42,7 @@ async def in_thread_or_here(work: Callable[P, T], *args: P.args, **kwargs: P.kwa
         return work(*args, **kwargs)
 
 
-def begin_in_thread(executor: Executor | None, work: Callable[[], T]) -> asyncio.Future[T]:
+def begin_in_thread[T](executor: Executor | None, work: Callable[[], T]) -> asyncio.Future[T]:
     """Submit work to an executor, or to the event loop's default one if None. Raises `NoThreadError`."""
     # `result` decides whether the work runs: either a thread marks it as running first, or it is cancelled below.
     result: Future[T] = Future()
@@ -71,7 +68,7 @@ def started_threads(count: int) -> ThreadPoolExecutor:
     return pool
 
 
-def _work(result: Future[T], work: Callable[[], T]) -> T:
+def _work[T](result: Future[T], work: Callable[[], T]) -> T:
     if not result.set_running_or_notify_cancel():
         raise NoThreadError("it was given up")  # no caller sees this
     try:

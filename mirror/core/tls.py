@@ -1,8 +1,7 @@
 """Builds the TLS contexts for registries, peers and the Kubernetes API.
 
-The agent should accept the CAs that containerd accepts, on every version of Python. So it does not use
-`ssl.create_default_context`, which is stricter than Go in two ways. From Python 3.13 on, it refuses a CA without key
-usage or key identifiers. Before 3.13, it accepts only a root certificate as a CA.
+The agent should accept the CAs that containerd accepts. So it does not use `ssl.create_default_context`, which refuses
+a CA without key usage or key identifiers.
 
 Go also reads every file in the directories of `SSL_CERT_DIR`, whereas OpenSSL finds only files that are named by their
 hash. The agent follows Go, so that a pod can use the trust store of its node, whatever the distribution.
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 BUNDLE_BYTES_MAX: Final = 4 * 1024 * 1024
-_LEGACY_SERVER_CONNECT: Final = 0x4  # `ssl` names this option only from Python 3.12 on
 _CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
@@ -47,7 +45,7 @@ def tls_context(
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_alpn_protocols(["http/1.1"])
     if system_cas:
-        context.options |= _LEGACY_SERVER_CONNECT | ssl.OP_NO_RENEGOTIATION
+        context.options |= ssl.OP_LEGACY_SERVER_CONNECT | ssl.OP_NO_RENEGOTIATION
     if system_cas and not skip_verify:
         context.load_default_certs()
         _load_directories(context)

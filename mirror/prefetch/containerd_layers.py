@@ -85,7 +85,7 @@ class StoredImage(NamedTuple):
         if not blobs or len(blobs) != len(diffs):
             raise ValueError("it is not a container image")
         described = [Descriptor(str(each.descriptor.get("mediaType")), each.digest, each.size) for each in blobs]
-        return list(map(Layer, described, diffs, chain_ids(self.config)))
+        return list(map(Layer, described, diffs, chain_ids(self.config), strict=False))
 
 
 async def put_layers(

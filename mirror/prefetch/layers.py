@@ -73,7 +73,7 @@ class Layers:
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 steps = await walk_to_image(read, root)
-        except (SourceError, TimeoutError, ValueError):
+        except SourceError, TimeoutError, ValueError:
             if root not in self._awaited:
                 self._missed[root] = self._clock() + AGAIN_S
             return None

@@ -343,7 +343,7 @@ def expiry(labels: Mapping[str, str]) -> float:
     """Return when a lease with these labels expires, in Unix time, or 0 if it has no valid expiry label."""
     try:
         return datetime.fromisoformat(labels[EXPIRES_LABEL]).timestamp()
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return 0.0
 
 

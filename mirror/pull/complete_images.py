@@ -82,7 +82,7 @@ class AllOrNothing:
         try:
             async with asyncio.timeout(ATTESTED_S_MAX):
                 await self._registries.authorize(index)
-        except (UnavailableError, TimeoutError):
+        except UnavailableError, TimeoutError:
             return False
         except SourceError:
             return True
@@ -101,12 +101,10 @@ class AllOrNothing:
                     content = await self.open(part)
                     await content.body.aclose()
 
-        reason = None
         try:
             async with asyncio.TaskGroup() as tasks:
                 for each in objects:
                     tasks.create_task(check(each))
         except* SourceError as group:
-            reason = group.exceptions[0]  # not raised here: Python before 3.11.4 would wrap it in a group
-        if reason is not None:
+            reason = group.exceptions[0]
             raise NotFoundError(f"not all of its blobs can be had here: {reason}") from reason

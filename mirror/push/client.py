@@ -99,7 +99,7 @@ class RegistryClient:
         with self.open(repository, kind, digest) as response:
             try:
                 data = response.read(MANIFEST_BYTES_MAX)
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 data = b""
         if not digest.matches(data):
             raise RegistryError(f"{digest} arrived incomplete or with wrong bytes; try again")
@@ -205,5 +205,5 @@ def _refusal(error: HTTPError) -> RegistryError:
         try:
             first = json.loads(error.read(4096))["errors"][0]
             return RegistryError(str(first["message"]), error.code, str(first.get("code")))
-        except (ValueError, LookupError, TypeError, OSError):
+        except ValueError, LookupError, TypeError, OSError:
             return RegistryError(f"the agent answered {error.code} {error.reason}", error.code)

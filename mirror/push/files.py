@@ -26,7 +26,7 @@ import secrets
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
 
     from mirror.push.catalog import Name
 
-T = TypeVar("T")
 _ALGORITHMS: Final = ("sha256", "sha512")
 
 log = logging.getLogger(__name__)
@@ -129,11 +128,11 @@ class Files:
         self._lock = None
         self.problem = "the agent is shutting down"
 
-    async def run(self, work: Callable[..., T], *arguments: object) -> T:
+    async def run[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Run `work(*arguments)`, which makes file calls, in a thread. Raises `OSError`."""
         return await begin_in_thread(self.threads, partial(work, *arguments))
 
-    async def change(self, work: Callable[..., T], *arguments: object) -> T:
+    async def change[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Run `work(*arguments)`, which writes files, in a thread.
 
         Raises `NoSpaceError` instead of `OSError`, and also if `problem` is set.

@@ -8,6 +8,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.background_tasks import shielded
 from mirror.core.errors import CorruptError
 from mirror.core.file_systems import allocate_exactly
 from mirror.core.oci import Digest
@@ -74,7 +75,7 @@ class Upload:
     async def abort(self) -> None:
         """Delete what was written, even if the caller is cancelled meanwhile."""
         if not self._ended:
-            await asyncio.shield(self._blobs.in_background(self._discard()))
+            await shielded(self._blobs.in_background(self._discard()))
 
     async def _adopt(self, digest: Digest) -> None:
         await self._blobs.adopt(self._file, digest, self.size)
@@ -97,7 +98,7 @@ class Upload:
     async def _written(self) -> None:
         """Wait for the running write, if any. Cancelling the caller does not cancel the write."""
         if self._writing is not None:
-            await asyncio.shield(self._writing)
+            await shielded(self._writing)
 
     def _write(self, batch: list[bytes]) -> None:
         with self._file.open("ab") as file:

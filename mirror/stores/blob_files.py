@@ -7,8 +7,9 @@ import gc
 import os
 import re
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
+from mirror.core.background_tasks import shielded
 from mirror.core.oci import Digest, InvalidReferenceError
 from mirror.core.threads import begin_in_thread
 
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from concurrent.futures import Executor
     from pathlib import Path
 
-T = TypeVar("T", bound="tuple[int, Any] | None")
 
 _NAMES: Final = {"sha256": re.compile("[0-9a-f]{64}"), "sha512": re.compile("[0-9a-f]{128}")}
 
@@ -38,7 +38,7 @@ def names_in(directory: Path) -> set[str]:
     """
     try:
         return set(filter(_NAMES[directory.name].fullmatch, os.listdir(directory)))  # noqa: PTH208
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return set()
 
 
@@ -80,7 +80,7 @@ def closed_on_failure(descriptor: int) -> Iterator[None]:
         raise
 
 
-async def open_in_thread(open_file: Callable[[], T], threads: Executor | None) -> T:
+async def open_in_thread[T: tuple[int, Any] | None](open_file: Callable[[], T], threads: Executor | None) -> T:
     """Call `open_file` in a thread, and return its result: None, or a tuple that starts with a file descriptor.
 
     If the caller is cancelled before the thread finishes, the descriptor is closed. Clients disconnect often, and a
@@ -88,12 +88,12 @@ async def open_in_thread(open_file: Callable[[], T], threads: Executor | None) -
     """
     opening = begin_in_thread(threads, open_file)
     try:
-        return await asyncio.shield(opening)
+        return await shielded(opening)
     except asyncio.CancelledError:
         opening.add_done_callback(_close)
         raise
 
 
-def _close(opening: asyncio.Future[T]) -> None:
+def _close[T: tuple[int, Any] | None](opening: asyncio.Future[T]) -> None:
     if not opening.cancelled() and opening.exception() is None and (opened := opening.result()) is not None:
         os.close(opened[0])

@@ -41,7 +41,7 @@ class LayoutWatcher:
     _events: list[StoreEvent] = field(default_factory=list)
     _has_events: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def watch(self, listing: list[StoreEvent]) -> AsyncGenerator[list[StoreEvent], None]:
+    async def watch(self, listing: list[StoreEvent]) -> AsyncGenerator[list[StoreEvent]]:
         self.is_running = True
         self._events = listing
         follower = asyncio.create_task(self._follow())

@@ -64,6 +64,6 @@ def _subject(manifest: bytes) -> str | None:
     """Return the digest in a manifest's `subject`, or None if it has none."""
     try:
         subject = orjson.loads(manifest)["subject"]["digest"]
-    except (orjson.JSONDecodeError, KeyError, TypeError):
+    except orjson.JSONDecodeError, KeyError, TypeError:
         return None
     return subject if isinstance(subject, str) else None

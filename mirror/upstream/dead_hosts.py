@@ -54,5 +54,5 @@ class DeadHosts:
 def _has_unacknowledged_bytes(connection: socket.socket) -> bool:
     try:
         return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder) > 0
-    except (OSError, ValueError):  # it is closed
+    except OSError, ValueError:  # it is closed
         return False

@@ -15,7 +15,7 @@ import random
 import time
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from gossip.config import Config
 from gossip.counters import Counters
@@ -55,8 +55,6 @@ REMOVED = (1000, 4000)
 LEFT = (900, 4000)
 FALL_S = 10.0
 FORGET_S = Config("me").forget_s / 2 + 1.0
-
-T = TypeVar("T")
 
 
 def main(members: int, keys: int) -> None:
@@ -249,7 +247,7 @@ def shown(what: str, call: Callable[[], object], sound: Callable[[object], bool]
     figure(what, min(times), "ms", CALL_MS)
 
 
-def in_steps(
+def in_steps[T](
     what: str, call: Callable[[], Generator[None, None, T] | None], sound: Callable[[T], bool] = lambda _: True
 ) -> None:
     """Print the longest step and the total time of a stepwise call, each as the best of several rounds."""

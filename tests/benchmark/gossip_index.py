@@ -13,7 +13,7 @@ import argparse
 import gc
 import random
 import time
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from gossip.config import Config
 from gossip.state.lookup import Lookup
@@ -32,8 +32,6 @@ CHANGES = 20_000
 PURGES = 100
 LIMIT = 64
 MICRO = 1e6
-
-T = TypeVar("T")
 
 
 def main(members: int, keys_per_member: int, distinct: int) -> None:
@@ -126,7 +124,7 @@ def assert_applied(held: ORSet, delta: Snapshot | Interval) -> None:
     assert outcome is Outcome.APPLIED
 
 
-def timed(call: Callable[[T], object], arguments: Iterable[T]) -> list[float]:
+def timed[T](call: Callable[[T], object], arguments: Iterable[T]) -> list[float]:
     """The microseconds that each call took."""
     times = []
     for argument in arguments:

@@ -1,16 +1,11 @@
-"""The contract between a gossip node and its transport. Any other implementation must pass these tests.
-
-They run with aiozmq, which is used before Python 3.14, and with its replacement `gossip.network.zmq_connection`.
-"""
+"""The contract between a gossip node and its transport. Any other implementation must pass these tests."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import socket
-import sys
 from collections import Counter
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -18,7 +13,6 @@ import pytest
 
 from gossip import BindError, ClusterSecret
 from gossip.network.transport import Address, Handler, Transport
-from gossip.network.zmq_connection import create_zmq_connection
 from gossip.wire.codec import MESSAGE_BYTES_MAX
 from tests.support.ports import free_ports
 from tests.waiting import HANG_S, until
@@ -118,13 +112,9 @@ class End:
             reply(answer)
 
 
-@pytest.fixture(params=["aiozmq", "pyzmq"])
-async def end(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., End]]:
-    """Create ends with one implementation, close them afterwards, and fail if a transport reported a failure."""
-    if request.param == "aiozmq" and sys.version_info >= (3, 14):
-        pytest.skip("aiozmq cannot be imported since Python 3.14")
-    create = create_zmq_connection if request.param == "pyzmq" else import_module("aiozmq").create_zmq_connection
-    monkeypatch.setattr("gossip.network.channel.create_zmq_connection", create)
+@pytest.fixture
+async def end() -> AsyncIterator[Callable[..., End]]:
+    """Create ends, close them afterwards, and fail if a transport reported a failure."""
     made: list[End] = []
 
     def make(*keys: CurveKeys) -> End:

@@ -153,7 +153,7 @@ async def ask(
                 break
             body += chunk
         return Answer(int(head.split(" ")[1]), bytes(body), complete=len(body) == length)
-    except (ConnectionError, asyncio.IncompleteReadError):
+    except ConnectionError, asyncio.IncompleteReadError:
         return Answer(0, bytes(body), complete=False)
     finally:
         writer.close()

@@ -133,7 +133,7 @@ class Agent:
             async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=HANG_S)) as session:
                 async with session.get(f"http://{self.node.address}:{METRICS_PORT}/{path}") as response:
                     return await response.text()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
     async def metric(self, name: str, **labels: str) -> float:

@@ -125,8 +125,7 @@ async def docker_hub(lab: Lab, registry: Registry) -> AsyncIterator[Path]:
     finally:
         server.close()
         for writer in writers:
-            with suppress(AttributeError):  # Python 3.11 cannot abort a TLS transport that was closed twice
-                writer.transport.abort()
+            writer.transport.abort()
         await asyncio.gather(*filter(None, tasks))
 
 

@@ -206,7 +206,7 @@ def _basic_credentials(header: str) -> tuple[str, str] | None:
         return None
     try:
         username, _, password = base64.b64decode(encoded).decode().partition(":")
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return ("", "")
     return (username, password)
 

@@ -188,5 +188,5 @@ class Backend:
 def _expires_at(authorization: str) -> float:
     try:
         return json.loads(base64.urlsafe_b64decode(authorization.split(".")[1] + "=="))["exp"]
-    except (IndexError, KeyError, ValueError):
+    except IndexError, KeyError, ValueError:
         return 0

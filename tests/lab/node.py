@@ -9,7 +9,7 @@ import shutil
 import time
 from collections import ChainMap
 from functools import partial
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import grpc
 import grpc.aio
@@ -39,7 +39,6 @@ START_TIMEOUT_S = 20.0
 PULL_TIMEOUT_S = 100.0
 CALL_TIMEOUT_S = 20.0
 
-Answer = TypeVar("Answer", bound="Message")
 Client = Literal["ctr", "cri", "podman", "skopeo"]
 
 
@@ -259,7 +258,7 @@ state = "{self.directory}/state"
             environment=self._login(image, auth),
         )
 
-    async def cri(
+    async def cri[Answer: Message](
         self,
         method: str,
         request: Message,

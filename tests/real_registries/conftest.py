@@ -80,4 +80,4 @@ def pytest_terminal_summary(terminalreporter) -> None:
         lines.insert(1, ["-" * width for width in widths])
         terminalreporter.line("")
         for line in lines:
-            terminalreporter.line(f"| {' | '.join(map(str.ljust, line, widths))} |")
+            terminalreporter.line(f"| {' | '.join(map(str.ljust, line, widths, strict=False))} |")

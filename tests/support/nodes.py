@@ -20,7 +20,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from starlette.types import ASGIApp
@@ -47,8 +47,6 @@ from mirror.upstream.endpoints import Registries
 from tests.support import simulated_time
 from tests.support.fake_edges import FakeClient, FakeGossip, FakeUpstream, MemoryResponse, MemoryStore, call
 
-T = TypeVar("T")
-
 SECRET = ClusterSecret(b"a secret of at least thirty-two bytes, for tests")
 OPEN = Policy({"*": RegistryPolicy(authorize=Authorize.OPEN)})
 """The rules for scenes that are not about who may pull."""
@@ -60,7 +58,7 @@ _identity = cache(Identity.generate)
 """All nodes share one key, because making one takes a process."""
 
 
-def run(scene: Coroutine[Any, Any, T]) -> T:
+def run[T](scene: Coroutine[Any, Any, T]) -> T:
     """Run a scene in simulated time, which `time.time` and `time.monotonic` follow too."""
     began = time.time()
     with asyncio.Runner(loop_factory=simulated_time.SimulatedLoop) as runner:

@@ -11,7 +11,7 @@ def _can_ask() -> bool:
         file.write(b"x")
         try:
             return os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT) == 1
-        except (AttributeError, OSError):
+        except AttributeError, OSError:
             return False
 
 

@@ -95,7 +95,7 @@ async def scripted(script: Script, host: str = HOST, *, tls: ssl.SSLContext | No
             request = Heard(head[0], CIMultiDict((name, value) for name, _, value in lines))
             heard.append(request)
             await script(request, writer)
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()

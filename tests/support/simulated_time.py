@@ -10,9 +10,7 @@ import math
 import selectors
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class SimulatedLoop(asyncio.SelectorEventLoop):
@@ -32,7 +30,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         # After half a year, adding a nanosecond changes no float, so asyncio would never find a timer due.
         self._clock_resolution = max(self._clock_resolution, math.ulp(self._now))
 
-    def run_in_executor(self, _executor: Executor | None, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def run_in_executor[T](self, _executor: Executor | None, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """Do blocking work at once. The clock would not wait for a thread, so results would depend on the machine.
 
         The loop must have no default executor either, because asyncio starts a thread to shut it down.
@@ -60,7 +58,7 @@ class _Jumping(selectors.DefaultSelector):
         return ready
 
 
-def run(scene: Coroutine[Any, Any, T]) -> T:
+def run[T](scene: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in simulated time."""
     with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         return runner.run(scene)

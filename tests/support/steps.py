@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-T = TypeVar("T")
 
-
-def outcome(steps: Generator[None, None, T]) -> T:
+def outcome[T](steps: Generator[None, None, T]) -> T:
     """Exhaust the generator and return its return value."""
     while True:
         try:

@@ -48,7 +48,7 @@ class MemberClient:
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 answer = orjson.loads(await self.peers.ask_part(holder, path))
-        except (UnavailableError, TimeoutError, ValueError):
+        except UnavailableError, TimeoutError, ValueError:
             return {}
         return answer if isinstance(answer, dict) else {}
 

@@ -49,7 +49,7 @@ async def _may_have(upstream: Source, verified: Verified) -> bool:
             await upstream.resolve(Request(verified.repository, Kind.MANIFEST, verified.digest, accept=ACCEPT))
     except RefusedError as error:
         return error.status != 404
-    except (SourceError, TimeoutError):
+    except SourceError, TimeoutError:
         pass
     return True
 

@@ -93,7 +93,7 @@ class RegistryCheck:
                     await self._upstream.confirm(request)
         except RefusedError as refusal:
             return refusal.status
-        except (SourceError, TimeoutError):
+        except SourceError, TimeoutError:
             self._failures[repository.registry] = self._failures.get(repository.registry, 0) + 1
             return None
         return 200

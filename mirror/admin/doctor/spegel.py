@@ -69,5 +69,5 @@ def _text(directory: Path) -> str | None:
     try:
         text = read(directory / FILE_NAME)
         return None if text is None else without_block(text)[0]
-    except (OSError, FileTextError):
+    except OSError, FileTextError:
         return None

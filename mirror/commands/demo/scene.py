@@ -343,7 +343,7 @@ async def knows_loaded(agent: Agent) -> None:
                     if (await response.json())["images"]:
                         return
                 await asyncio.sleep(POLL_INTERVAL_S)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         raise SceneError(f"{agent.name} did not learn of {LOADED}. Its log ends with:\n{agent.log_end()}") from None
 
 

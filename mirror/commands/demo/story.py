@@ -30,6 +30,7 @@ from mirror.commands.demo.scene import (
     running_agents,
 )
 from mirror.commands.demo.view import Claim, Pulled, View
+from mirror.core.background_tasks import shielded
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -57,7 +58,7 @@ async def _run_story(directory: Path, view: View, *, once: bool) -> int:
     layout = directory / "registry"
     building = asyncio.create_task(asyncio.to_thread(build_demo_image, layout))
     try:
-        size = await asyncio.shield(building)
+        size = await shielded(building)
     except asyncio.CancelledError:
         # Wait for the build. Otherwise its thread would write to the directory while that is being removed.
         await asyncio.wait([building])

@@ -20,7 +20,7 @@ HIDDEN: Final = (Path("/home"), Path("/root"), Path("/run/user"), Path("/etc/ssh
 ANYWHERE: Final = "192.0.2.1"
 """A documentation address (RFC 5737), used to look up the default route. Nothing is sent to it."""
 OTHERS: Final = (
-    "Put the program where the service can use it: python3 -m venv /opt/skvaller && /opt/skvaller/bin/pip install ."
+    "Put the program where the service can use it: python3.14 -m venv /opt/skvaller && /opt/skvaller/bin/pip install ."
 )
 """The advice that is printed if the service cannot use this program."""
 
@@ -45,7 +45,7 @@ def started_at(service: str) -> float:
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)  # noqa: S603
         since_boot_s = int(done.stdout) / 1e6
-    except (OSError, subprocess.SubprocessError, ValueError):
+    except OSError, subprocess.SubprocessError, ValueError:
         return math.inf
     return time.time() - time.monotonic() + since_boot_s if since_boot_s else math.inf
 

@@ -90,10 +90,7 @@ def _allows_root(path: Path, access: int) -> bool:
         shift = 3
     else:
         shift = 0
-    try:
-        return bool(status.st_mode >> shift & access) or "system.posix_acl_access" in os.listxattr(path)
-    except AttributeError:  # some builds of Python lack it
-        return False
+    return bool(status.st_mode >> shift & access) or "system.posix_acl_access" in os.listxattr(path)
 
 
 def advice(files: Sequence[NamedFile], program: Path, flags: Mapping[str, str | bool]) -> str:

@@ -129,7 +129,7 @@ def read_key(file: Path) -> KeyPair | None:
     try:
         pair = KeyPair.parse(read(file) or "")
         _shake_hands(pair)
-    except (FileTextError, ValueError, ssl.SSLError):
+    except FileTextError, ValueError, ssl.SSLError:
         return None
     # In a directory such as /tmp, any user could have made the file.
     return pair if file.stat().st_uid in {0, os.geteuid(), file.parent.stat().st_uid} else None

@@ -51,5 +51,5 @@ def _run(*arguments: str) -> subprocess.CompletedProcess[str] | None:
     try:
         # Older versions expand imports in their working directory, which is the root under an init system.
         return subprocess.run(command, capture_output=True, errors="replace", timeout=RUN_S_MAX, cwd="/", check=False)  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None

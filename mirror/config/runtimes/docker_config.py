@@ -94,7 +94,7 @@ def find_dockerd() -> tuple[Path, list[str]] | None:
     try:
         process = Path(f"/proc/{int(pid_file.read_bytes())}")
         words = (process / "cmdline").read_text(errors="replace").split("\0")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     with suppress(OSError):  # the agent may lack the privileges for this check
         if not (process / "ns/net").samefile("/proc/self/ns/net"):

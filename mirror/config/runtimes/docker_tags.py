@@ -40,7 +40,7 @@ async def may_have_newer_image(socket: Path, store: Source, request: Request, la
             pulled = {digest for origin, digest in map(parse_image_name, names) if origin == request.repository}
     except TimeoutError:
         return True
-    except (UnavailableError, InvalidReferenceError):
+    except UnavailableError, InvalidReferenceError:
         return False
     if not pulled or last in pulled:
         return False

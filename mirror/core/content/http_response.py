@@ -140,7 +140,7 @@ def read_descriptor(request: Request, response: Head) -> Descriptor | None:
         if not isinstance(digest, Digest):
             digest = Digest.parse(response.headers.get("Docker-Content-Digest", ""))
         descriptor = Descriptor(read_media_type(request, response), digest, read_length(response))
-    except (InvalidReferenceError, UnavailableError):
+    except InvalidReferenceError, UnavailableError:
         return None
     if request.kind is Kind.MANIFEST and not is_manifest_type(descriptor.media_type):
         return None

@@ -112,7 +112,7 @@ class ResumingBody:
         self._replacement: Content | None = None  # what that search has found
         self._no_replacement = ""  # why that search has failed
 
-    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk]:
         """Yield the bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be
         wrong.
         """
@@ -148,7 +148,7 @@ class ResumingBody:
                         yield chunk
                         self._piece = None
                         self._position += moved(chunk)
-            except (CorruptError, NoSourceLeftError):
+            except CorruptError, NoSourceLeftError:
                 raise
             except UnavailableError as error:
                 if self._position < self._stop:

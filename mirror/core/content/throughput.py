@@ -22,7 +22,7 @@ def received_on(connection: socket.socket) -> int | None:
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED_AT + 8)
         (received,) = struct.unpack_from("=Q", info, _BYTES_RECEIVED_AT)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return int(received)
 
@@ -31,5 +31,5 @@ def unread_on(connection: socket.socket) -> int:
     """How many bytes have arrived but have not been read yet; 0 if the connection is closed."""
     try:
         return int.from_bytes(fcntl.ioctl(connection, termios.FIONREAD, bytes(4)), sys.byteorder)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

@@ -137,13 +137,13 @@ def read_manifest_type(said: str, data: bytes) -> str | None:
 class _PartlyReadBody:
     """The bytes that were already read from a body, and then its rest."""
 
-    def __init__(self, begun: bytearray, rest: AsyncGenerator[bytes, None], body: Body) -> None:
+    def __init__(self, begun: bytearray, rest: AsyncGenerator[bytes], body: Body) -> None:
         self._begun = begun
         self._rest = rest
         self._is_read = False
         self._body = body
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def pieces(self) -> AsyncGenerator[bytes]:
         """Yield the chunks in order."""
         begun = bytes(self._begun)
         self._begun = bytearray()
@@ -170,7 +170,7 @@ class _HashedBody:
         self._digest = digest
         self._positions = positions
 
-    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk]:
         """Yield the bytes in order. If the digest is wrong, raises `CorruptError` instead of yielding the last
         chunk.
         """

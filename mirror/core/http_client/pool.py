@@ -6,7 +6,7 @@ Source: RFC 9112 section 9.3.1 (retrying requests).
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from mirror.core.content.throughput import received_on
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable
 
     from mirror.core.http_client.connection import Connection
-
-T = TypeVar("T")
 
 
 class Pool:
@@ -47,7 +45,7 @@ class Pool:
         """The running total of the bytes that have reached this pool's sockets, whether or not they were read."""
         return self._closed_bytes + sum(received_on(each.socket) or 0 for each in self._servers if each.is_open)
 
-    async def request(
+    async def request[T](
         self,
         server: Hashable,
         connect: Callable[[], Awaitable[Connection]],

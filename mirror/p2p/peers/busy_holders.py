@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import call
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest
@@ -42,8 +42,6 @@ WAIT_S: Final = 22.0
 """The longest wait for a busy holder. It is a little less than `mirror.pull.oci_api.endpoints.ANSWER_S_MAX`."""
 POLL_S: Final = 0.25
 """How often a waiting request checks that its holder is still there."""
-
-T = TypeVar("T", bound="Content | Descriptor")
 
 
 class RuntimeRoute(Protocol):
@@ -88,7 +86,7 @@ class BusyHolders:
         ask = partial(self._peers.open_at, request=stream, waited_s=OVERTAKING_WAIT_S, is_patient=True)
         return await self._wait(request, error, ask, self._upstream.open)
 
-    async def _wait(
+    async def _wait[T: Content | Descriptor](
         self,
         request: Request,
         error: SourceError,
@@ -123,14 +121,16 @@ class BusyHolders:
             await asyncio.Future()  # another event has to end the wait
 
 
-async def _until_answered(ask: Callable[[Holder], Awaitable[T]], holder: Holder) -> T | None:
+async def _until_answered[T: Content | Descriptor](ask: Callable[[Holder], Awaitable[T]], holder: Holder) -> T | None:
     with suppress(SourceError, OSError):  # a timeout is an OSError too
         async with asyncio.timeout(WAIT_S):
             return await ask(holder)
     return None
 
 
-async def _until_recovered(ask: Callable[[Request], Awaitable[T]], request: Request, retry_s: float) -> T:
+async def _until_recovered[T: Content | Descriptor](
+    ask: Callable[[Request], Awaitable[T]], request: Request, retry_s: float
+) -> T:
     """Repeat a request for as long as the registry's errors invite a retry. Raises the registry's refusal."""
     while retry_s:
         await asyncio.sleep(retry_s)

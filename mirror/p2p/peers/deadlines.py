@@ -37,7 +37,7 @@ class Deadlines:
         return deadline
 
     @asynccontextmanager
-    async def timeout(self, seconds: float) -> AsyncGenerator[Deadline, None]:
+    async def timeout(self, seconds: float) -> AsyncGenerator[Deadline]:
         """Raise `TimeoutError` after `seconds` plus the allowance, like `asyncio.timeout`."""
         async with asyncio.timeout(None) as limit:
             with self.after(seconds, lambda: limit.reschedule(0)) as deadline:
@@ -117,7 +117,7 @@ class Waits:
         self.by_name: dict[str, set[asyncio.Timeout]] = {}
 
     @asynccontextmanager
-    async def of(self, name: str) -> AsyncGenerator[None, None]:
+    async def of(self, name: str) -> AsyncGenerator[None]:
         """Wrap a wait for the peer `name`. If `end` is called for that peer, the block raises `UnavailableError`."""
         waits = self.by_name.setdefault(name, set())
         wait = asyncio.timeout(None)

@@ -13,7 +13,7 @@ from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Descriptor, Digest
 from mirror.p2p.peers.health import TIMING
 from mirror.p2p.peers.hedging import HedgeDelay, Race
-from mirror.p2p.peers.source import Peers, T, discard
+from mirror.p2p.peers.source import Peers, discard
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -62,7 +62,7 @@ class LastResort:
         """Open an object at the registry, or at a normally skipped peer if the registry fails."""
         return await self._first(request, self._upstream.open, self._peers.open)
 
-    async def _first(
+    async def _first[T: Content | Descriptor](
         self,
         request: Request,
         ask_upstream: Callable[[Request], Awaitable[T]],
@@ -111,7 +111,9 @@ class LastResort:
             raise error
 
 
-async def _until_served(ask_peers: Callable[[], Awaitable[T]], returned: Callable[[], set[str]]) -> T:
+async def _until_served[T: Content | Descriptor](
+    ask_peers: Callable[[], Awaitable[T]], returned: Callable[[], set[str]]
+) -> T:
     """After `SILENT_REGISTRY_S`, ask the peers whenever `returned` names a further holder. The caller ends the wait."""
     await asyncio.sleep(SILENT_REGISTRY_S)
     tried: set[str] = set()

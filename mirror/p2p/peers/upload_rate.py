@@ -80,7 +80,7 @@ class _PacedBody:
         self._open = True
         rate.uploads += 1
 
-    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk]:
         """Yield the body in slices, each at its reserved time."""
         loop = asyncio.get_running_loop()
         async with aclosing(self._body.pieces()) as pieces:

@@ -8,7 +8,7 @@ is the requester's first missing piece, for which its runtime has waited long.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,11 +25,9 @@ NAMES: Final = 4
 ON_TRACK: Final = 2.0
 """A piece that is still arriving is forwarded if it has taken at most this multiple of the usual time, or is urgent."""
 
-Key = TypeVar("Key")
-
 
 @dataclass(frozen=True, slots=True)
-class Upload(Generic[Key]):
+class Upload[Key]:
     """The decision to send piece number `piece` of the blob `object`, starting `offset` bytes into the piece."""
 
     object: Key
@@ -47,7 +45,7 @@ class Nothing:
     """The uploader has none of the requested pieces."""
 
 
-class Uploader(Generic[Key]):
+class Uploader[Key]:
     """Picks the pieces that this node uploads, and counts the running uploads.
 
     `pieces` returns the pieces that this node has of a blob. `pace` is this node's own download rate. `contacts` is

@@ -119,7 +119,7 @@ class Relay:
         rest = range(position, self._size)
         return replace(self._transfer.content, positions=rest, body=self._transfer.take_over(rest))
 
-    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk]:
         """Yield the holder's bytes."""
         try:
             async with aclosing(self._relayed.body.pieces()) as chunks:

@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from mirror.core.background_tasks import shielded
 from mirror.core.content.source import read_all
 from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
@@ -221,7 +222,7 @@ class Access:
             # Equal requests share one proof. A repetition does not, because the first request may hang.
             key = object() if request.is_decisive else (request.repository, request.digest, request.authorization)
             proof = self._requests.send(key, lambda: self._upstream.prove(request))
-            return Answer(await asyncio.shield(proof), None)
+            return Answer(await shielded(proof), None)
         if not is_download:
             return Answer(await self._upstream.resolve(request), None)
         content = await self._downloads.open(request)

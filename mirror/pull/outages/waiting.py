@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from mirror.pull.policy import TAG_MOMENT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine, Hashable
 
-T = TypeVar("T")
 
 STEP_S: Final = 0.1
 """The default duration of one step of a wait."""
@@ -36,7 +35,7 @@ async def wait_step(tasks: Collection[asyncio.Task[Any]], wait_s: float, step_s:
     return min(loop_time() - before, max(wait_s / STEPS_MIN, 2 * STEP_S))
 
 
-class SharedRequests(Generic[T]):
+class SharedRequests[T]:
     """Running requests by key, which pulls can share.
 
     A pull joins only a request that began within `TAG_MOMENT_S`, so it does not join one that has been hanging.

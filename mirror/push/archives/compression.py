@@ -6,16 +6,11 @@ import bz2
 import gzip
 import io
 import lzma
-import sys
 import zlib
+from compression import zstd
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from mirror.push.archives.limits import COPY_BYTES, CUT, WINDOW_BYTES_MAX, ArchiveError
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -161,7 +161,7 @@ def _check_start(head: bytes) -> None:
         return
     try:
         tarfile.TarInfo.frombuf(head, "utf-8", "replace")  # the oldest format has a checksum, but no magic number
-    except (tarfile.TarError, ValueError):
+    except tarfile.TarError, ValueError:
         if head.startswith((b"\xff\xfe", b"\xef\xbb\xbf")):
             problem = "the archive was saved as text, as PowerShell's > does; use `docker save --output FILE`"
         else:

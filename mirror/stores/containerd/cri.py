@@ -7,7 +7,7 @@ other failure raises `UnavailableError`. This module loads gRPC, so the agent im
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import grpc
 import grpc.aio
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-Reply = TypeVar("Reply", bound="Message")
 
 ANSWER_S_MAX: Final = 10.0
 """The timeout of every call except a pull."""
@@ -163,7 +162,7 @@ class Cri:
                 raise NoCriError("containerd runs without its CRI plugin") from error
             raise PullError(describe_error(error), is_missing=error.code() is grpc.StatusCode.NOT_FOUND) from error
 
-    async def _call(self, method: str, request: Message, answer: type[Reply]) -> Reply:
+    async def _call[Reply: Message](self, method: str, request: Message, answer: type[Reply]) -> Reply:
         try:
             reply: Reply = await self._method(method, request, answer)(request, timeout=ANSWER_S_MAX)
         except grpc.aio.AioRpcError as error:

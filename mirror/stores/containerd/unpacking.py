@@ -18,7 +18,7 @@ import asyncio
 import secrets
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import grpc
 import grpc.aio
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
     from mirror.core.oci import Descriptor, Digest
 
-Reply = TypeVar("Reply", bound="Message")
 
 PODS: Final = "k8s.io"
 """The containerd namespace that the CRI plugin uses for pods and their images."""
@@ -199,7 +198,7 @@ class Unpacker:
                 add = leases_pb2.AddResourceRequest(id=target, resource=resource)
                 await self._call("leases.v1.Leases/AddResource", add, Empty)
 
-    async def _call(
+    async def _call[Reply: Message](
         self,
         method: str,
         request: Message,

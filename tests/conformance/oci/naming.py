@@ -38,7 +38,7 @@ async def _forward_requests(name: str, reader: asyncio.StreamReader, writer: asy
         try:
             while True:
                 requests.write(named(await reader.readuntil(b"\r\n\r\n"), name))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             answering.cancel()
 
 

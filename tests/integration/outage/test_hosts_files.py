@@ -306,7 +306,7 @@ async def test_every_node_names_a_cache_that_works_only_for_the_runtime_and_the_
             file.hosts[0].is_down = True
             assert await site.start_pod(site.agents[2].node, file) == image
 
-        await asyncio.gather(*map(survives, files, images))
+        await asyncio.gather(*map(survives, files, images, strict=False))
 
 
 @pytest.mark.parametrize("delay_s", [1.5, pytest.param(28.0, marks=pytest.mark.release)])

@@ -147,6 +147,6 @@ async def test_a_slow_server_gives_the_new_image_also_just_after_an_outage(lab):
 
     troubles, scenes = zip(*SCENES.values(), strict=True)
     async with stories_in(lab, list(troubles), 1, [NO_MIRROR, CHECKOUT]) as (stories, nodes):
-        played = map(play, range(len(stories)), stories, scenes)
+        played = map(play, range(len(stories)), stories, scenes, strict=False)
         errors = await asyncio.gather(*played, return_exceptions=True)
     assert {name: error for name, error in zip(SCENES, errors, strict=True) if error} == {}

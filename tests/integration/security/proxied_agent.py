@@ -89,7 +89,7 @@ class ProxiedAgent:
                 connection.request(method, target, headers={"Authorization": authorization} if authorization else {})
                 response = connection.getresponse()
                 return response.status, f"{response.headers}{response.read().decode('latin-1')}"
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return 0, ""
 
     def pull(self, registry, repository, password="", port="client_port"):

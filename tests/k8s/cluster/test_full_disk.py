@@ -164,7 +164,7 @@ async def test_the_pins_of_running_images_leave_space_for_bursts_of_writes_as_wi
     for percent_per_s in (0.6, 5):  # 0.6 is 120 MB/s on a disk of 20 GB
         await until(lambda: max(used_percent(old.disk), used_percent(new.disk)) < 83.75, START_S_MAX)
         await until(lambda: used_percent(eks.disk) < 86.05, START_S_MAX)
-        peaks = await asyncio.gather(*map(burst, nodes, (1.2, 1.2, 3), [percent_per_s] * 3))
+        peaks = await asyncio.gather(*map(burst, nodes, (1.2, 1.2, 3), [percent_per_s] * 3, strict=False))
         assert all(peak < threshold for peak, threshold in zip(peaks, (85, 85, 90), strict=True)), peaks
         await asyncio.sleep(EVICTION_INTERVAL_S)
     assert await phases(plane) == ["Running"] * 3

@@ -81,7 +81,7 @@ class Mount(_message.Message):
     container_path: str
     readonly: bool
     image: Image
-    def __init__(self, container_path: _Optional[str] = ..., readonly: bool = ..., image: _Optional[_Union[Image, _Mapping]] = ...) -> None: ...
+    def __init__(self, container_path: _Optional[str] = ..., readonly: _Optional[bool] = ..., image: _Optional[_Union[Image, _Mapping]] = ...) -> None: ...
 
 class LinuxContainer(_message.Message):
     __slots__ = ()

@@ -53,7 +53,7 @@ def remove(root: Path, digest: Digest) -> None:
 
 
 async def told_until(
-    changes: AsyncGenerator[list[StoreEvent], None], last: StoreEvent, within_s: float = HANG_S
+    changes: AsyncGenerator[list[StoreEvent]], last: StoreEvent, within_s: float = HANG_S
 ) -> list[StoreEvent]:
     """All events up to and including `last`. Fails if it does not arrive in time."""
     told: list[StoreEvent] = []

@@ -9,6 +9,7 @@ import hashlib
 import ssl
 from base64 import b64encode
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
@@ -573,6 +574,23 @@ async def test_a_registry_with_tls_may_not_name_a_token_server_without_tls() -> 
     async with upstream_at("https://registry.test") as upstream:
         with pytest.raises(UnavailableError, match="without TLS"):
             await upstream.token_for_anybody(REGISTRY, Challenge("http://auth.test/token"))
+
+
+@pytest.mark.parametrize(
+    ("registry", "realm", "expected"),
+    [
+        ("https://10.0.0.1", "https://auth.test", True),
+        ("http://1.2.3.4", "http://auth.test", True),
+        ("https://1.2.3.4", "https://auth.test", False),
+        pytest.param("https://10.0.0.1", "http://auth.test", False, id="the agent would not ask it"),
+    ],
+)
+async def test_a_token_server_is_internal_if_an_internal_host_has_named_it(registry, realm, expected) -> None:
+    refusal = SimpleNamespace(status=401, headers={"WWW-Authenticate": f'Bearer realm="{realm}"'}, other_origin="")
+    async with upstream_at(registry) as upstream:
+        assert not upstream.tokens.is_internal(REGISTRY, realm)
+        upstream.tokens.record_challenge(REGISTRY, Endpoint(registry), refusal)
+        assert upstream.tokens.is_internal(REGISTRY, realm) == expected
 
 
 async def test_the_check_for_a_public_repository_may_use_a_token_server_without_tls() -> None:

@@ -43,7 +43,7 @@ class ApplyRequest(_message.Message):
     diff: _types_pb2.Descriptor
     mounts: _containers.RepeatedScalarFieldContainer[bytes]
     sync_fs: bool
-    def __init__(self, diff: _Optional[_Union[_types_pb2.Descriptor, _Mapping]] = ..., mounts: _Optional[_Iterable[bytes]] = ..., sync_fs: bool = ...) -> None: ...
+    def __init__(self, diff: _Optional[_Union[_types_pb2.Descriptor, _Mapping]] = ..., mounts: _Optional[_Iterable[bytes]] = ..., sync_fs: _Optional[bool] = ...) -> None: ...
 
 class ApplyResponse(_message.Message):
     __slots__ = ("applied",)

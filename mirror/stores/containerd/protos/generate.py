@@ -4,7 +4,7 @@
     python mirror/stores/containerd/protos/generate.py --check    exits with 1 when they are not up to date
 
 It needs exactly the version `TOOLS_VERSION` of grpcio-tools. Generated code records the protobuf version that made it,
-and an older protobuf refuses that code. This version records 6.30.0, which is the oldest that pyproject.toml allows.
+and an older protobuf refuses that code. This version records 7.35.1, and pyproject.toml allows no older one.
 Newer versions of protobuf accept the code, up to and including the next major version.
 """
 
@@ -17,7 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-TOOLS_VERSION = "1.72.2"
+TOOLS_VERSION = "1.86.1"
 ROOT = Path(__file__).parents[4]
 HEADER = b"# ruff: noqa\n# fmt: off\n# mypy: ignore-errors\n"
 PACKAGES = [Path("mirror/stores/containerd"), Path("tests/lab")]

@@ -158,7 +158,7 @@ class CheckingBody:
     async def aclose(self) -> None:
         return
 
-    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk]:
         assert samples(self.metrics, "skvaller_uploads") == {(): 1}
         yield DATA
 

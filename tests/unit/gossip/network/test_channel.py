@@ -1,4 +1,4 @@
-"""A channel handles the calls that aiozmq or its replacement makes."""
+"""A channel handles the calls that aiozmq makes."""
 
 from __future__ import annotations
 

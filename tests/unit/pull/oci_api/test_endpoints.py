@@ -32,7 +32,7 @@ class Body:
         self.breaks = breaks
         self.closed = asyncio.Event()
 
-    async def pieces(self) -> AsyncGenerator[Chunk, None]:
+    async def pieces(self) -> AsyncGenerator[Chunk]:
         while True:
             yield b"x" * (SIZE // 2)
             if self.breaks:
