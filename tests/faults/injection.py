@@ -22,6 +22,7 @@ from types import FrameType
 from typing import NamedTuple
 
 import mirror
+from mirror.core.content import chunks
 
 PRODUCT = str(Path(mirror.__file__).parent) + os.sep
 TESTS = str(Path(__file__).parent.parent) + os.sep
@@ -79,7 +80,7 @@ ERRORS = {
     "recv_into": (errno.ECONNRESET, errno.ENOMEM, SHORT),
     "send": (errno.ENOBUFS, errno.EAGAIN, SHORT),
     "pread": (errno.EIO, MEMORY, SHORT),
-    "preadv": (errno.EAGAIN, errno.EIO, MEMORY),
+    "preadv": (errno.EAGAIN,),
     "pwrite": (*NO_DISK, SHORT),
     "sendfile": (errno.EIO, errno.ENOMEM, errno.EAGAIN, SHORT),
     "splice": (errno.EIO, errno.ENOMEM, errno.EAGAIN, SHORT),
@@ -117,10 +118,11 @@ class Injection:
             self._fault = None
 
     def __enter__(self):
-        for name in ("open", "dup", "pipe2", "pread", "preadv", "pwrite", "sendfile", "splice", "fstat", "stat"):
+        for name in ("open", "dup", "pipe2", "pread", "pwrite", "sendfile", "splice", "fstat", "stat"):
             self._wrap(os, name, name)
         for name in ("posix_fadvise", "replace", "fsync"):
             self._wrap(os, name, name)
+        self._wrap(chunks, "_preadv2", "preadv")
         self._wrap(io, "open", "io.open")
         self._wrap(fcntl, "fcntl", "fcntl")
         for name in ("recv", "recv_into", "send", "connect"):
@@ -158,7 +160,7 @@ class Injection:
             real(*arguments, **named)
         if error == SHORT:
             return real(*shortened(call, arguments), **named)
-        return fail(error)
+        return -1 if call == "preadv" else fail(error)  # that one is called in the C library
 
     def _record_call(self, call):
         site = find_site(call)
