@@ -14,6 +14,7 @@ from mirror.commands import Commands, complain
 from mirror.commands.push_agent import IMAGE_HELP, declare, listed_name, platforms_text, pushed_view
 from mirror.commands.remove import select_names
 from mirror.commands.tables import printable
+from mirror.core.paths import exists, is_file
 
 if TYPE_CHECKING:
     import argparse
@@ -84,7 +85,7 @@ def _output(path: Path | None) -> Iterator[IO[bytes]]:
     """
     if path is None:
         yield sys.stdout.buffer
-    elif path.exists() and (not path.is_file() or _is_descriptor(path)):
+    elif exists(path) and (not is_file(path) or _is_descriptor(path)):
         with path.open("wb") as file:
             yield file
     else:

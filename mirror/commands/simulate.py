@@ -17,6 +17,7 @@ from mirror.commands import Commands, complain
 from mirror.commands.flags import duration
 from mirror.core.error_text import describe_error
 from mirror.core.options import read_duration
+from mirror.core.paths import is_dir
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -134,7 +135,7 @@ def _run(options: argparse.Namespace) -> int:
     from gossip.planning import begin, to_svg, to_text
 
     plot: Path | None = options.plot
-    if plot is not None and (plot.suffix != PLOT_SUFFIX or not plot.parent.is_dir()):
+    if plot is not None and (plot.suffix != PLOT_SUFFIX or not is_dir(plot.parent)):
         complain(f"--plot: {plot} must be an {PLOT_SUFFIX} file in a directory that exists")
         return USAGE_ERROR
     try:

@@ -10,6 +10,8 @@ import mmap
 from math import inf
 from pathlib import Path
 
+from mirror.core.paths import exists
+
 
 def read_headroom_bytes(root: Path = Path("/sys/fs/cgroup"), process: Path = Path("/proc/self")) -> float:
     """Return the memory limit minus the resident memory: infinity without a limit, and 0 if either is unknown."""
@@ -36,8 +38,8 @@ def _read_limit_bytes(root: Path, memberships: str) -> float:
         mount = root
         group = paths[""]
         names = ["memory.max", "memory.high"]
-    if not (mount / "cgroup.procs").exists():  # the groups are not mounted, which hides any limit
+    if not exists(mount / "cgroup.procs"):  # the groups are not mounted, which hides any limit
         return 0
     files = (mount / each / name for each in (group, *group.parents) for name in names)
-    limits = (file.read_text().strip() for file in files if file.exists())
+    limits = (file.read_text().strip() for file in files if exists(file))
     return min((int(limit) for limit in limits if limit != "max"), default=inf)

@@ -16,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.paths import is_file
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -73,7 +75,7 @@ def _load_directories(context: ssl.SSLContext) -> None:
 
 def _certificates_in(file: Path) -> set[bytes]:
     with suppress(OSError):
-        if file.is_file():
+        if is_file(file):
             with file.open("rb") as opened:
                 return set(_CERTIFICATE.findall(opened.read(BUNDLE_BYTES_MAX)))
     return set()

@@ -34,6 +34,7 @@ from mirror.core import disk
 from mirror.core.error_text import describe_error
 from mirror.core.errors import SourceError
 from mirror.core.oci import Digest
+from mirror.core.paths import exists, is_dir
 from mirror.core.threads import begin_in_thread
 from mirror.push.catalog import MARKS, Record, State
 from mirror.stores.blob_files import names_in
@@ -214,10 +215,10 @@ class Files:
             leftover.unlink()
 
     def _scan(self) -> Contents:
-        blobs = [each for each in (self.path / "blobs" / name for name in _ALGORITHMS) if each.is_dir()]
+        blobs = [each for each in (self.path / "blobs" / name for name in _ALGORITHMS) if is_dir(each)]
         digests = [Digest(each.name, name) for each in blobs for name in names_in(each)]
         found = Contents({digest: self.blob(digest).stat().st_size for digest in digests})
-        found.is_draining = (self.path / "draining").exists()
+        found.is_draining = exists(self.path / "draining")
         with _ignored_if_damaged(self.path / "names"), suppress(FileNotFoundError):
             document = _unsealed(self.path / "names", dict)[0]
             marks = {each.value: each for each in MARKS}

@@ -19,6 +19,7 @@ from mirror.admin.doctor.findings import Finding, Level
 from mirror.config.runtimes.atomic_files import FileTextError, read
 from mirror.config.runtimes.certs_dirs import FILE_NAME, registries_in, split
 from mirror.config.runtimes.hosts_toml import without_block
+from mirror.core.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,7 +42,7 @@ def find_leftovers(config_path: Path) -> Iterator[SpegelLeftovers]:
             written = [
                 name for name, text in texts.items() if _SIGNATURE.search(text or "") or (text == "" and name in saved)
             ]
-            restored = [name for name in saved if name in written or not (root / name).exists()]
+            restored = [name for name in saved if name in written or not exists(root / name)]
             yield SpegelLeftovers(root, tuple(written), tuple(restored))
 
 

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, Descriptor, Digest
+from mirror.core.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -154,7 +155,7 @@ def _write_document(blobs: Path, media_type: str, document: dict[str, Any]) -> D
 
 def _write_name(layout: Path, name: str, image: Descriptor) -> None:
     index = layout / "index.json"
-    listed = json.loads(index.read_bytes())["manifests"] if index.exists() else []
+    listed = json.loads(index.read_bytes())["manifests"] if exists(index) else []
     kept = [entry for entry in listed if entry.get("annotations", {}).get(NAME_ANNOTATION) != name]
     entry = _as_json(image) | {"annotations": {NAME_ANNOTATION: name}}
     document = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*kept, entry]}

@@ -26,6 +26,7 @@ from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.tls_transport import ONLY_PLAIN
 from mirror.core.oci import Repository, Tag
+from mirror.core.paths import is_file
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
 
@@ -89,7 +90,7 @@ def _library_files(root: Path) -> list[Path]:
     return sorted(
         file
         for file in root.rglob("*")
-        if file.is_file() and not file.is_symlink() and skipped.isdisjoint(file.relative_to(root).parts)
+        if is_file(file) and not file.is_symlink() and skipped.isdisjoint(file.relative_to(root).parts)
     )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from mirror.config.settings.own_address import source_addresses
+from mirror.core.paths import exists, is_dir
 
 BOOTED: Final = Path("/run/systemd/system")
 """This directory exists if systemd is the running init system (sd_booted(3))."""
@@ -27,7 +28,7 @@ OTHERS: Final = (
 
 def has_systemd() -> bool:
     """Whether systemd runs on this machine."""
-    return BOOTED.is_dir()
+    return is_dir(BOOTED)
 
 
 def systemctl(*words: str) -> str:
@@ -74,7 +75,7 @@ def why_unusable(file: Path) -> str:
     The service must be able to see the program and its Python installation. No user other than root may have write
     access to them, because that user could then run code as root.
     """
-    if not file.exists():
+    if not exists(file):
         return f"{file} does not exist"
     for path in (file, Path(sys.executable), Path(sys.prefix), Path(sys.base_prefix)):
         real = path.resolve()

@@ -19,6 +19,7 @@ from mirror.config.runtimes import processes
 from mirror.config.runtimes.atomic_files import Action, Change
 from mirror.config.runtimes.docker_config import find_dockerd
 from mirror.config.settings.installed import SETTINGS_FILE
+from mirror.core.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -77,7 +78,7 @@ def write_proxy(
 
     The hosts of those `seeds` that are URLs are added to `no_proxy`, so that the agent reaches them directly.
     """
-    if file.exists() and not record.is_ours(file):
+    if exists(file) and not record.is_ours(file):
         return Change(file, Action.SKIPPED, "you have edited it")
     if not variables:
         return record.remove(file)

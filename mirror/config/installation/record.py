@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.config.runtimes.atomic_files import Action, Change, FileTextError, guarded, is_rehearsed, remove, replace
+from mirror.core.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -102,7 +103,7 @@ class Record:
             raise FileTextError("it exists, and `skvaller install` did not write it: move it away and try again")
         if ours:
             self._record_fingerprint(path, new)
-        if path.exists():
+        if exists(path):
             self._restrict_mode(path, mode)
             replace(path, data)
         else:
@@ -171,7 +172,7 @@ def _load(path: Path) -> tuple[dict[str, list[str]], dict[str, dict[str, Any]]]:
 
 def _make_directories(file: Path) -> None:
     """Create the missing parent directories of a file, readable by all users regardless of root's umask."""
-    for directory in reversed([each for each in file.parents if not each.exists()]):
+    for directory in reversed([each for each in file.parents if not exists(each)]):
         directory.mkdir(exist_ok=True)
         directory.chmod(0o755)
 

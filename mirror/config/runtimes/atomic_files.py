@@ -19,6 +19,8 @@ from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.paths import exists, is_dir
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
@@ -112,7 +114,7 @@ def replace(file: Path, text: str | bytes, mode: int | None = None) -> None:
     if is_rehearsed():
         return
     temporary = _temporary(file)
-    before = file.stat() if mode is None and file.exists() else None
+    before = file.stat() if mode is None and exists(file) else None
     permissions = stat.S_IMODE(before.st_mode) if before else mode
     try:
         descriptor = os.open(
@@ -190,7 +192,7 @@ def reason(error: OSError) -> str:
 
 def missing_directories(file: Path) -> list[Path]:
     """The file's parent directories that do not exist, innermost first."""
-    return [directory for directory in file.parents if not directory.exists()]
+    return [directory for directory in file.parents if not exists(directory)]
 
 
 def sweep(root: Path, files: Iterable[Path]) -> list[Change]:
@@ -200,7 +202,7 @@ def sweep(root: Path, files: Iterable[Path]) -> list[Change]:
         for leftover in sorted(directory.glob(f"{TEMPORARY_PREFIX}*")):
             if is_rehearsed():
                 pass
-            elif leftover.is_dir():
+            elif is_dir(leftover):
                 shutil.rmtree(leftover, ignore_errors=True)
             else:
                 leftover.unlink(missing_ok=True)

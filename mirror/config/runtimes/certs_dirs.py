@@ -18,6 +18,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.paths import exists, is_dir
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -35,9 +37,9 @@ def registries_in(root: Path) -> list[str]:
 
     Raises `OSError` if it cannot be read.
     """
-    if not root.exists():
+    if not exists(root):
         return []
-    return sorted(entry.name for entry in root.iterdir() if entry.is_dir() and not entry.name.startswith("."))
+    return sorted(entry.name for entry in root.iterdir() if is_dir(entry) and not entry.name.startswith("."))
 
 
 def in_force(roots: Sequence[Path]) -> dict[str, Path]:

@@ -29,6 +29,7 @@ from mirror.config.runtimes.atomic_files import (
     remove,
 )
 from mirror.config.runtimes.certs_dirs import DEFAULT_DIRECTORY, in_force
+from mirror.core.paths import exists, is_dir
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,7 +52,7 @@ def combined_path(roots: Sequence[Path]) -> Path:
 def is_operator_made(roots: Sequence[Path]) -> bool:
     """Whether the operator created the combined directory."""
     directory = combined_path(roots)
-    return len(roots) > 1 and directory.is_dir() and not (directory / MARK).exists()
+    return len(roots) > 1 and is_dir(directory) and not exists(directory / MARK)
 
 
 def link(roots: Sequence[Path]) -> Change:
@@ -76,11 +77,11 @@ def _link(roots: Sequence[Path]) -> Change:
     mark = directory / MARK
     if is_rehearsed():
         links = {each.name: each.readlink() for each in directory.glob("*") if each.is_symlink()}
-        if not mark.exists():
+        if not exists(mark):
             return Change(directory, Action.CREATED, DETAIL)
         return Change(directory, Action.UNCHANGED if links == wanted else Action.CHANGED, DETAIL)
     action = Action.UNCHANGED
-    if not mark.exists():
+    if not exists(mark):
         create(mark, f"{_TEXT}{len(missing_directories(mark))}\n")
         action = Action.CREATED
     for old in directory.iterdir():

@@ -27,6 +27,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 from mirror.core.content.image_objects import NESTING_MAX
 from mirror.core.content.platforms import platform_of
 from mirror.core.oci import MANIFEST_BYTES_MAX, OCI_MANIFEST, Digest, Kind, check_json_size
+from mirror.core.paths import is_dir, is_file
 from mirror.push.archives import limits
 from mirror.push.archives.compression import MAGIC_BYTES, compression_of, decompressed
 from mirror.push.archives.limits import ArchiveError, Budget, LimitError
@@ -117,7 +118,7 @@ def read_archive(
     """
     with ExitStack() as stack:
         files: _Directory | Tar
-        if isinstance(source, Path) and source.is_dir():
+        if isinstance(source, Path) and is_dir(source):
             files = _Directory(source)
         else:
             stream = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
@@ -157,7 +158,7 @@ class _Directory:
     def size(self, name: str) -> int | None:
         file = self._path / name
         # Docker's manifest.json counts as missing, because the paths in it could lead out of the directory.
-        return file.stat().st_size if name != "manifest.json" and file.is_file() else None
+        return file.stat().st_size if name != "manifest.json" and is_file(file) else None
 
     def open(self, name: str) -> IO[bytes]:
         return (self._path / name).open("rb")
