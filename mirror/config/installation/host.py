@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import grp
 import math
+import os
+import pwd
 import stat
 import subprocess
 import sys
@@ -82,8 +85,16 @@ def why_unusable(file: Path) -> str:
         if hidden := hidden_by(real):
             return f"{real} is below {hidden}, which the service does not see"
         for each in (real, *real.parents):
-            status = each.stat()
-            writable_by_others = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not status.st_mode & stat.S_ISVTX
-            if status.st_uid != 0 or writable_by_others:
+            if _others_can_change(each):
                 return f"users other than root can change {each}"
     return ""
+
+
+def _others_can_change(path: Path) -> bool:
+    status = path.stat()
+    writers = 0 if status.st_mode & stat.S_ISVTX else status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    # conda's files are writable by their group. With an ACL, that bit stands for further users too.
+    if writers == stat.S_IWGRP and status.st_gid == 0 and "system.posix_acl_access" not in os.listxattr(path):
+        has_members = any(user.pw_uid != 0 and user.pw_gid == 0 for user in pwd.getpwall())
+        writers = has_members or bool(set(grp.getgrgid(0).gr_mem) - {"root"})
+    return status.st_uid != 0 or bool(writers)
