@@ -22,6 +22,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 BUNDLE_BYTES_MAX: Final = 4 * 1024 * 1024
+SYSTEM_BUNDLES: Final = (
+    Path("/etc/ssl/certs/ca-certificates.crt"),  # Debian, Ubuntu, Alpine
+    Path("/etc/pki/tls/certs/ca-bundle.crt"),  # RHEL
+    Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),  # Fedora
+    Path("/etc/ssl/ca-bundle.pem"),  # SUSE
+)
 _CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
@@ -49,8 +55,7 @@ def tls_context(
     if system_cas:
         context.options |= ssl.OP_LEGACY_SERVER_CONNECT | ssl.OP_NO_RENEGOTIATION
     if system_cas and not skip_verify:
-        context.load_default_certs()
-        _load_directories(context)
+        _load_directories(context, _load_bundle(context))
     for file in ca_files:
         context.load_verify_locations(file)
     if certificate is not None:
@@ -59,15 +64,30 @@ def tls_context(
     return context
 
 
-def _load_directories(context: ssl.SSLContext) -> None:
+def _load_bundle(context: ssl.SSLContext) -> Path | None:
+    """Trust `SSL_CERT_FILE` or else the system's bundle, and return that file.
+
+    A Python with its own OpenSSL, such as conda's, would use its own bundle, which lacks a company's CAs.
+    """
+    if not os.environ.get("SSL_CERT_FILE"):
+        for bundle in SYSTEM_BUNDLES:
+            with suppress(OSError):
+                context.load_verify_locations(bundle, None if os.environ.get("SSL_CERT_DIR") else bundle.parent)
+                return bundle
+    context.load_default_certs()
+    default = ssl.get_default_verify_paths().cafile
+    return Path(default) if default else None
+
+
+def _load_directories(context: ssl.SSLContext, bundle: Path | None) -> None:
     """Trust the certificates in `SSL_CERT_DIR`. Dangling links, unreadable files and other content are skipped."""
     found: set[bytes] = set()
     for directory in filter(None, os.environ.get("SSL_CERT_DIR", "").split(":")):
         with suppress(OSError):
             found.update(*map(_certificates_in, Path(directory).iterdir()))
     # Parsing is the slow part, and the default bundle has most of these certificates.
-    if found and (bundle := ssl.get_default_verify_paths().cafile):
-        found -= _certificates_in(Path(bundle))
+    if found and bundle:
+        found -= _certificates_in(bundle)
     for certificate in sorted(found):
         with suppress(ssl.SSLError):
             context.load_verify_locations(cadata=certificate.decode("ascii", "ignore"))
