@@ -14,10 +14,13 @@ from mirror.core.content.aiohttp_response import CLIENT_ERRORS, read_body
 from mirror.core.content.http_response import reason
 from mirror.core.options import read_addresses
 from mirror.core.plain_text import plain_text
+from mirror.core.threads import in_thread_or_here
+from mirror.core.tls import tls_context
 from mirror.p2p.discovery.polling import POLL_INTERVAL_S, SeedError
 from mirror.upstream.proxies import Proxies
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Sequence
 
 PAGE_S_MAX: Final = 5.0
@@ -39,6 +42,7 @@ class HttpSeeds:
     def __init__(self, url: str) -> None:
         self.seeds: Sequence[str] = ()
         self._url = url
+        self._tls: ssl.SSLContext | None = None
 
     async def ask(self, _now: float) -> float:
         """Download the list, and keep its first `SEEDS_MAX` seeds. Return the seconds until the next poll."""
@@ -55,7 +59,11 @@ class HttpSeeds:
         url = self._url
         proxies = Proxies.read(os.environ)
         for _ in range(REDIRECTS_MAX):
-            async with session.get(url, proxy=proxies.find(url), allow_redirects=False) as response:
+            if self._tls is None and url.lower().startswith("https:"):
+                self._tls = await in_thread_or_here(tls_context, system_cas=True)
+            async with session.get(
+                url, proxy=proxies.find(url), ssl=self._tls or True, allow_redirects=False
+            ) as response:
                 if response.status == 200:
                     return await read_body(response, PAGE_BYTES_MAX)
                 if response.status // 100 != 3 or "Location" not in response.headers:

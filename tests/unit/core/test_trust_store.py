@@ -1,4 +1,4 @@
-"""The agent reads the directories of SSL_CERT_DIR as containerd does."""
+"""The agent reads the system's bundle and the directories of SSL_CERT_DIR as containerd does."""
 
 from __future__ import annotations
 
@@ -29,3 +29,15 @@ def test_every_certificate_is_trusted_whatever_its_files_name_and_neighbours(
     trusted = tls_context(system_cas=True).get_ca_certs(binary_form=True)
     assert set(trusted) == set(map(ssl.PEM_cert_to_DER_cert, (own, first, second)))
     assert tls_context().get_ca_certs() == []  # as for peers
+
+
+@pytest.mark.parametrize(("variable", "expected"), [("", "system.pem"), ("chosen.pem", "chosen.pem")])
+def test_the_systems_bundle_replaces_pythons_own_unless_a_variable_names_one(tmp_path, monkeypatch, variable, expected):
+    monkeypatch.chdir(tmp_path)
+    for name in ("system.pem", "chosen.pem"):
+        trustme.CA().cert_pem.write_to_path(name)
+    monkeypatch.setattr("mirror.core.tls.SYSTEM_BUNDLES", (tmp_path / "missing.pem", tmp_path / "system.pem"))
+    monkeypatch.setenv("SSL_CERT_FILE", variable)
+    monkeypatch.setenv("SSL_CERT_DIR", "")
+    trusted = tls_context(system_cas=True).get_ca_certs(binary_form=True)
+    assert trusted == [ssl.PEM_cert_to_DER_cert(Path(expected).read_text())]
