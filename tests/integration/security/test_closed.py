@@ -59,7 +59,8 @@ async def test_wrong_requests_get_the_right_status(pair: tuple[Lab, list[Agent]]
         ("/v2/lib/app/blobs/uploads/?ns=registry.test", ["-X", "POST"], 405),
         ("/", [], 307),  # to the live page
         ("/v2/", ["-H", "Host: attacker.example"], 403),
-        ("/v2/", ["-H", "Host:"], 403),
+        ("/v2/", ["-H", "Host;"], 403),  # empty
+        ("/v2/", ["-H", "Host:"], 400),  # missing
     ]  # fmt: skip
     answers = [await ask(node, path, *options) for path, options, _ in wrong]
     assert answers == [status for _, _, status in wrong]
