@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from tests.k8s.tools import ROOT, require
 from tests.lab.cache import BUILD_TIMEOUT_S, FetchError, place, run
+from tests.lab.fetch_containerd import debian_archive
 from tests.lifecycle.versions import source
 
 if TYPE_CHECKING:
@@ -76,6 +77,7 @@ def build_base() -> str:
     with tempfile.TemporaryDirectory() as context:
         shutil.copy(Path(__file__).with_name("base.Dockerfile"), Path(context, "Dockerfile"))
         shutil.copy("/etc/ssl/certs/ca-certificates.crt", Path(context, "pip.pem"))
+        Path(context, "host.conf").write_text(run("apt-config", "dump", "Acquire::Check-Valid-Until"))
         return _once(
             f"python:{_hash(Path(context), debian)}",
             lambda name: buildah("build", *OPTIONS, f"--build-arg=DEBIAN={debian}", f"--tag={name}", context),
@@ -146,7 +148,17 @@ def _build_debian(name: str) -> None:
     with tempfile.TemporaryDirectory() as work:
         root = Path(work, "root")
         packages = "--include=ca-certificates,netbase,tzdata"
-        run("debootstrap", "--variant=minbase", packages, DEBIAN, root, timeout_s=BUILD_TIMEOUT_S)
+        script = "sid"  # an older debootstrap has none under the name of this release
+        run(
+            "debootstrap",
+            "--variant=minbase",
+            packages,
+            DEBIAN,
+            root,
+            debian_archive(),
+            script,
+            timeout_s=BUILD_TIMEOUT_S,
+        )
         container = buildah("from", "scratch")
         buildah("copy", "--quiet", container, root, "/")
         buildah("commit", "--quiet", "--rm", container, name)

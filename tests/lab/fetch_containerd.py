@@ -112,7 +112,7 @@ def unpack(work: Path, suite: str, *packages: str) -> Path:
     """Download packages of a Debian release and unpack them into one tree, without changing the host's apt lists."""
     sources = work / "debian.sources"
     sources.write_text(
-        f"Types: deb\nURIs: {_debian_archive()}\nSuites: {suite}\nComponents: main\nSigned-By: {KEYRING}\n"
+        f"Types: deb\nURIs: {debian_archive()}\nSuites: {suite}\nComponents: main\nSigned-By: {KEYRING}\n"
     )
     (work / "lists").mkdir()
     options = [
@@ -140,7 +140,7 @@ def _is_recent(directory: Path) -> bool:
     return tuple(map(int, version(directory).split(".")[:2])) >= TRANSFER_SERVICE_SINCE
 
 
-def _debian_archive() -> str:
+def debian_archive() -> str:
     """Return the URL of the host's Debian archive, which has the other releases too."""
     release = platform.freedesktop_os_release().get("VERSION_CODENAME", "")
     conditions = ("Created-By: Packages", "Component: main", f"Release: {release}")
