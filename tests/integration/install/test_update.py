@@ -32,6 +32,11 @@ async def put_release(machine: Booted) -> None:
     released = await asyncio.to_thread(code_of, LAST_RELEASE)
     for package in ("gossip", "mirror"):
         shutil.copytree(released / package, machine.path(f"/opt/released/{package}"))
+    # That release needs the guide's `chmod go-w` for conda's Python. The file is the host's, so a copy covers it.
+    await machine.run(
+        "python=$(realpath /opt/skvaller/bin/python); install -m 755 $python /opt/python-copy"
+        " && mount --bind /opt/python-copy $python"
+    )
     put_program(machine, is_released=True)
 
 
