@@ -21,10 +21,15 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(1500)]
 
 CERTIFICATES = "grep -rls 'BEGIN CERTIFICATE' /etc/containerd /var/lib/skvaller || true"
 
+RELEASED = """import os, sys
+sys.path.insert(0, "/opt/released")
+os.environ.setdefault("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt")  # that release needs it with conda's Python
+"""
+
 
 def put_program(machine: Booted, *, is_released: bool) -> None:
     """Replace the program, as pip does."""
-    first = "import sys\nsys.path.insert(0, '/opt/released')\n" if is_released else ""
+    first = RELEASED if is_released else ""
     machine.path(SKVALLER).write_text(f"#!/opt/skvaller/bin/python\n{first}from mirror.cli import main\nmain()\n")
 
 
