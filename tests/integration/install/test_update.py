@@ -23,7 +23,7 @@ CERTIFICATES = "grep -rls 'BEGIN CERTIFICATE' /etc/containerd /var/lib/skvaller 
 
 RELEASED = """import os, sys
 sys.path.insert(0, "/opt/released")
-os.environ.setdefault("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt")  # that release needs it with conda's Python
+os.environ.setdefault("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt")  # for conda's Python
 """
 
 
