@@ -24,7 +24,7 @@ from tests.lifecycle.versions import source
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-DEBIAN: Final = "forky"  # the official image has trixie, whose own Python is too old
+DEBIAN: Final = "forky"
 HASH_DIGITS: Final = 16
 INPUTS: Final = "k8s/Dockerfile* k8s/build-image k8s/requirements* k8s/shrink.py pyproject.toml README.md LICENSE"
 STORAGE: Final = (f"--root={place('images')}", "--runroot=/run/skvaller-tests-images")
