@@ -32,7 +32,7 @@ class TokenGuard(TokenRelay):
 
         return super().in_front_of(guarded, itself)
 
-    def _shows_realm(self, registry: str, challenge: Challenge | None) -> bool:
+    def _shows_realm(self, scope: Scope, registry: str, challenge: Challenge | None) -> bool:
         return False
 
     async def _relay(self, http: Request, form: list[tuple[str, str]], realm: Realm) -> Response:

@@ -48,6 +48,11 @@ class FailingServer:
         """Another server on this host, with a certificate from the same authority."""
         return FailingServer(self.host, port, self._authority, handle)
 
+    def rename(self, host: str) -> None:
+        """Have another host in the URL and, from the next start, in the certificate. The test leads that host here."""
+        self.url = f"https://{host}:{self.port}"
+        self._certificate = self._authority.issue_cert(host)
+
     def bytes_sent(self, digest: object = "") -> int:
         """Return the body bytes sent for one object, or by default for all requests."""
         return sum(each.body_bytes for each in self.requests if each.path.endswith(str(digest)))

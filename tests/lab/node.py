@@ -94,6 +94,7 @@ class Node:
         discard_unpacked_layers: bool = False,
         concurrent_layer_fetch_buffer: int = 0,
         max_concurrent_downloads: int = 3,
+        enforce_destination_policy: bool = True,
         sandbox_image: str = "registry.test/pause:1",
     ) -> None:
         """Write containerd's configuration, in a form that 1.6 and later understand. It applies at the next start.
@@ -126,6 +127,7 @@ state = "{self.directory}/state"
   {buffer}
 [plugins."io.containerd.transfer.v1.local"]
   {buffer}
+  {"" if enforce_destination_policy else "enforce_destination_policy = false"}
   max_concurrent_downloads = {max_concurrent_downloads}
 [plugins."io.containerd.nri.v1.nri"]
   disable = true  # all nodes would bind the same socket, and one of two that start together would exit

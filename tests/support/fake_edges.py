@@ -27,6 +27,7 @@ class MemoryStore:
 
     keeps: bool = False
     answering_since: float | None = 0.0
+    has_destination_policy: bool = False
     objects: dict[Digest, bytes] = field(default_factory=dict, repr=False)
     came_from: dict[Digest, set[Repository]] = field(default_factory=dict)
     origin_changes: OriginChanges = field(default_factory=OriginChanges, repr=False)

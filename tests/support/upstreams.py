@@ -14,5 +14,6 @@ def upstream_of(registries: Registries, **changes) -> Upstream:
         "find_login": None,
         "find_registry_login": None,
         "keeps_refused": lambda _registry: False,
+        "has_destination_policy": lambda: False,
     }
     return Upstream(registries, **arguments | changes)

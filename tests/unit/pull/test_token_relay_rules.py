@@ -16,6 +16,7 @@ from mirror.pull.access.clients import OWN_REALM
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.pull.token_relay import REDIRECT_AFTER_S, TokenRelay
 from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header
+from mirror.upstream.destination_policy import DestinationPolicy
 from mirror.upstream.prefetch_logins import USERNAME
 from tests.support.simulated_time import run
 
@@ -57,6 +58,8 @@ class Agent:
         self.is_private = False
         self.has_cover = True
         self.is_internal = False
+        self.has_policy = False
+        self.scheme = "http"
         upstream = SimpleNamespace(
             tokens=SimpleNamespace(
                 relay=self._issue, needs_tls_settings=lambda *_: has_ca, is_internal=lambda *_: self.is_internal
@@ -65,6 +68,7 @@ class Agent:
             condition=SimpleNamespace(failing_s=lambda *_: self.failing_s),
             prober=SimpleNamespace(probe=lambda *_: asyncio.sleep(0, self.probe_failure)),
             has_mirrors=lambda _: self.has_cache,
+            destinations=DestinationPolicy(lambda: self.has_policy),
         )
         rules = {"refused": Refused.KEEP} if keeps else {}
         policy = Policy({"registry.test": RegistryPolicy(**rules)})
@@ -94,6 +98,7 @@ class Agent:
         parts = urlsplit(url)
         scope = {
             "type": "http",
+            "scheme": self.scheme,
             "method": "POST" if form else method,
             "path": parts.path,
             "query_string": parts.query.encode(),
@@ -228,6 +233,31 @@ def test_the_agent_waits_for_a_slow_internal_token_server_that_it_reaches(is_int
     agent = Agent(**PREFETCHES)
     agent.is_internal, agent.failing_s, agent.delay_s = is_internal, failing_s, SLOW_S
     assert log_in(agent, POST) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("client", "scheme", "has_policy", "host"),
+    [
+        (CONTAINERD, "http", True, "agent.test"),
+        (CONTAINERD, "https", True, "auth.test"),
+        (CONTAINERD, "http", False, "auth.test"),
+        (("user-agent", "skopeo"), "http", True, "auth.test"),
+    ],
+)
+def test_a_containerd_with_a_destination_policy_learns_no_token_server_without_tls(client, scheme, has_policy, host):
+    agent = Agent()
+    agent.scheme, agent.has_policy = scheme, has_policy
+    assert urlsplit(Challenge.find(run(agent.pull(client))).realm).hostname == host
+
+
+@pytest.mark.parametrize(
+    ("client", "status", "expected"),
+    [(ANONYMOUS, 200, ISSUED), (ANONYMOUS, DOWN, 503), (POST, 405, 405), (IDENTITY, 200, 503)],
+)
+def test_such_a_containerd_is_not_redirected_to_a_token_server_either(client, status, expected):
+    agent = Agent()
+    agent.has_policy, agent.status = True, status
+    assert log_in(agent, client | {"headers": [CONTAINERD]}) == [expected]
 
 
 def test_the_agents_own_client_gets_the_registrys_challenge():

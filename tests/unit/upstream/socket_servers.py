@@ -12,6 +12,7 @@ import uvloop
 
 from mirror.upstream.address_guard import AddressGuard
 from mirror.upstream.client import Client
+from mirror.upstream.destination_policy import DestinationPolicy
 from mirror.upstream.proxies import Proxies
 from tests.support.serving import HOST
 
@@ -20,9 +21,10 @@ on_both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["
 
 
 @asynccontextmanager
-async def client_of(*urls, proxy=""):
+async def client_of(*urls, proxy="", has_policy=False):
     client = Client(
         AddressGuard(lambda: [*urls, proxy or urls[0]]),
+        DestinationPolicy(lambda: has_policy),
         Proxies(proxy, proxy),
         connect_s=5,
         silence_s=5,
@@ -35,7 +37,7 @@ async def client_of(*urls, proxy=""):
 
 
 @asynccontextmanager
-async def listening(talk, tls=None):
+async def listening(talk, tls=None, host=HOST):
     """Yields the port."""
     tasks = []
 
@@ -47,7 +49,7 @@ async def listening(talk, tls=None):
         finally:
             writer.transport.abort()
 
-    server = await asyncio.start_server(converse, HOST, 0, ssl=tls)
+    server = await asyncio.start_server(converse, host, 0, ssl=tls)
     try:
         yield server.sockets[0].getsockname()[1]
     finally:
@@ -58,7 +60,7 @@ async def listening(talk, tls=None):
 
 
 @asynccontextmanager
-async def keeping(answer=lambda _: OK, tls=None):
+async def keeping(answer=lambda _: OK, tls=None, host=HOST):
     """A server that keeps its connections until `answer` returns None. Yields its URL and each connection's heads."""
     heard = []
 
@@ -71,8 +73,8 @@ async def keeping(answer=lambda _: OK, tls=None):
             writer.write(data)
             await writer.drain()
 
-    async with listening(talk, tls) as port:
-        yield f"{'https' if tls else 'http'}://{HOST}:{port}", heard
+    async with listening(talk, tls, host) as port:
+        yield f"{'https' if tls else 'http'}://{host}:{port}", heard
 
 
 async def get(client, url, method="GET", headers=(), **options):

@@ -26,7 +26,7 @@ def connect(monkeypatch, *, tcp_s=0, tls_s=0, tunnel_s=0, dial_s=0):
     monkeypatch.setattr(Dialer, "open_socket", lambda *_: asyncio.sleep(tcp_s))
     monkeypatch.setattr(connecting, "Connection", lambda _: connection)
     monkeypatch.setattr(connecting, "request_head", lambda *_: asyncio.sleep(tunnel_s, established))
-    route = Route(Url.parse("https://registry.test").origin, Url.parse("https://proxy.test"), tls_context())
+    route = Route(Url.parse("https://registry.test").origin, Url.parse("https://proxy.test"), tls_context(), None)
     simulated_time.run(Dialer(None, 5.5, lambda _: dial_s).connect(route))
 
 

@@ -15,6 +15,7 @@ from mirror.core.registry_state import State
 from mirror.upstream.bypasses import Bypasses, Cause
 from mirror.upstream.challenge import basic_header
 from mirror.upstream.connecting import ConnectTimeoutError, DialTimeoutError
+from mirror.upstream.destination_policy import DestinationPolicy
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.error_responses import LoginMissingError
 from mirror.upstream.health import RegistryHealth, Server
@@ -56,7 +57,7 @@ class Hosts:
         self.bypasses = Bypasses()
         self.registries = registries
         self.logins = logins = Logins()
-        self.sender = Sender(registries, self.health, logins)
+        self.sender = Sender(registries, self.health, logins, DestinationPolicy(lambda: False))
         self.sender.ping = self._ping
         self.mirrors = Mirrors(registries, self.health, self.bypasses, self.sender, logins, keeps=lambda _: keeps)
 
