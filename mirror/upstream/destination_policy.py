@@ -18,9 +18,12 @@ from ipaddress import IPv6Address, ip_address, ip_network
 from typing import TYPE_CHECKING, Final
 
 from cachetools import LRUCache
+from starlette.datastructures import Headers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from starlette.types import Scope
 
     from mirror.upstream.urls import Origin
 
@@ -81,6 +84,13 @@ class DestinationPolicy:
         """Whether the policy limits the requests of a client. It limits those that name no client, too."""
         is_covered = not user_agent or user_agent.startswith(_USER_AGENTS)
         return is_covered and self._is_enforced()
+
+    def must_confine(self, scope: Scope) -> bool:
+        """Whether the sender of a request to the agent must not be sent to a token server.
+
+        Without TLS to the agent, containerd would accept any server on loopback, also after a redirect.
+        """
+        return scope.get("scheme") == "http" and self.applies_to(Headers(scope=scope).get("user-agent", ""))
 
     def connected(self, host: str, address: str) -> None:
         """Record the address at which a host has accepted a connection. Its other addresses prove nothing."""

@@ -120,6 +120,7 @@ class FakeStore(FakeRegistry):
     objects: dict[Digest, bytes] | None = field(default_factory=dict)
     keeps: bool = False
     answering_since: float | None = 0.0
+    has_destination_policy: bool = False
 
     async def ingest(self, request: Request, size: int) -> None:
         return None

@@ -1,7 +1,10 @@
 """The real registry client, for tests that need none of the agent around it."""
 
+from mirror.upstream.destination_policy import DestinationPolicy
 from mirror.upstream.endpoints import Registries
 from mirror.upstream.source import Upstream
+
+NO_POLICY = DestinationPolicy(lambda: False)
 
 
 def upstream_of(registries: Registries, **changes) -> Upstream:

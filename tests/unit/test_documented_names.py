@@ -38,6 +38,8 @@ OTHERS = {
     "concurrent_layer_fetch_buffer",
     "config_path",
     "discard_unpacked_layers",
+    "enforce_destination_policy",
+    "enforce_local_pull_destination_policy",
     "image_pull_progress_timeout",
     "max_concurrent_downloads",
     "override_path",

@@ -260,6 +260,17 @@ def test_such_a_containerd_is_not_redirected_to_a_token_server_either(client, st
     assert log_in(agent, client | {"headers": [CONTAINERD]}) == [expected]
 
 
+@pytest.mark.parametrize(
+    ("setup", "is_private", "asked", "tested"), [({}, False, 1, 1), ({}, True, 2, 0), (KEEPS, False, 2, 0)]
+)
+def test_it_waits_again_for_a_failed_token_server_only_if_the_agent_could_stand_in(setup, is_private, asked, tested):
+    agent = Agent(**setup)
+    agent.has_policy, agent.status, agent.is_private = True, DOWN, is_private
+    client = {"headers": [CONTAINERD]}
+    assert log_in(agent, client, client) == [503, 503]
+    assert (len(agent.logins), agent.private.test_again.call_count) == (asked, tested)
+
+
 def test_the_agents_own_client_gets_the_registrys_challenge():
     assert run(Agent(**KEEPS).pull(("user-agent", OWN_CLIENT))) == [BEARER]
 

@@ -12,7 +12,9 @@ from mirror.core.errors import UnavailableError
 from mirror.pull.outages.probes import PULL_S_MAX, Probe, Probes, PullFailure
 from mirror.pull.outages.verdict import Result
 from mirror.upstream.challenge import Challenge
+from mirror.upstream.destination_policy import DestinationPolicy
 from tests.support.fake_edges import call
+from tests.support.upstreams import NO_POLICY
 from tests.unit.pull.moving_tag import REPOSITORY
 
 pytestmark = pytest.mark.simulated_time
@@ -38,7 +40,7 @@ class Runtime:
     direct: PullFailure | Exception | None = None
 
     async def probe(self, mirror_status=0):
-        self.probes = Probes(self)
+        self.probes = Probes(self, NO_POLICY)
         self.last = Probe(REPOSITORY, mirror_status=mirror_status)
         return await self.probes.ask(self.last, URL)
 
@@ -116,7 +118,7 @@ async def test_a_direct_pull_replaces_a_redirect_that_the_runtime_may_not_follow
 
 
 async def test_without_a_runtime_nothing_is_known():
-    assert await Probes(None).ask(Probe(REPOSITORY), URL) is Result.UNKNOWN
+    assert await Probes(None, NO_POLICY).ask(Probe(REPOSITORY), URL) is Result.UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -137,9 +139,9 @@ CHALLENGE = Challenge("https://auth.test/token", "registry", "repository:lib/app
 class LoggingIn:
     """Answers a challenge with `token` twice, if it has one, and then goes on to a registry that hangs."""
 
-    def __init__(self, token):
+    def __init__(self, token, destinations=NO_POLICY):
         self.token = token
-        self.probes = Probes(self)
+        self.probes = Probes(self, destinations)
         self.is_loaded = False
         self.is_pulling = False
 
@@ -176,5 +178,11 @@ async def test_the_agent_gets_the_runtimes_token_and_then_ends_its_pull(token):
         assert [each.status for each in await runtime.again] == [404, 404]
 
 
+async def test_a_runtime_that_could_be_led_to_loopback_learns_no_token_server():
+    runtime = LoggingIn(None, DestinationPolicy(lambda: True))
+    assert await runtime.probes.fetch_token(REPOSITORY, CHALLENGE) is None
+    assert runtime.challenge is None
+
+
 async def test_without_a_runtime_there_is_no_token():
-    assert await Probes(None).fetch_token(REPOSITORY, CHALLENGE) is None
+    assert await Probes(None, NO_POLICY).fetch_token(REPOSITORY, CHALLENGE) is None

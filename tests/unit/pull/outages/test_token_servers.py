@@ -18,6 +18,7 @@ from mirror.pull.policy import TAG_MOMENT_S, Policy, Refused, RegistryPolicy
 from mirror.upstream.endpoints import RuntimeTls
 from mirror.upstream.error_responses import LoginMissingError, OutageError
 from mirror.upstream.health import WAIT_S, RegistryHealth, Server
+from tests.support.upstreams import NO_POLICY
 from tests.unit.pull.moving_tag import REPOSITORY, V1
 from tests.unit.pull.outages.certificate_errors import caused_by
 
@@ -46,7 +47,9 @@ class Registry:
         self.condition = RegistryHealth(loop_time)
         self.prober = self.tokens = self
         policy = Policy({REGISTRY: RegistryPolicy(refused=Refused.KEEP)}) if keeps else Policy()
-        self.servers = TokenServers(self, Outages(self, Probes(None), lambda *_: False, Policy), lambda: policy)
+        self.servers = TokenServers(
+            self, Outages(self, Probes(None, NO_POLICY), lambda *_: False, Policy), lambda: policy
+        )
 
     def probe_url(self, _repository, _tag):
         return None
