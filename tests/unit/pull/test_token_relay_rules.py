@@ -271,6 +271,12 @@ def test_it_waits_again_for_a_failed_token_server_only_if_the_agent_could_stand_
     assert (len(agent.logins), agent.private.test_again.call_count) == (asked, tested)
 
 
+def test_any_other_client_is_still_sent_to_a_token_server_that_has_failed_the_agent():
+    agent = Agent(**PREFETCHES)
+    agent.status = DOWN
+    assert log_in(agent, POST, POST) == ["redirect"] * 2
+
+
 def test_the_agents_own_client_gets_the_registrys_challenge():
     assert run(Agent(**KEEPS).pull(("user-agent", OWN_CLIENT))) == [BEARER]
 
