@@ -59,4 +59,5 @@ def test_messages_alerts_and_the_chart_refer_to_existing_pages() -> None:
     texts = [path.read_text() for path in files if path.suffix in {".json", ".py", ".tpl", ".txt", ".yaml", ".yml"}]
     named = {name for text in texts for name in re.findall(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?", text)}
     assert "docs/guides/ci-jobs.md" in named
-    assert {name for name in named if not exists(ROOT / "README.md", name)} == {"docs/hosts.md"}, "containerd's page"
+    containerds_pages = {"docs/destination-policy.md", "docs/hosts.md"}
+    assert {name for name in named if not exists(ROOT / "README.md", name)} == containerds_pages
