@@ -55,6 +55,8 @@ class Demand:
     def sample(self, work: Work) -> None:
         """Follow the rate of delivery, up to the node's *capacity*: the rate that the reader and the CPU could take."""
         seconds, size, blocked_s, busy_s = (now - then for now, then in zip(work, self._work[0], strict=True))
+        if not seconds:  # the event loop's clock counts whole milliseconds
+            return
         self._work.append(work)
         capacity = size / work_s if (work_s := max(blocked_s, busy_s)) > 0 else inf
         latency_s = min(self._latencies_s, default=0.0)

@@ -10,7 +10,7 @@ import pytest
 
 from mirror.core.cpu import Usage
 from mirror.upstream import ranges
-from mirror.upstream.range_memory import EXTRA_BYTES_MAX
+from mirror.upstream.range_memory import EXTRA_BYTES_MAX, Demand, Work
 from mirror.upstream.ranges import MEMORY_BYTES, Downloads, ParallelBody
 from tests.support.simulated_time import run
 
@@ -102,3 +102,12 @@ def test_all_layers_together_stay_within_the_maximum(pull, layers):
 )
 def test_the_memory_does_not_grow_without_a_gain_or_near_the_containers_limit(pull, options):
     assert pull(**options)[1] <= 1.15 * MEMORY_BYTES
+
+
+def test_a_sample_in_the_instant_of_the_start_changes_nothing():
+    demand = Demand(Work(1.0, 0, 0.0, 0.0))
+    demand.record_latency(0.1)
+    demand.sample(Work(1.0, 1_000_000, 0.0, 0.0))
+    assert demand.wanted_bytes == 0
+    demand.sample(Work(2.0, 1_000_000, 0.0, 0.0))
+    assert demand.wanted_bytes > 0
