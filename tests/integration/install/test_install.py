@@ -124,6 +124,24 @@ async def test_the_agent_has_few_privileges_and_containerd_uses_it_only_while_it
         await machine.node.pull((await registry.publish("lib/app:v1", [MEGABYTE])).name)
 
 
+async def test_uninstall_leaves_no_failed_unit(lab: Lab) -> None:
+    registry = await lab.add_registry()
+    [node] = await lab.add_machines(1)
+    async with booted(node) as machine:
+        await start_containerd(machine, registry)
+        before = await files(machine)
+        await machine.run(f"{SKVALLER} install --restart-containerd")
+        # systemd counts a unit as failed if it is stopped while it starts. This start lasts until then.
+        drop_in = machine.path("/tmp/slow.conf")
+        drop_in.write_text("[Service]\nExecStartPre=sleep infinity\n")
+        await machine.run("install -D -t /run/systemd/system/skvaller-hosts.service.d /tmp/slow.conf")
+        await machine.run("systemctl daemon-reload && systemctl --no-block restart skvaller-hosts")
+        await until(partial(works, machine, "systemctl is-active skvaller-hosts | grep -x activating"))
+        await machine.run("skvaller uninstall")
+        assert not await machine.run("systemctl list-units --all --no-legend 'skvaller*'")
+        assert await files(machine) == before
+
+
 async def test_images_can_be_kept_in_a_directory_of_another_disk(lab: Lab) -> None:
     [node] = await lab.add_machines(1)
     async with booted(node) as machine:
