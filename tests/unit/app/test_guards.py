@@ -18,7 +18,7 @@ from mirror.core.errors import CorruptError, RefusedError, SourceError
 from mirror.core.oci import OCI_MANIFEST, Digest, Kind, Repository
 from mirror.p2p.pieces.messages import WantedObject, write_question
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
-from tests.support.fake_edges import call
+from tests.support.fake_edges import MemoryStore, call
 from tests.support.fakes import FakeRegistry
 from tests.support.nodes import cluster_in, run
 
@@ -243,5 +243,15 @@ def test_a_suspect_is_passed_over_and_audited_at_the_next_pull(play):
         assert (await pull(node, PUBLIC, LARGE)).origin == "upstream"
         await asyncio.sleep(1)
         assert [each.target.name for each in node.sources.index.holders(digest)] == ["peer"]
+
+    play(scene)
+
+
+@pytest.mark.parametrize("is_enforced", [True, False])
+@pytest.mark.parametrize("flags", [{}, {"docker_socket": "/nowhere/docker.sock"}], ids=["containerd", "docker"])
+def test_containerds_destination_policy_applies_unless_docker_pulls(play, is_enforced, flags):
+    async def scene(cluster):
+        node = await cluster.add(store=MemoryStore(has_destination_policy=is_enforced), **flags)
+        assert node.sources.upstream.destinations.applies_to("containerd/2.4.4") is (is_enforced and not flags)
 
     play(scene)
