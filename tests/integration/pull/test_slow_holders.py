@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from tests.integration.agents import CLIENT_PORT, all_agree, start_agents
+from tests.integration.agents import CLIENT_PORT, PEER_PORT, all_agree, start_agents
 from tests.integration.ordinary import ordinary_cluster
 from tests.lab import Login
 from tests.lab.hosted_registry import LOGIN
@@ -54,6 +54,17 @@ async def test_a_trickling_holder_serves_while_no_other_source_can(lab, part, fa
         async with getattr(registry, part).failing(failure) if part else nullcontext():
             await agent.node.pull(name, via=client, timeout_s=120)
         assert_never_cut(agent)
+
+
+async def test_the_only_holder_serves_although_new_connections_lose_packets(lab):
+    async with ordinary_cluster(lab, 2) as cluster:
+        (holder, agent), registry = cluster.agents, cluster.registry
+        image = await registry.publish("lib/app:v1", [300_000] * 4)
+        await holder.pull(image)
+        some_syns = f"-p tcp --dport {PEER_PORT} --syn -m limit --limit 2/second --limit-burst 1"
+        await holder.node.run(*f"iptables --wait -A INPUT {some_syns} -j DROP".split())
+        async with registry.front.failing(404):
+            await agent.node.pull(image.pinned)
 
 
 @pytest.mark.release

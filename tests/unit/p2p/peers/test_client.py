@@ -225,17 +225,10 @@ async def test_a_body_fails_when_the_peer_stops_sending() -> None:
             await read(await get(http, server))
 
 
-async def test_connecting_to_an_unreachable_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with client(connect_s=0.1) as http:
+async def test_a_refused_connection_fails_at_once() -> None:
+    async with client() as http:
         with pytest.raises(UnavailableError, match="refused"):
             await http.ask(f"http://{HOST}:{free_port()}", "GET", "/", {}, pin="", connect_s=30)
-
-        async def never(*_: object) -> None:
-            await asyncio.sleep(30)
-
-        monkeypatch.setattr("mirror.p2p.peers.connection._connect", never)
-        with pytest.raises(UnavailableError, match="within"):
-            await http.ask(f"http://{HOST}:1", "GET", "/", {}, pin="")
 
 
 @pytest.mark.parametrize("url", ["http://name:80", "http://10.0.0.1:99999", "http://[::1", "", "http://"])
