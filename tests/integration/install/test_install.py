@@ -129,17 +129,20 @@ async def test_uninstall_leaves_no_failed_unit(lab: Lab) -> None:
     [node] = await lab.add_machines(1)
     async with booted(node) as machine:
         await start_containerd(machine, registry)
-        before = await files(machine)
-        await machine.run(f"{SKVALLER} install --restart-containerd")
+        hosts = "cat /etc/containerd/certs.d/*/hosts.toml"
+        before = await machine.run(hosts)
+        await machine.run(f"{SKVALLER} install --restart-containerd --push true")
         # systemd counts a unit as failed if it is stopped while it starts. This start lasts until then.
         drop_in = machine.path("/tmp/slow.conf")
         drop_in.write_text("[Service]\nExecStartPre=sleep infinity\n")
         await machine.run("install -D -t /run/systemd/system/skvaller-hosts.service.d /tmp/slow.conf")
         await machine.run("systemctl daemon-reload && systemctl --no-block restart skvaller-hosts")
         await until(partial(works, machine, "systemctl is-active skvaller-hosts | grep -x activating"))
+        await refused(machine, "systemd-run --wait --unit skvaller-backup false")  # the operator's own unit
         await machine.run("skvaller uninstall")
-        assert not await machine.run("systemctl list-units --all --no-legend 'skvaller*'")
-        assert await files(machine) == before
+        [left] = (await machine.run("systemctl list-units --all --plain --no-legend 'skvaller*'")).splitlines()
+        assert left.startswith("skvaller-backup.service")
+        assert await machine.run(hosts) == before
 
 
 async def test_images_can_be_kept_in_a_directory_of_another_disk(lab: Lab) -> None:
