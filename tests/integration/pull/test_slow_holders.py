@@ -65,6 +65,7 @@ async def test_the_only_holder_serves_although_new_connections_lose_packets(lab)
         await holder.node.run(*f"iptables --wait -A INPUT {some_syns} -j DROP".split())
         async with registry.front.failing(404):
             await agent.node.pull(image.pinned)
+        assert "-c 0 0 " not in await holder.node.run(*["iptables", "--wait", "-S", "INPUT", "1", "-v"])
 
 
 @pytest.mark.release
