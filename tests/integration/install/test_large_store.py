@@ -21,7 +21,7 @@ OBJECTS = 100_000
 CPU = 0.05
 """The share of a core for each agent, as the chart requests it."""
 LISTED_S_MAX = 600
-"""It only catches a hang. The listing shares the agent's CPU with the polls, and a busy machine slows both down."""
+"""It only catches a hang."""
 BYTES_EACH_MAX = 1500
 """The memory per object, for the index, the store's own list, and the keys that are not advertised."""
 
