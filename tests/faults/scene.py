@@ -50,6 +50,11 @@ class Registry:
     """The pause before each 500 kB of a body."""
     slow_bytes: int = 0
     """How many bytes at the start of each object are sent as over a slow link."""
+    _serving: list[asyncio.Task] = field(default_factory=list)
+
+    def connections(self) -> list[asyncio.Task]:
+        """Return the tasks of the connections that are still open."""
+        return [task for task in self._serving if not task.done()]
 
     def put(self, size: int, number: int) -> str:
         """Add an object and return its path: `manifests/DIGEST` for the two manifest sizes, else `blobs/DIGEST`."""
@@ -74,6 +79,7 @@ class Registry:
 
     async def serve(self, reader, writer):
         """Handle one connection."""
+        self._serving.append(asyncio.current_task())
         with suppress(ConnectionError, asyncio.IncompleteReadError):
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")

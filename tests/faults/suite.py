@@ -91,9 +91,8 @@ async def _run(seed: int, ways: Sequence[Way], site: str, tries: int) -> Outcome
                 outcome.errors[fault.site.call] += fault.happened
             outcome.detours = here.detours
     gc.collect()
-    outcome.left = await gone(before)
-    await asyncio.sleep(0)  # the registry's task ends one loop iteration after its socket
-    outcome.left += [task.get_name() for task in asyncio.all_tasks() - {asyncio.current_task()}]
+    outcome.left = await gone(before, here.registry.connections)  # the registry learns of a close some time after it
+    outcome.left += map(repr, asyncio.all_tasks() - {asyncio.current_task()})
     outcome.seconds = time.monotonic() - began
     return outcome
 
