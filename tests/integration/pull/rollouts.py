@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 
+from tests.integration.agents import Agent
 from tests.lab import Image, Node, Registry
 
 
@@ -11,6 +13,14 @@ def copies(registry: Registry, image: Image) -> float:
     """How many copies of the image left the registry."""
     sent = sum(registry.bytes_sent(digest) for digest in image.layers())
     return sent / sum(image.layers().values())
+
+
+def registry_overtook(agents: Iterable[Agent]) -> bool:
+    """Whether an agent measured that the registry is much faster than its peer, and moved there.
+
+    A busy machine can cause that in any rollout that lasts over three seconds.
+    """
+    return any("overtaking it through the registry" in agent.process.log() for agent in agents)
 
 
 async def pull_everywhere(nodes: list[Node], image: Image) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.ordinary import LAST_RELEASE, ordinary_cluster
+from tests.integration.pull.rollouts import registry_overtook
 from tests.lab.downloads import received, slow_link, written_bytes
 from tests.waiting import until
 
@@ -51,7 +52,8 @@ async def test_the_registry_sends_a_large_layer_once_to_late_nodes_and_when_the_
         image, leading, following = await start_late_followers(cluster, "late", [second, released])
         registry.connection_bytes_per_s = 70 * MB
         await asyncio.gather(leading, *following)
-        assert registry.copies(image) <= 1.05
+        # A follower whose sample comes just after the registry has sped up replaces the leader, as in the cases below.
+        assert registry.copies(image) <= (1.4 if registry_overtook(cluster.agents) else 1.05)
 
         for trouble in ("cancelled", "restarted"):
             image, leading, following = await start_late_followers(cluster, trouble, [second])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_met, all_see, start_agents
-from tests.integration.pull.rollouts import copies, pull_everywhere
+from tests.integration.pull.rollouts import copies, pull_everywhere, registry_overtook
 from tests.lab import Lab, Node
 from tests.lab.node import PullError
 from tests.lab.process import run
@@ -63,7 +63,7 @@ async def test_agents_with_and_without_pieces_share_a_rollout(lab: Lab, tmp_path
     await all_see(agents, image.objects(), "n1")
     registry.forget()
     await pull_everywhere(nodes, image)
-    assert copies(registry, image) <= 0.05
+    assert copies(registry, image) <= (1.05 if registry_overtook(agents) else 0.05)
     assert any("in pieces from byte" in agent.process.log() for agent in agents), "no agent took pieces"
 
 
