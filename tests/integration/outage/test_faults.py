@@ -29,7 +29,7 @@ from tests.integration.bad_machine import BadMachine
 from tests.integration.bad_server import FAULTS, NAME
 from tests.integration.witness import WITNESSED, Ending
 from tests.lab import Image, Lab, Node, PullError, Registry
-from tests.waiting import until
+from tests.waiting import HANG_S, until
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(120)]
 
@@ -172,7 +172,8 @@ async def outlived(scene: Scene, image: Image, source: BadMachine, case: str) ->
     _, given = await asyncio.gather(scene.nodes[0].pull(image.name), endings(scene.nodes[0], image, source.asked_file))
     assert image.objects() <= scene.nodes[0].content()
     assert source.asked
-    assert source.process.running is not case.startswith("killed")
+    # A source waits for both clients before it kills itself. If they are late, the agent may have left it by then.
+    await until(lambda: source.process.running is not case.startswith("killed"), HANG_S)
     return given
 
 
