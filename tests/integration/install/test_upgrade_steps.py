@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from tests.integration.agents import CLIENT_PORT, ROOT, ROUTER_PORT, Agent, all_joined, all_see_image
+from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, ROUTER_PORT, Agent, all_joined, all_see_image
 from tests.integration.ordinary import LAST_RELEASE, code_of
 from tests.lab import Login, PullError
 from tests.lab.credential_provider import CredentialProvider
@@ -21,6 +22,7 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(400)]
 LOGIN = ("alice", "correct horse")
 ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
 TOKEN_PORT = 7000
+PODMAN_PORT = 29996
 AGENTS_GROUP = "4242"
 OPEN = 'authorize = "open"'
 
@@ -207,12 +209,18 @@ async def test_a_registry_that_only_the_runtime_reaches(lab):
 
 
 async def test_a_token_server_that_only_the_runtime_reaches(lab):
+    """With `--containerd newest`, this also follows the row for the destination policy."""
     registry = await lab.add_registry("private.test", Login(*LOGIN, token_server=f"http://{lab.gateway}:{TOKEN_PORT}"))
     tokens = web.Application()
     tokens.router.add_route("*", "/token", registry.issuer.answer)
     async with TestServer(tokens, host=lab.gateway, port=TOKEN_PORT):
         cluster = await Cluster.around(lab, registry, LOGIN)
         await cluster.block_agents(TOKEN_PORT)
+        step("containerd 2.4.4, with identity tokens", "enforce_destination_policy = false")
+        for node in cluster.nodes:
+            node.configure(enforce_destination_policy=False)
+            await node.containerd.restart()
+            await node.ready()
         cluster.set(cluster.rule(step("A token server", OPEN)))
         await cluster.install()
         await cluster.pull()
@@ -287,3 +295,75 @@ async def test_an_entry_that_the_operator_wrote(lab):
     cluster.set("")
     await cluster.roll(cluster.released)
     await cluster.outage()
+
+
+async def test_podman_that_was_configured_by_hand(lab):
+    cluster = await Cluster.of(lab, None, auth=None)
+    node, port = cluster.other, f"{cluster.registry.name}={PODMAN_PORT}"
+    cluster.set(f'registry_ports = "{port}"')
+    await cluster.install()
+    command = step("podman or CRI-O", "configure --runtime podman").split()
+
+    async def configure(code):
+        environment = {"PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
+        places = "--registry-ports", port, "--registries-conf", node.registries_conf
+        await node.run(*COMMAND, *command, *places, environment=environment)
+
+    async def outage(tag):
+        cluster.image = await cluster.registry.publish(f"team/app:{tag}", [1000])
+        await cluster.pull()
+        with cluster.registry.refusing(503, {}):
+            await node.pull(cluster.image.name, "podman")
+
+    node.registries_conf.write_text("")  # the lab's own entry would hide the agent's
+    await configure(cluster.released)
+    await outage("before")
+    await cluster.roll()
+    await outage("unchecked")
+    await configure(ROOT)
+    assert list(node.registries_conf.parent.rglob("skvaller.crt"))
+    await outage("checked")
+    await cluster.roll(cluster.released)
+    await configure(cluster.released)
+    await outage("after")
+
+
+async def test_a_script_that_switches_all_nodes(lab):
+    cluster = await Cluster.of(lab, None, auth=None)
+    url = f"http://127.0.0.1:{CLIENT_PORT}/-/mirroring"
+
+    async def has_followed(is_on):
+        return await cluster.agents[1].metric("skvaller_mirroring") == is_on
+
+    async def switch_off_and_on():
+        for is_on in False, True:
+            query = f"on={json.dumps(is_on)}&everywhere=true"
+            await cluster.holder.run("curl", "--silent", "--fail", "-X", "POST", f"{url}?{query}")
+            await until(partial(has_followed, is_on))
+
+    cluster.set(step("Scripts that POST", "commands_need_secret = false"))
+    await cluster.install()
+    await cluster.roll()
+    await switch_off_and_on()
+    await cluster.pull()
+    await cluster.finish()
+    await switch_off_and_on()
+
+
+async def test_a_restore_of_a_private_image_that_the_node_lacks(lab):
+    cluster = await Cluster.of(lab)
+    step("`prefetch --restore`", "containerd.pinBytesMax")
+    cluster.set(f'prefetch_auth_file = "{cluster.logins()}"\ncontainerd_pin_bytes_max = "1G"')
+    await cluster.install()
+    await cluster.roll()
+    newer = await cluster.registry.publish("team/app:2", [2000])
+    await cluster.pull()  # the row for pull secrets
+    await cluster.agents[0].command("prefetch", "--restore", newer.name)
+    assert any(newer.objects() <= node.content() for node in cluster.nodes)
+    assert not any([newer.name in await node.images() for node in cluster.nodes]), "it would need no password there"
+    with cluster.registry.refusing(503, {}):
+        await cluster.holder.pull(newer.name, auth=LOGIN)
+    await cluster.roll(cluster.released)
+    await all_see_image(cluster.agents, newer, cluster.holder.name, only=False)
+    with cluster.registry.refusing(503, {}):
+        await cluster.other.pull(newer.name, auth=LOGIN)
