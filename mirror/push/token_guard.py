@@ -7,6 +7,7 @@ one with the push token gets an anonymous token.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mirror.pull.token_relay import Realm, TokenRelay
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
     from mirror.upstream.challenge import Challenge
+    from mirror.upstream.token_request import TokenRequest
 
 
 class TokenGuard(TokenRelay):
@@ -35,9 +37,10 @@ class TokenGuard(TokenRelay):
     def _shows_realm(self, scope: Scope, registry: str, challenge: Challenge | None) -> bool:
         return False
 
-    async def _relay(self, http: Request, form: list[tuple[str, str]], realm: Realm) -> Response:
-        query = http.query_params.multi_items()
-        if PREFIX not in f"{form} {query}" and not any(map(has_token, http.headers.getlist("authorization"))):
-            return await super()._relay(http, form, realm)
-        query = [(name, value) for name, value in query + form if name in {"service", "scope"} and PREFIX not in value]
-        return await self._fetch(realm, query, None)
+    async def _relay(self, http: Request, request: TokenRequest, realm: Realm) -> Response:
+        is_in_header = any(map(has_token, http.headers.getlist("authorization")))
+        if PREFIX not in f"{request.form} {request.query}" and not is_in_header:
+            return await super()._relay(http, request, realm)
+        anonymous = request.anonymous()
+        query = tuple((name, value) for name, value in anonymous.query if PREFIX not in value)
+        return await self._fetch(realm, replace(anonymous, query=query))

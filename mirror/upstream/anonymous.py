@@ -92,7 +92,7 @@ async def _ask_host(
     refusal = await upstream.head_at(endpoint, request)
     if refusal and refusal.status == 401 and (challenge := Challenge.find(refusal.headers)):
         try:
-            token = await _fetch_token(upstream, request.repository, challenge, runtime_token)
+            token = await _fetch_token(upstream, request, challenge, runtime_token)
         except UnavailableError as error:
             return Visibility.PRIVATE if is_caused_by(error, RefusedError) else Visibility.UNKNOWN, None
         request = replace(request, authorization=f"Bearer {token}")
@@ -113,12 +113,11 @@ async def _ask_host(
     return Visibility.PRIVATE if is_closed else Visibility.UNKNOWN, None
 
 
-async def _fetch_token(
-    upstream: Upstream, repository: Repository, challenge: Challenge, runtime_token: RuntimeToken
-) -> str:
+async def _fetch_token(upstream: Upstream, request: Request, challenge: Challenge, runtime_token: RuntimeToken) -> str:
     """Return an anonymous token. Raises `UnavailableError`."""
+    repository = request.repository
     try:
-        return await upstream.tokens.fetch_for_check(repository.registry, challenge)
+        return await upstream.tokens.fetch_for_check(repository.registry, challenge, request.user_agent)
     except UnavailableError as error:
         is_cut_off = upstream.condition.was_never_reached(repository.registry, Server.TOKENS)
         is_forbidden = is_caused_by(error, PermissionError)  # no probe may go where the address guard forbids it

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from mirror.pull.access.check import Access
     from mirror.pull.outages.detection import Outages
     from mirror.upstream.challenge import Challenge
+    from mirror.upstream.token_request import TokenRequest
     from mirror.upstream.tokens import Tokens
 
     TokenAnswer = tuple[int, dict[str, object]]
@@ -45,7 +46,7 @@ class StandInError(Exception):
 
 
 class PrivateLogins:
-    """In each method, `login` is the client's Authorization header for the token server."""
+    """A `login` is a client's credentials, as `TokenRequest.login` has them."""
 
     def __init__(self, access: Access, tokens: Tokens, outages: Outages) -> None:
         self._access = access
@@ -73,19 +74,20 @@ class PrivateLogins:
         failure = self._clients.inherited(repository, realm)
         return self._clients.stand_in(repository, self._clients.of_login(login), failure)
 
-    async def fetch(self, repository: Repository, url: str, login: str | None, *, is_download: bool) -> TokenAnswer:
+    async def fetch(self, repository: Repository, request: TokenRequest, *, is_download: bool) -> TokenAnswer:
         """Return what `Tokens.relay` does. Raises `UnavailableError`, or `StandInError` in an outage.
 
         `is_download` means that the challenge was for a download, and not for the request that begins a pull.
         """
+        login = request.login
         client = self._clients.of_login(login)
-        key = repository, url, hashlib.sha256((login or "").encode(errors="backslashreplace")).digest()
+        key = repository, request.anonymous().url, hashlib.sha256(ascii(login).encode()).digest()
         if is_download and repository in self._failed and self._access.is_in_outage(repository, client):
             raise StandInError(self._clients.stand_in(repository, client, None))
         if is_download and (token := self._issued.pop(key, None)):
             return 200, token
         try:
-            status, token = await self._ask(repository, url, login)
+            status, token = await self._ask(repository, request)
         except UnansweredError as failure:
             if decide(failure.evidence) is not Verdict.OUTAGE:
                 raise failure.failure from failure.failure.__cause__
@@ -96,19 +98,19 @@ class PrivateLogins:
             self._clients.issued(repository.registry, str(token["token"]), client)
             if not is_download:
                 self._issued[key] = token
-        elif login and status in {401, 403}:
+        elif login and status in {401, 403} and not request.falls_back(status):
             self._issued.pop(key, None)
             self._access.login_refused(repository, client)
         return status, token
 
-    async def _ask(self, repository: Repository, url: str, login: str | None) -> TokenAnswer:
+    async def _ask(self, repository: Repository, request: TokenRequest) -> TokenAnswer:
         registry = repository.registry
         if not self.has_cover(repository):
-            return await self._tokens.relay(registry, url, login)
+            return await self._tokens.relay(registry, request)
 
-        async def request() -> TokenAnswer:
+        async def relay() -> TokenAnswer:
             try:
-                status, token = await self._tokens.relay(registry, url, login)
+                status, token = await self._tokens.relay(registry, request)
             except OutageError as error:
                 raise TokenServerError(str(error)) from error
             message = f"the token server of {registry} answered {status}"
@@ -119,6 +121,6 @@ class PrivateLogins:
             return status, token
 
         def send() -> asyncio.Task[TokenAnswer]:
-            return self._requests.send(object(), request)
+            return self._requests.send(object(), relay)
 
         return await self._outages.ask(Wait(repository, Server.TOKENS), send(), send)

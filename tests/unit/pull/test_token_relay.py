@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from mirror.core.errors import UnavailableError
-from mirror.pull import next_secret, token_relay
+from mirror.pull import next_secret, token_rejections, token_relay
 from mirror.upstream.challenge import Challenge, basic_header
 from mirror.upstream.prober import Prober
 from mirror.upstream.tokens import Tokens
@@ -37,14 +37,14 @@ async def ask(agent, challenge, method, password):
 
 
 @pytest.mark.slow
-async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong_password_is_sent_once(
+async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_refused_request_is_not_repeated(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(token_relay, "REDIRECT_AFTER_S", 60)
-    monkeypatch.setattr(token_relay, "REFUSED_S", 60)
+    monkeypatch.setattr(token_rejections, "REFUSED_S", 60)
     async with relaying(tmp_path) as (agent, registry, challenge):
         assert [(await ask(agent, challenge, method, "wrong"))[0] for method in ("POST", "GET", "GET")] == [401] * 3
-        assert registry.passwords == ["wrong"]
+        assert registry.passwords == ["wrong", "wrong"]
         for method in ("POST", "GET"):
             for registry.token_status in (500, 503, 429, 200):
                 status, answer = await ask(agent, challenge, method, "right")
@@ -55,7 +55,7 @@ async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_wrong
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["", OPEN], ids=["private", "open"])
 async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agent(tmp_path, monkeypatch, rule):
-    statuses = [403, 405]
+    statuses = [403, 403]
 
     async def relay_token(*_):
         if statuses:

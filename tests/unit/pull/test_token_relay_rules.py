@@ -11,6 +11,7 @@ from starlette.datastructures import Headers
 
 from gossip import ClusterSecret
 from mirror.core.errors import UnavailableError
+from mirror.core.http_server.asgi_extensions import REASON
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.pull.access.clients import OWN_REALM
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
@@ -18,6 +19,7 @@ from mirror.pull.token_relay import REDIRECT_AFTER_S, TokenRelay
 from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header
 from mirror.upstream.destination_policy import DestinationPolicy
 from mirror.upstream.prefetch_logins import USERNAME
+from mirror.upstream.token_request import TokenRequest
 from tests.support.simulated_time import run
 
 REALM = "https://auth.test/token"
@@ -31,6 +33,8 @@ STAND_IN = basic_header("stand-in", "for ann")
 ANONYMOUS = {}
 GET = {"headers": [("authorization", LOGIN)]}
 POST = {"form": {"username": "ann", "password": "secret"}}
+FIRST_TRY = {"form": POST["form"] | {"client_id": "containerd-client"}}
+"""A POST that its client repeats as a GET."""
 IDENTITY = {"form": {"refresh_token": "identity"}}
 TICKET = {"form": {"username": USERNAME, "password": "ticket"}}
 DOWN = UnavailableError("down")
@@ -40,8 +44,9 @@ SLOW_S = REDIRECT_AFTER_S + 1
 class Agent:
     """The relay in front of a port that refuses every request with the headers in `refusal`.
 
-    The token server answers with `status`, or with `anonymous` if that is set and the request has no login. `logins`
-    has the login of each request to that server, and `seen` has the Authorization header that last reached the port.
+    The token server answers with `status`. If they are set, it answers with `anonymous` to a request without a login,
+    and with `post` to a POST. `requests` are those that it got, and `seen` has the Authorization header that last
+    reached the port.
     """
 
     def __init__(self, *, keeps=False, has_ca=False, prefetches=False, secret=None, itself=""):
@@ -52,8 +57,8 @@ class Agent:
         self.failing_s = None
         self.has_cache = False
         self.probe_failure = None
-        self.logins = []
-        self.urls = []
+        self.post = None
+        self.requests = []
         self.seen = None
         self.is_private = False
         self.has_cover = True
@@ -75,6 +80,10 @@ class Agent:
         self.private = Mock(guards=lambda _: self.is_private, has_cover=lambda _: self.has_cover, fetch=self._fetch)
         self.private.stand_in.return_value = STAND_IN
         self._app = TokenRelay(secret, upstream, lambda: policy, self.private).in_front_of(self._refuse, itself)
+
+    @property
+    def logins(self):
+        return [each.login for each in self.requests]
 
     async def pull(self, *headers, query="ns=registry.test"):
         """Return the headers of the refusal."""
@@ -109,22 +118,24 @@ class Agent:
         await self._app(scope, lambda: asyncio.sleep(0, request), sent.put)
         start = sent.get_nowait()
         headers = Headers(raw=start["headers"]).items()
-        return SimpleNamespace(status=start["status"], headers=headers, body=sent.get_nowait()["body"])
+        body = sent.get_nowait()["body"]
+        return SimpleNamespace(status=start["status"], reason=start.get(REASON), headers=headers, body=body)
 
     async def _refuse(self, scope, _receive, send):
         self.seen = Headers(scope=scope).get("authorization")
         await send({"type": "http.response.start", "status": 401, "headers": encoded(self.refusal)})
         await send({"type": "http.response.body", "body": b""})
 
-    async def _fetch(self, repository, url, login, *, is_download):
+    async def _fetch(self, repository, request, *, is_download):
         self.is_download = is_download
-        return await self._issue(repository.registry, url, login)
+        return await self._issue(repository.registry, request)
 
-    async def _issue(self, _registry, url, login):
-        self.logins.append(login)
-        self.urls.append(url)
+    async def _issue(self, _registry, request):
+        self.requests.append(request)
         await asyncio.sleep(self.delay_s)
-        status = self.anonymous if self.anonymous and not login else self.status
+        status = self.anonymous if self.anonymous and not request.login else self.status
+        if self.post and request.method == "POST":
+            status = self.post
         if status is DOWN:
             raise DOWN
         return status, {"token": "issued"} if status == 200 else {}
@@ -252,7 +263,7 @@ def test_a_containerd_with_a_destination_policy_learns_no_token_server_without_t
 
 @pytest.mark.parametrize(
     ("client", "status", "expected"),
-    [(ANONYMOUS, 200, ISSUED), (ANONYMOUS, DOWN, 503), (POST, 405, 405), (IDENTITY, 200, 503)],
+    [(ANONYMOUS, 200, ISSUED), (ANONYMOUS, DOWN, 503), (POST, 405, 405), (IDENTITY, 200, ISSUED)],
 )
 def test_such_a_containerd_is_not_redirected_to_a_token_server_either(client, status, expected):
     agent = Agent()
@@ -304,7 +315,7 @@ def test_the_token_server_gets_the_scope_and_the_parameters_of_its_realm(realm, 
     agent = Agent(**HAS_CA)
     agent.refusal = [("www-authenticate", BEARER[1].replace(REALM, realm))]
     log_in(agent, GET)
-    assert agent.urls == [f"{start}repository%3Aapp%3Apull"]
+    assert [each.url for each in agent.requests] == [f"{start}repository%3Aapp%3Apull"]
 
 
 @pytest.mark.parametrize(
@@ -329,8 +340,7 @@ def test_with_keep_every_client_of_a_basic_registry_gets_a_token_that_carries_on
         (PREFETCHES, TICKET, basic_header(USERNAME, "ticket"), []),
         (PREFETCHES, ANONYMOUS, "redirect", []),
         (PREFETCHES, POST, ISSUED, [LOGIN]),
-        (KEEPS, IDENTITY, "redirect", []),
-        (KEEPS, IDENTITY | GET, ISSUED, [LOGIN]),
+        (KEEPS, IDENTITY, ISSUED, [basic_header("", "identity")]),
         (KEEPS, ANONYMOUS, ISSUED, [None]),
         (HAS_CA, ANONYMOUS, ISSUED, [None]),
     ],
@@ -346,7 +356,7 @@ def test_the_agent_asks_the_token_server_only_for_a_client_that_needs_it(setup, 
     [
         (PREFETCHES, POST, DOWN, "redirect"),
         (PREFETCHES, POST, 403, "redirect"),
-        (PREFETCHES, POST, 405, "redirect"),
+        (PREFETCHES, POST, 405, 405),
         (PREFETCHES, POST, 401, 401),
         (PREFETCHES, POST, 500, 500),
         (PREFETCHES, GET, DOWN, 503),
@@ -461,11 +471,42 @@ def test_with_keep_a_pod_whose_next_secret_has_worked_gets_the_refusal_of_the_fi
     run(scene())
 
 
-def test_the_service_and_the_scopes_of_a_post_reach_the_token_server_and_nothing_else_does():
+def test_the_token_server_gets_the_clients_method_fields_and_user_agent():
     agent = Agent(**HAS_CA)
-    form = POST["form"] | {"service": "registry", "scope": "one two"}
-    run(agent.send(run(agent.token_url()).partition("?")[0], form=form))
-    assert agent.urls == [f"{REALM}?service=registry&scope=one&scope=two"]
+    form = FIRST_TRY["form"] | {"service": "registry", "scope": "one two"}
+    run(agent.send(run(agent.token_url()).partition("?")[0], [CONTAINERD], form))
+    assert agent.requests == [TokenRequest(REALM, (), tuple(form.items()), None, CONTAINERD[1])]
+
+
+@pytest.mark.parametrize("setup", [PREFETCHES, KEEPS])
+@pytest.mark.parametrize("post", [400, 401, 404, 405])
+def test_a_server_that_accepts_only_a_get_is_sent_one_post(setup, post):
+    agent = Agent(**setup)
+    agent.post = post
+    other = {"form": FIRST_TRY["form"] | {"username": "bob"}}
+    assert log_in(agent, FIRST_TRY, GET, FIRST_TRY, GET, other) == [post, ISSUED, post, ISSUED, post]
+    assert [each.method for each in agent.requests] == ["POST", "GET", "GET"]
+
+
+def test_a_client_that_would_fall_back_is_still_redirected_to_a_server_that_fails_the_agent():
+    async def scene():
+        agent = private_agent(has_cover=True)
+        agent.post = 404
+        url = await agent.token_url()
+        assert [await agent.log_in(url, each) for each in (FIRST_TRY, GET)] == [404, ISSUED]
+        agent.post = agent.status = DOWN
+        assert [await agent.log_in(url, each) for each in (GET, FIRST_TRY)] == [503, "redirect"]
+
+    run(scene())
+
+
+@pytest.mark.parametrize(("status", "cause"), [(401, "answered 401"), (DOWN, "down")])
+def test_the_status_line_of_a_failure_names_the_token_server(status, cause):
+    agent = Agent(**HAS_CA)
+    agent.status = status
+    agent.refusal = [("www-authenticate", 'Bearer realm="https://me:hidden@auth.test/token"')]
+    reason = run(agent.send(run(agent.token_url()), **GET)).reason
+    assert ("auth.test" in reason, cause in reason, "hidden" in reason) == (True, True, False)
 
 
 # Private repositories.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 from dataclasses import replace
 
 import pytest
@@ -13,6 +14,7 @@ from mirror.pull.access.clients import Shown
 from mirror.pull.access.logins import PrivateLogins, StandInError
 from mirror.pull.outages.detection import as_unanswered
 from mirror.upstream.challenge import Challenge
+from mirror.upstream.token_request import TokenRequest
 from tests.unit.pull.access.one_node import ANN, APP, DOWN, HEADERS, MANIFEST, OneNode
 from tests.unit.pull.outages.certificate_errors import caused_by
 
@@ -30,7 +32,7 @@ class TokenServer:
         self.node = OneNode(state)
         self.logins = PrivateLogins(self.node.access, self, self.node.outages)
 
-    async def relay(self, _registry, _url, _login):
+    async def relay(self, _registry, _request):
         self.requests += 1
         await asyncio.sleep(0.01)
         if isinstance(self.status, Exception):
@@ -38,12 +40,13 @@ class TokenServer:
         return self.status, {"token": f"token {self.requests}"} if self.status == 200 else {}
 
     async def try_token(self, registry, _challenge):
-        await self.relay(registry, "", None)
+        await self.relay(registry, None)
 
-    async def fetch(self, login=ANN, *, is_download=False):
+    async def fetch(self, login=ANN, *, form=None, is_download=False):
         """Return the token, `STAND_IN`, the status or the error."""
+        request = TokenRequest("https://auth.test/token", (), form, None if form else login)
         try:
-            status, token = await self.logins.fetch(APP, "https://auth.test/token", login, is_download=is_download)
+            status, token = await self.logins.fetch(APP, request, is_download=is_download)
         except StandInError as error:
             self.header = error.header
             return STAND_IN
@@ -82,6 +85,26 @@ async def test_a_refused_password_loses_its_grant_and_its_last_token(status, sta
     assert await server.fetch() == status
     assert server.node.last("ann") == stays
     assert await server.fetch(is_download=True) == ("token 1" if stays else status)
+
+
+def anns_form(client_id):
+    username, _, password = base64.b64decode(ANN[6:]).decode().partition(":")
+    return ("username", username), ("password", password), ("client_id", client_id)
+
+
+@pytest.mark.parametrize(
+    ("client_id", "status", "stays"),
+    [("containerd-client", 401, True), ("containerd-client", 403, False), ("oras", 401, False)],
+)
+async def test_a_rejected_post_refuses_a_password_only_if_no_get_follows(client_id, status, stays):
+    server = TokenServer(status=status)
+    assert await server.fetch(form=anns_form(client_id)) == status
+    assert server.node.last("ann") == stays
+
+
+async def test_the_token_of_a_get_serves_the_post_of_the_same_pulls_downloads():
+    server = TokenServer()
+    assert await server.fetch() == await server.fetch(form=anns_form("containerd-client"), is_download=True)
 
 
 async def test_the_refusal_of_an_anonymous_token_ends_no_pull():

@@ -11,6 +11,7 @@ from mirror.core.oci import Repository, Tag
 from mirror.pull.policy import Authorize, Deleted, Refused, Unreachable
 from mirror.upstream.challenge import basic_header
 from mirror.upstream.hangs import HANG_S, HUNG_WAIT_S, OPEN_MAX
+from mirror.upstream.token_request import TokenRequest
 from tests.unit.pull.moving_tag import NEW, OLD, V1
 from tests.unit.pull.outages.world import FOREVER, LEFT, REGISTRY, World, play
 
@@ -143,7 +144,8 @@ def test_a_slow_refusal_does_not_multiply_the_failed_logins_of_a_wrong_password(
         if server == "registry":
             await world.pull(login=PASSWORD)
         else:
-            await asyncio.gather(world.tokens.relay(REGISTRY, "https://auth.test/", PASSWORD), return_exceptions=True)
+            request = TokenRequest("https://auth.test/", authorization=PASSWORD)
+            await asyncio.gather(world.tokens.relay(REGISTRY, request), return_exceptions=True)
         await asyncio.sleep(2 * HANG_S)
         return sum(world.requests[kind] for kind in (STORAGE if server == "registry" else ["token"]))
 
