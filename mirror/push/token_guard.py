@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from mirror.pull.token_relay import Realm, TokenRelay
+from mirror.pull.token_relay import TokenRelay
 from mirror.push.token import PREFIX, has_token, without_token
 
 if TYPE_CHECKING:
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from mirror.pull.token_answers import Realm
     from mirror.upstream.challenge import Challenge
     from mirror.upstream.token_request import TokenRequest
 
@@ -43,4 +44,4 @@ class TokenGuard(TokenRelay):
             return await super()._relay(http, request, realm)
         anonymous = request.anonymous()
         query = tuple((name, value) for name, value in anonymous.query if PREFIX not in value)
-        return await self._fetch(realm, replace(anonymous, query=query))
+        return await self._answers.fetch(realm, replace(anonymous, query=query))

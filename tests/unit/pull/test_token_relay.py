@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from mirror.core.errors import UnavailableError
-from mirror.pull import next_secret, token_rejections, token_relay
+from mirror.pull import next_secret, token_answers, token_rejections
 from mirror.upstream.challenge import Challenge, basic_header
 from mirror.upstream.prober import Prober
 from mirror.upstream.tokens import Tokens
@@ -40,7 +40,7 @@ async def ask(agent, challenge, method, password):
 async def test_the_client_gets_the_token_servers_status_and_lifetime_and_a_refused_request_is_not_repeated(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(token_relay, "REDIRECT_AFTER_S", 60)
+    monkeypatch.setattr(token_answers, "REDIRECT_AFTER_S", 60)
     monkeypatch.setattr(token_rejections, "REFUSED_S", 60)
     async with relaying(tmp_path) as (agent, registry, challenge):
         assert [(await ask(agent, challenge, method, "wrong"))[0] for method in ("POST", "GET", "GET")] == [401] * 3
@@ -64,7 +64,7 @@ async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agen
             await asyncio.Event().wait()
         raise UnavailableError("the token server does not answer")
 
-    monkeypatch.setattr(token_relay, "REDIRECT_AFTER_S", 0.01)
+    monkeypatch.setattr(token_answers, "REDIRECT_AFTER_S", 0.01)
     monkeypatch.setattr(Tokens, "relay", relay_token)
     async with relaying(tmp_path, rule=rule) as (agent, _, challenge):
         assert [(await ask(agent, challenge, "POST", "right"))[0] for _ in range(3)] == [200] * 3
@@ -100,7 +100,7 @@ async def test_with_keep_an_expired_secret_fails_unless_its_retry_shows_that_the
         return [(await ask(agent, challenge, "POST", each))[0] for each in passwords]
 
     monkeypatch.setattr(next_secret, "SAME_PULL_S", 60)
-    monkeypatch.setattr(token_relay, "PROBE_S_MAX", 60)
+    monkeypatch.setattr(token_answers, "PROBE_S_MAX", 60)
     async with relaying(tmp_path, "Bearer", 'refused = "keep"') as (agent, registry, challenge):
         registry.issue = lambda password, _scope: {"right": 200, "": anonymous}.get(password, 401)
         assert await statuses("expired", "expired", "right") == [401, 401, 200]

@@ -15,7 +15,8 @@ from mirror.core.http_server.asgi_extensions import REASON
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.pull.access.clients import OWN_REALM
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
-from mirror.pull.token_relay import REDIRECT_AFTER_S, TokenRelay
+from mirror.pull.token_answers import REDIRECT_AFTER_S
+from mirror.pull.token_relay import TokenRelay
 from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header
 from mirror.upstream.destination_policy import DestinationPolicy
 from mirror.upstream.prefetch_logins import USERNAME

@@ -69,6 +69,12 @@ async def test_a_token_is_known_as_its_passwords():
     assert (client.shown, client.hashes) == (Shown.PASSWORD, server.node.clients.of_login(ANN).hashes)
 
 
+async def test_an_identity_token_counts_as_a_password():
+    server = TokenServer()
+    token = await server.fetch(form=(("refresh_token", "identity"),))
+    assert server.node.clients.of(replace(MANIFEST, authorization=f"Bearer {token}")).shown is Shown.PASSWORD
+
+
 async def test_a_pulls_first_token_serves_its_downloads_once_and_only_for_the_same_password():
     server = TokenServer()
     assert [await server.fetch(), await server.fetch()] == ["token 1", "token 2"]
