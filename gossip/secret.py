@@ -4,10 +4,10 @@ Every node that has the secret is trusted as a member. There is no other identit
 encryption of the gossip sockets, is derived here. Applications can derive their own keys with
 `ClusterSecret.derive_all`.
 
-**File format.** A text file has one secret on each line: the current one first, then previous ones. A secret is any
+**File format.** A UTF-8 file has one secret on each line: the current one first, then previous ones. A secret is any
 text of 32 to 4,096 bytes, such as the output of `openssl rand -base64 32`.
 
-- Surrounding white space, empty lines and comment lines (`# ...`) are ignored.
+- A byte order mark, surrounding white space, empty lines and comment lines (`# ...`) are ignored.
 - A line that starts with `base64:` has a binary secret in base64 encoding.
 - `openssl` and `base64` wrap long output after 64 or 76 characters. So a line that is too short for a secret continues
   a base64 line of that length above it.
@@ -16,23 +16,13 @@ text of 32 to 4,096 bytes, such as the output of `openssl rand -base64 32`.
 that key in its record. To rotate without downtime, add the new secret above the old one and restart the nodes one by
 one. Then delete the old line and restart them again.
 
-**Files that are not ASCII.** The whole content of such a file is the current secret, for compatibility with the first
-release. That is right for a binary file.
-
-But the rule also hits a text file with a byte order mark, or with an `ö` in a comment. The secrets on its lines then
-count as previous secrets, and `ClusterSecret.remark` has a warning. For example, n1 has such a file, and n2 has the
-same secret in plain ASCII:
-
-- Both can be members, because n1 accepts n2's secret as a previous one.
-- n2 cannot use n1 as its seed, because it cannot derive the key with which n1 listens.
-
-**Lines that end with CR alone** count as one line, with the same warning and the same consequences.
+**A file that is not UTF-8** is one binary secret. That also hits text in Latin-1 or UTF-16, whose comments then change
+the secret. So `ClusterSecret.remark` has a warning.
 """
 
 from __future__ import annotations
 
 import base64
-import codecs
 import hashlib
 import hmac
 import re
@@ -102,23 +92,16 @@ class ClusterSecret:
     @classmethod
     def from_content(cls, content: bytes, path: str) -> ClusterSecret:
         """Parse the content of a secret file. `path` is used only in messages. Raises `ConfigError`."""
-        is_ascii = content.isascii()
-        materials = _materials(content) if is_ascii else [content]
-        secret = cls(*materials)
         try:
-            listed = _materials(content.replace(b"\r", b"\n") if is_ascii else _decode(content))
-            cls(*listed)  # only validates; if the lines are no valid secrets, the file is binary
-        except ConfigError, UnicodeError:
+            text = content.decode("utf-8-sig")
+        except UnicodeDecodeError:
+            secret = cls(content)
+            secret.remark = (
+                f"{path} is not UTF-8, so the whole file is one binary secret, including any comments and line ends. "
+                "If it is meant as text, save it as UTF-8 on all nodes"
+            )
             return secret
-        if listed == materials:
-            return secret
-        secret = cls(*[*materials, *(each for each in listed if each not in materials)][:SECRETS_MAX])
-        flaw = "line ends of CR alone" if is_ascii else "a byte order mark or other characters than ASCII"
-        secret.remark = (
-            f"{path} has {flaw}, which count as a part of the secret: nodes whose file has none cannot join through "
-            "this one. Save it as plain text with LF line ends on all nodes, and restart them"
-        )
-        return secret
+        return cls(*_materials(text.encode()))
 
     def derive_all(self, label: bytes, length: int = 32) -> list[bytes]:
         """Derive a key of `length` bytes from each secret, the current one first.
@@ -130,13 +113,6 @@ class ClusterSecret:
     def curve_keys(self) -> list[CurveKeys]:
         """Derive a CURVE key pair from each secret, the current one first."""
         return [_pair(private) for private in self.derive_all(b"gossip curve", SERVER_KEY_BYTES)]
-
-
-def _decode(content: bytes) -> bytes:
-    """Remove the byte order mark and the comments of a file. Raises `UnicodeError` unless the rest is ASCII."""
-    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    lines = content.decode("utf-16" if wide else "utf-8-sig").splitlines()
-    return "\n".join(line for line in lines if not line.lstrip().startswith("#")).encode("ascii")
 
 
 def _materials(text: bytes) -> list[bytes]:

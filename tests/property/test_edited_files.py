@@ -83,12 +83,6 @@ def of_registries(file: Path) -> object:
     return drop_in(file).read_text()
 
 
-def of_secret(file: Path) -> object:
-    """Return the keys that a secret file accepts. An edited file must accept all keys of the clean one."""
-    secret = ClusterSecret.from_file(file)
-    return secret.curve_keys()[1 if secret.remark else 0 :]
-
-
 FORMATS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
     "settings": ("skvaller.toml", SETTINGS, lambda file: settings.load({"name": "a"}, {}, file)),
     "hosts.toml": ("docker.io/hosts.toml", HOSTS, of_hosts),
@@ -99,7 +93,7 @@ FORMATS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
         SIGNATURES,
         lambda file: entries_in(file.parent.parent / "registries.conf"),
     ),
-    "secret": ("secret", SECRET, of_secret),
+    "secret": ("secret", SECRET, lambda file: ClusterSecret.from_file(file).curve_keys()),
     "page token": ("token", TOKEN, read_token),
     "seeds": ("seeds", ADDRESSES, lambda file: read_addresses(plain_text(file.read_bytes().decode()))),
 }

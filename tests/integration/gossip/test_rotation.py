@@ -7,8 +7,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import pytest
-
 from gossip import ClusterSecret, Config, Node
 from tests.integration.gossip.nodes import configs, names
 from tests.waiting import until
@@ -112,15 +110,13 @@ async def test_a_node_with_only_the_old_secret_is_refused_after_the_rotation() -
         assert node.counters.messages_in == 0
 
 
-@pytest.mark.parametrize("other", ["the first release, with the same file", "a clean file"])
-async def test_a_byte_order_mark_in_the_secret_file_does_not_split_the_cluster(tmp_path: Path, other: str) -> None:
+async def test_a_byte_order_mark_in_the_secret_file_does_not_split_the_cluster(tmp_path: Path) -> None:
     marked = tmp_path / "secret"
     marked.write_bytes(b"\xef\xbb\xbf" + OLD_TEXT + b"\n")
-    theirs = OLD if other == "a clean file" else ClusterSecret(marked.read_bytes())
     one, two, _ = settings()
     async with (
         Node(replace(one, secret=ClusterSecret.from_file(marked))) as node,
-        Node(replace(two, secret=theirs)) as another,
+        Node(replace(two, secret=OLD)) as another,
         asyncio.TaskGroup() as tasks,
     ):
         running = [tasks.create_task(each.run()) for each in (node, another)]

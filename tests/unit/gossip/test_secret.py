@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from base64 import b64encode
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 import zmq
-from hypothesis import given
-from hypothesis import strategies as st
 from zmq.utils import z85
 
 from gossip import ClusterSecret, ConfigError
@@ -139,56 +136,19 @@ def test_a_file_that_cannot_be_used_is_refused(tmp_path: Path, content: bytes, w
         ClusterSecret.from_file(path)
 
 
-@pytest.mark.parametrize(
-    ("encoding", "comment"), [("utf-8-sig", "for all nodes"), ("utf-16", "for all nodes"), ("utf-8", "för alla noder")]
-)
-def test_a_non_ascii_file_accepts_nodes_of_the_first_release_and_nodes_with_a_clean_file(
-    tmp_path: Path, encoding: str, comment: str
-) -> None:
-    content = f"# {comment}\r\n{MATERIAL.decode()}\r\n".encode(encoding)
-    path = tmp_path / "secret"
-    path.write_bytes(content)
-    secret = ClusterSecret.from_file(path)
-    assert secret.curve_keys()[:1] == ClusterSecret(content).curve_keys(), "what the first release made of it"
-    assert secret.curve_keys()[1:] == ClusterSecret(MATERIAL).curve_keys(), "what a clean file means"
-    assert str(path) in secret.remark
-    path.write_bytes(MATERIAL)
-    assert not ClusterSecret.from_file(path).remark
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_a_utf_8_comment_or_a_byte_order_mark_does_not_change_the_secret(encoding: str) -> None:
+    secret = ClusterSecret.from_content(f"# för alla noder\r\n{MATERIAL.decode()}\r\n".encode(encoding), "file")
+    assert secret.curve_keys() == ClusterSecret(MATERIAL).curve_keys()
+    assert not secret.remark
 
 
-def test_lines_that_end_with_cr_alone_keep_their_key_and_cause_a_warning() -> None:
-    new = b"n" * 40
-    secret = ClusterSecret.from_content(new + b"\r" + MATERIAL + b"\r", "file")
-    assert secret.curve_keys() == ClusterSecret(new + b"\r" + MATERIAL, new, MATERIAL).curve_keys()
-    assert "file has line ends of CR alone" in secret.remark
-    for harmless in (MATERIAL + b"\r", new + b"\r\n" + MATERIAL, b"random\r" + MATERIAL):
-        assert not ClusterSecret.from_content(harmless, "file").remark
-
-
-def first_release(content: bytes) -> list[bytes]:
-    """Return the secrets in a file as the first release read them, or none if it refused the file."""
-    lines = [line.strip() for line in content.split(b"\n")] if content.isascii() else [content]
-    materials = [line for line in lines if line]
-    return materials if len(materials) <= SECRETS_MAX and all(len(each) >= 32 for each in materials) else []
-
-
-@pytest.mark.slow
-@given(
-    st.lists(
-        st.binary(min_size=30, max_size=70)
-        | st.text("Ab1+/=;! \t\r", min_size=30, max_size=90).map(str.encode)
-        | st.sampled_from([MATERIAL, HASHED, LONG, LONG[:64], b""]),
-        max_size=4,
-    )
-)
-def test_a_file_that_the_first_release_accepted_gives_the_same_keys(lines: list[bytes]) -> None:
-    content = b"\n".join(line for line in lines if line != HASHED) or HASHED
-    if materials := first_release(content):
-        with TemporaryDirectory() as directory:
-            path = Path(directory, "secret")
-            path.write_bytes(content)
-            keys = ClusterSecret.from_file(path).derive_all(b"a")
-        assert keys[: len(materials)] == ClusterSecret(*materials).derive_all(b"a")
+@pytest.mark.parametrize("encoding", ["latin-1", "utf-16"])
+def test_a_file_that_is_not_utf_8_is_one_binary_secret_with_a_warning(encoding: str) -> None:
+    content = f"# för alla noder\n{MATERIAL.decode()}\n".encode(encoding)
+    secret = ClusterSecret.from_content(content, "/etc/secret")
+    assert secret.curve_keys() == ClusterSecret(content).curve_keys()
+    assert "/etc/secret is not UTF-8" in secret.remark
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
