@@ -107,6 +107,14 @@ def test_an_invalid_or_missing_file_yields_no_login_and_logs_no_password(tmp_pat
     assert "hunter2" not in caplog.text
 
 
+def test_a_trailing_comma_is_logged_with_the_parsers_cause(tmp_path, caplog):
+    file = tmp_path / "config.json"
+    file.write_text('{"auths": {\n"registry.test:5000": {"username": "ann", "password": "hunter2",}}}')
+    assert find_login(file, APP) is None
+    assert f"{file} is not valid JSON: Illegal trailing comma before end of object: line 2" in caplog.text
+    assert "hunter2" not in caplog.text
+
+
 def test_a_login_hides_its_credentials_in_str_and_repr():
     login = Login("ann", "hunter2")
     assert "hunter2" not in f"{login} {login!r} {[login]}"
