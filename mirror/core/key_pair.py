@@ -52,13 +52,14 @@ class KeyPair:
         return cls(certificate + footer, key)
 
     def server_context(self) -> ssl.SSLContext:
-        """Return a listener's context, for TLS 1.3. The key reaches no disk.
+        """Return a listener's context, for TLS 1.2 and 1.3. The key reaches no disk.
 
+        A runtime that was built for FIPS with Go 1.23 or earlier has only TLS 1.2.
         Raises `OSError`, also if the key is not that of the certificate.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.num_tickets = 0  # no client resumes a session
+        context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION  # both are for TLS 1.2
         with os.fdopen(_memory_file(), "w") as file:  # `ssl` reads keys only from paths
             file.write(self.certificate + self.key)
             file.flush()

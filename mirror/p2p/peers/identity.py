@@ -31,7 +31,9 @@ class Identity:
     def generate(cls) -> Identity:
         """Make a new key. Blocks. Raises `OSError`."""
         pair = KeyPair.generate()
-        return cls(pair.server_context(), pin_of(ssl.PEM_cert_to_DER_cert(pair.certificate)))
+        context = pair.server_context()
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        return cls(context, pin_of(ssl.PEM_cert_to_DER_cert(pair.certificate)))
 
 
 def pin_of(certificate: bytes) -> str:

@@ -7,6 +7,7 @@ import py_compile
 import ssl
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
@@ -17,6 +18,7 @@ from cryptography import x509
 
 from mirror.core import key_pair
 from mirror.core.key_pair import KeyPair
+from mirror.p2p.peers.identity import Identity
 from tests.support.quick_keys import quick_pair
 
 pytestmark = pytest.mark.slow
@@ -70,9 +72,27 @@ def test_a_child_that_hangs_is_killed_or_prints_nothing_gives_no_key(outcome, me
         KeyPair.generate()
 
 
-def test_a_listener_speaks_only_tls_1_3_and_sends_no_session_tickets() -> None:
-    context = quick_pair().server_context()
-    assert (context.minimum_version, context.num_tickets) == (ssl.TLSVersion.TLSv1_3, 0)
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_a_listener_speaks_tls_1_2_and_1_3_and_sends_no_session_tickets(version) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.maximum_version = version
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    client = context.wrap_bio(to_client, to_server)
+    server = quick_pair().server_context().wrap_bio(to_server, to_client, server_side=True)
+    for side in 2 * (client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    server.write(b"hello")
+    assert client.read() == b"hello"
+    assert not client.session.has_ticket
+
+
+def test_a_peers_listener_speaks_only_tls_1_3(monkeypatch) -> None:
+    monkeypatch.setattr(KeyPair, "generate", Mock(return_value=quick_pair()))
+    assert Identity.generate().context.minimum_version is ssl.TLSVersion.TLSv1_3
 
 
 def test_a_process_without_free_descriptors_gets_the_kernels_error(monkeypatch) -> None:
