@@ -135,19 +135,24 @@ def replace(file: Path, text: str | bytes, mode: int | None = None) -> None:
 
 
 def create(file: Path, text: str) -> None:
-    """Write a new file. Missing directories appear together with it, and are never seen empty."""
+    """Write a new file. Missing directories appear together with it, and are never seen empty.
+
+    All users can read them whatever the umask, because podman fails every pull at a file that it cannot read.
+    """
     if is_rehearsed():
         return
     missing = missing_directories(file)
     if not missing:
-        replace(file, text)
+        replace(file, text, 0o644)
         return
     top = missing[-1]
     temporary = _temporary(top)
     try:
         inside = temporary / file.relative_to(top)
         inside.parent.mkdir(parents=True)
-        replace(inside, text)
+        replace(inside, text, 0o644)
+        for directory in inside.parents[: len(missing)]:
+            directory.chmod(0o755)
         temporary.rename(top)
     except BaseException:
         shutil.rmtree(temporary, ignore_errors=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tomllib
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +22,7 @@ from mirror.config.runtimes.podman import (
     RegistriesConf,
     cleanup,
     configure,
+    drop_in,
     review,
     text_with_mirror,
 )
@@ -146,6 +148,22 @@ def test_the_drop_in_repeats_the_tables_in_effect_with_the_mirror_first(
     assert [change.action for change in cleanup(file)] == [Action.REMOVED]
     assert tree(tmp_path) == original
     assert cleanup(file) == []
+
+
+@pytest.mark.parametrize("has_directory", [False, True])
+def test_all_users_can_read_new_files_whatever_the_umask(tmp_path, has_directory):
+    main = tmp_path / ".config" / "containers" / "registries.conf"
+    (drop_in(main) if has_directory else main).parent.mkdir(parents=True)
+    main.write_text("")
+    before = set(tmp_path.rglob("*"))
+    umask = os.umask(0o077)
+    try:
+        configure(RegistriesConf(main, "http://127.0.0.1:29990", ["docker.io"], certificate="a certificate"))
+    finally:
+        os.umask(umask)
+    modes = {each: each.stat().st_mode & 0o777 for each in set(tmp_path.rglob("*")) - before}
+    assert {drop_in(main), main.parent / "certs.d" / "127.0.0.1:29990" / "skvaller.crt"} < modes.keys()
+    assert modes == {each: 0o755 if each.is_dir() else 0o644 for each in modes}
 
 
 def test_other_drop_ins_apply_in_their_order(tmp_path: Path) -> None:
