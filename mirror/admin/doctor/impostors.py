@@ -32,7 +32,7 @@ def check_impostors(facts: NodeFacts) -> Iterator[Finding]:
     if facts.agent is None:
         return
     files = facts.hosts or ()
-    if stale := [file for file in files if file.certificate not in {"", facts.tls.get("certificate")}]:
+    if stale := [file for file in files if file.certificate and not _trusts_agent(file, facts)]:
         what = f"The certificate in {_paths(stale)} is not the agent's."
         yield Finding(
             "certificate", Level.PROBLEM, what, _BYPASSED, "Run `skvaller configure`, or restart this node's pod."
@@ -66,9 +66,7 @@ def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
             _RISK,
             remedy,
         )
-    elif not plain and any(
-        url == with_tls(mirror) and file.certificate == facts.tls["certificate"] for file, url in urls
-    ):
+    elif not plain and any(url == with_tls(mirror) and _trusts_agent(file, facts) for file, url in urls):
         yield Finding("certificate", Level.OK, f"{reader} checks the agent's certificate.")
     if any(each.is_insecure and _is_open(f"//{each.location}") for each in facts.podman):
         command = facts.podman_review.command if facts.podman_review else "skvaller configure --runtime podman"
@@ -86,6 +84,11 @@ def _check_plain_entries(facts: NodeFacts) -> Iterator[Finding]:
                 "Run `skvaller install --reload-docker --registry-ports docker.io=996`, with your other registry ports "
                 "added. If you wrote that entry of daemon.json, change its port too.",
             )
+
+
+def _trusts_agent(file: HostsFile, facts: NodeFacts) -> bool:
+    certificate = facts.tls.get("certificate", "")
+    return bool(certificate) and certificate in file.certificate
 
 
 def _low_port_step(mirror: str) -> str:

@@ -15,7 +15,8 @@ from mirror.config.runtimes import podman_certificate
 from mirror.config.runtimes.agent_key import HOSTS
 from mirror.config.runtimes.atomic_files import Action, Change, FileTextError, guarded, read, replace
 from mirror.config.runtimes.certs_dirs import FILE_NAME, split
-from mirror.config.runtimes.hosts_toml import certificate_of, hosts_of, with_certificate
+from mirror.config.runtimes.hosts_toml import certificate_list, certificate_of, hosts_of, with_certificate_list
+from mirror.config.runtimes.shared_hosts import locked, with_own
 from mirror.core.addresses import host_port
 
 if TYPE_CHECKING:
@@ -36,7 +37,8 @@ def renew_certificates(
     if not checking and not trusting:
         return []
     current = certificate()
-    changes = [guarded(file, partial(_renew, file, current)) for file in checking]
+    with locked(split(config_path)[0]):
+        changes = [guarded(file, partial(_renew, file, current)) for file in checking]
     changes += podman_certificate.trust(registries_conf, trusting, current)
     return [change for change in changes if change.action is not Action.UNCHANGED]
 
@@ -52,7 +54,7 @@ def _checks(file: Path, addresses: Collection[str]) -> bool:
 
 def _renew(file: Path, certificate: str) -> Change:
     text = read(file) or ""
-    if certificate_of(text) in {"", certificate}:
+    if not certificate_of(text) or certificate in certificate_of(text):
         return Change(file, Action.UNCHANGED)
-    replace(file, with_certificate(text, certificate))
+    replace(file, with_certificate_list(text, with_own(certificate_list(text), certificate)))
     return Change(file, Action.CHANGED)

@@ -10,6 +10,7 @@ from mirror.config.runtimes import containerd, podman_certificate
 from mirror.config.runtimes.agent_key import ServedKey, key_file, provide_key
 from mirror.config.runtimes.existing_hosts import read_existing_hosts
 from mirror.config.runtimes.hosts_toml import certificate_of
+from mirror.config.runtimes.shared_hosts import this_node
 from mirror.config.runtimes.stale_certificates import renew_certificates
 
 CERTIFICATE = """\
@@ -105,4 +106,5 @@ def test_each_stored_certificate_can_be_renewed(stored):
     other = CERTIFICATE.replace("MIIB", "MIIC")
     renew_certificates(stored / "certs.d", stored / "containers" / "registries.conf", [29990, 29996], lambda: other)
     for name, text in FILES.items():
-        assert (stored / name).read_text() == text.replace(CERTIFICATE, other)
+        node = f"node {this_node()}\n" if name.endswith(".toml") else ""
+        assert (stored / name).read_text() == text.replace(CERTIFICATE, node + other)
