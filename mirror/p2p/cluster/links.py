@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from itertools import batched
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import UnavailableError
@@ -27,6 +28,7 @@ from mirror.core.threads import in_thread
 from mirror.p2p.cluster.keys import LINK, REPOSITORY_ID_BYTES, repository_group, repository_id
 from mirror.stores import ContentAdded, ContentRemoved, TagSet
 from mirror.stores.inventory import take_inventory
+from mirror.stores.manifest_search import find_manifest
 from mirror.stores.origins import without_doubtful
 
 if TYPE_CHECKING:
@@ -48,6 +50,8 @@ PAUSE_S: Final = 1.0
 """The pause after a change of the keys, which only a new image ends early. A shorter one adds gossip to a rollout."""
 STEP_OBJECTS: Final = 512
 """The number of objects that are handled before other tasks may run."""
+SEARCHED_MAX: Final = 256
+"""The number of a repository's objects among which a manifest is searched. An image has at most 127 layers."""
 
 log = logging.getLogger("mirror.cluster")
 
@@ -69,6 +73,7 @@ class Links:
         self._keys: dict[Repository, list[bytes]] = {}
         self._key_count = 0
         self._changed: dict[Repository, None] = {}  # the repositories whose keys are outdated
+        self._is_updating = False
         self.images: dict[Repository, Digest] = {}
         self.has_new_images = asyncio.Event()
 
@@ -108,6 +113,7 @@ class Links:
             await changes.has_any.wait()
             await asyncio.sleep(GATHER_S)
             images, objects = changes.take()
+            self._is_updating = True
             try:
                 await self._update(images, objects)
             except (UnavailableError, OSError) as error:
@@ -117,7 +123,29 @@ class Links:
                 for digest in objects:
                     changes.add_object(digest)
                 await asyncio.sleep(PAUSE_S)
+            self._is_updating = False
             await self._pause()
+
+    async def note_unnamed_images(self, listed: asyncio.Event) -> None:
+        """Find a manifest for each repository whose images have no name in the store, such as pinned ones.
+
+        `listed` is set once `heard` has got the store's whole content.
+        """
+        await listed.wait()
+        while self._is_updating or self._store.origin_changes.has_any.is_set():  # noqa: ASYNC110
+            await asyncio.sleep(PAUSE_S)
+        unnamed: dict[Repository, list[Digest]] = {each: [] for each in self._objects if each not in self.images}
+        if not unnamed:
+            return
+        for step in batched(list(self._origins), STEP_OBJECTS, strict=False):
+            for digest in step:
+                for repository in unnamed.keys() & self.here(digest):
+                    unnamed[repository].append(digest)
+            await asyncio.sleep(0)
+        for repository, objects in unnamed.items():
+            root = await in_thread(find_manifest, objects[:SEARCHED_MAX], self._store.blob_file)
+            if root and repository in self.here(root):
+                self.note_image(repository, root)
 
     async def _pause(self) -> None:
         changes = self._store.origin_changes

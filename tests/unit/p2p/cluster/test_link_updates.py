@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -10,7 +11,7 @@ import pytest
 
 from gossip import Config
 from mirror.core.errors import UnavailableError
-from mirror.core.oci import Digest, Repository, Tag
+from mirror.core.oci import SMALL_BYTES_MAX, Digest, Repository, Tag
 from mirror.p2p.cluster import links as module
 from mirror.p2p.cluster.keys import LINK, repository_id
 from mirror.p2p.cluster.links import GATHER_S, OBJECT_ID_BYTES, PAUSE_S, Links
@@ -148,3 +149,25 @@ async def test_other_tasks_run_while_many_objects_and_repositories_are_published
         steps.add((read, sum(holder.seen.has(*each) for each in digests.items())))
         await asyncio.sleep(0)
     assert steps == {(0, 0), (3, 0), (4, 1), (4, 2), (4, 3), (4, 4)}
+
+
+async def test_a_pinned_image_without_a_name_is_found_without_reading_every_object(holder, monkeypatch, tmp_path):
+    monkeypatch.setattr(module, "in_thread", lambda work, *arguments: asyncio.sleep(0, work(*arguments)))
+    monkeypatch.setattr(module, "SEARCHED_MAX", 4)
+    pinned = json.dumps({"config": {"digest": str(Digest.of(b"{}")), "size": 2}, "layers": []}).encode()
+    stored = {
+        APP: [pinned + SMALL_BYTES_MAX * b" ", b"{}", pinned, b"after the manifest"],
+        OTHER: [b"of a named image"],
+        Repository("corp.test", "only/layers"): [bytes([number]) for number in range(10)],
+    }
+    for repository, objects in stored.items():
+        for data in objects:
+            (tmp_path / holder.store.put(repository, data).hex).write_bytes(data)
+    named = Digest.of(stored[OTHER][0])
+    holder.links.heard(TagSet(OTHER, Tag("v1"), named, 0))
+    holder.store.blob_file = Mock(side_effect=lambda digest: tmp_path / digest.hex)
+    listed = asyncio.Event()
+    listed.set()
+    await holder.links.note_unnamed_images(listed)
+    assert holder.links.images == {APP: Digest.of(pinned), OTHER: named}
+    assert holder.store.blob_file.call_count == 3 + 4
