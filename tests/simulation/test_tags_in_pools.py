@@ -9,7 +9,7 @@ import pytest
 
 from mirror.core.errors import SourceError
 from mirror.p2p.cluster.keys import mirror_key
-from mirror.p2p.cluster.tag_mirrors import listed_ids
+from mirror.p2p.cluster.tag_mirrors import listed_ids, mirror_id
 from tests.simulation.tag_world import ARCHITECTURES, PUBLISHED, SEEDS, World, restart_in_an_outage
 
 pytestmark = [pytest.mark.usefixtures("_no_pauses"), pytest.mark.simulated_time]
@@ -61,6 +61,29 @@ async def test_a_node_gets_the_newest_answer_of_the_registry_or_of_its_own_mirro
         await restart_in_an_outage(world, *world.rng.sample(world.machines, world.rng.choice([0, 1, 5])))
         world.list_mirrors()
         assert {each: await last_known(each) for each in world.machines} == expected
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+async def test_an_outage_gives_the_newest_image_after_a_cache_is_removed(tmp_path, is_rolled_back):
+    world = Pools(0, tmp_path)
+    world.list_mirrors()
+    earlier, current = (world.build(*ARCHITECTURES) for _ in range(2))
+    puller = world.machines[2]
+    world.published = earlier
+    await world.pull(puller, PUBLISHED)
+    world.now += 2
+    world.published = current
+    world.answering = "https://cache.test"
+    await world.pull(puller, PUBLISHED)
+
+    puller.agent.member.remove(mirror_key(mirror_id(world.answering, puller.agent.member.me)))
+    if is_rolled_back:
+        world.now += 2
+        world.published = earlier
+        world.answering = ""
+        await world.pull(puller, PUBLISHED)
+    await restart_in_an_outage(world)
+    assert {await last_known(each) for each in world.machines} == {world.published}
 
 
 def test_a_mirror_on_one_node_is_the_same_for_that_node_and_the_others():

@@ -22,6 +22,9 @@ class Member:
     def holds(self, key):
         return key in self.own
 
+    def holders(self, key, limit):
+        return [slot for slot in self.index.slots(key) if slot != self.slot][:limit]
+
     def add(self, key):
         if key not in self.own:
             [self.own[key]] = self.index.insert(self.slot, [key])
