@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from mirror.core.content.source import Request
 from mirror.core.errors import NotFoundError, RefusedError
-from mirror.core.oci import ACCEPT, Kind
+from mirror.core.oci import Kind
 from mirror.upstream.challenge import Challenge
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class PublicImages:
         The request has the given Authorization header. If the registry responds with a challenge, an anonymous token is
         tried.
         """
-        request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT, authorization=authorization)
+        request = Request(repository, Kind.MANIFEST, reference, authorization=authorization)
         try:
             await self._registries.authorize(request)
         except RefusedError as refusal:

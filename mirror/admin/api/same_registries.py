@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.core.content.source import Request
 from mirror.core.errors import RefusedError, SourceError
-from mirror.core.oci import ACCEPT, Kind
+from mirror.core.oci import Kind
 
 if TYPE_CHECKING:
     from starlette.datastructures import QueryParams
@@ -46,7 +46,7 @@ async def _may_have(upstream: Source, verified: Verified) -> bool:
     """Whether the registry may have the manifest. False only if it answers an anonymous request with 404."""
     try:
         async with asyncio.timeout(REGISTRY_S_MAX):
-            await upstream.resolve(Request(verified.repository, Kind.MANIFEST, verified.digest, accept=ACCEPT))
+            await upstream.resolve(Request(verified.repository, Kind.MANIFEST, verified.digest))
     except RefusedError as error:
         return error.status != 404
     except SourceError, TimeoutError:

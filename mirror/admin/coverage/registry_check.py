@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mirror.core.content.source import Request
 from mirror.core.errors import RefusedError, SourceError
-from mirror.core.oci import ACCEPT, Kind, Tag, parse_image_name
+from mirror.core.oci import Kind, Tag, parse_image_name
 from mirror.prefetch.credentials import Login
 from mirror.upstream.prefetch_logins import USERNAME
 
@@ -89,7 +89,7 @@ class RegistryCheck:
                 # With a ticket, the upstream answers a challenge itself.
                 with self._upstream.prefetch_logins.issue(repository, []) as anonymous:
                     header = (login or Login(USERNAME, anonymous.password)).header
-                    request = Request(repository, Kind.MANIFEST, reference, accept=ACCEPT, authorization=header)
+                    request = Request(repository, Kind.MANIFEST, reference, authorization=header)
                     await self._upstream.confirm(request)
         except RefusedError as refusal:
             return refusal.status

@@ -20,7 +20,18 @@ from mirror.core.content import verification
 from mirror.core.content.listings import ListingRequest
 from mirror.core.content.source import Request, read_all
 from mirror.core.errors import CorruptError, RefusedError, UnavailableError, UnusableError
-from mirror.core.oci import JSON_VALUES_MAX, MANIFEST_BYTES_MAX, ByteRange, Digest, Kind, Repository, Tag
+from mirror.core.oci import (
+    ACCEPT,
+    DOCKER_LIST,
+    DOCKER_MANIFEST,
+    JSON_VALUES_MAX,
+    MANIFEST_BYTES_MAX,
+    ByteRange,
+    Digest,
+    Kind,
+    Repository,
+    Tag,
+)
 from mirror.upstream import sender
 from mirror.upstream import source as upstream_module
 from mirror.upstream.challenge import Challenge
@@ -52,6 +63,16 @@ async def test_the_clients_authorization_is_forwarded_and_no_other_credentials_a
     assert heard.headers["accept-encoding"] == "identity"
     assert "range" not in heard.headers
     assert "Bearer" not in repr(wanted(authorization="Bearer token"))
+
+
+@pytest.mark.parametrize("accept", ["", "*/*", DOCKER_MANIFEST, DOCKER_LIST, f"{DOCKER_LIST}, {DOCKER_MANIFEST}"])
+async def test_a_clients_accept_header_does_not_choose_the_manifest_that_all_nodes_learn(accept: str) -> None:
+    async with scripted(
+        answering("200 OK", [NAMED, f"Content-Type: {DOCKER_LIST}", "Content-Length: 1"], b"0")
+    ) as server:
+        async with upstream_at(server.url) as upstream:
+            await upstream.resolve(Request(REPOSITORY, Kind.MANIFEST, Tag("v1"), accept=accept))
+    assert {each.headers["accept"] for each in server.heard} == {ACCEPT}
 
 
 async def test_credentials_in_files_on_the_node_are_not_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
