@@ -76,4 +76,5 @@ def _key_file_path(epoch_file: Path) -> Path:
 
 
 def _header(counter: int, body: bytes) -> bytes:
-    return MAGIC + counter.to_bytes(COUNTER_BYTES) + hashlib.blake2b(body, digest_size=HASH_BYTES).digest()
+    checksum = hashlib.blake2b(body, digest_size=HASH_BYTES, usedforsecurity=False).digest()
+    return MAGIC + counter.to_bytes(COUNTER_BYTES) + checksum

@@ -199,7 +199,7 @@ def _drained[T](items: list[T]) -> Iterator[T]:
 
 def base_hash() -> hashlib.blake2b:
     """Return a new hash object for the `framed` sorted keys of a base."""
-    return hashlib.blake2b(digest_size=BASE_HASH_BYTES, person=b"gossip/base")
+    return hashlib.blake2b(digest_size=BASE_HASH_BYTES, person=b"gossip/base", usedforsecurity=False)
 
 
 def framed(keys: Sequence[bytes]) -> bytes:

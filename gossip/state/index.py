@@ -244,4 +244,4 @@ class Index:
 
 def audit_of(key: bytes) -> int:
     """Return the 64-bit audit hash of a key. The audit hash of a set is the XOR of those of its keys."""
-    return int.from_bytes(hashlib.blake2b(key, digest_size=8, person=b"gossip/audit").digest())
+    return int.from_bytes(hashlib.blake2b(key, digest_size=8, person=b"gossip/audit", usedforsecurity=False).digest())

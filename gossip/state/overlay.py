@@ -79,5 +79,7 @@ def graph(names: Collection[str]) -> dict[str, list[str]]:
 @lru_cache(maxsize=NAMES_KEPT)
 def points(name: str) -> tuple[int, ...]:
     """Return a name's position on each ring, as eight bytes of its hash. The result is cached."""
-    digest = hashlib.blake2b(name.encode(), digest_size=8 * RINGS_MAX, person=b"gossip/rings").digest()
+    digest = hashlib.blake2b(
+        name.encode(), digest_size=8 * RINGS_MAX, person=b"gossip/rings", usedforsecurity=False
+    ).digest()
     return tuple(int.from_bytes(digest[start : start + 8]) for start in range(0, 8 * RINGS_MAX, 8))

@@ -63,7 +63,8 @@ class Proofs:
 
 
 def _hash(request: Request) -> bytes:
-    return blake2b(f"{request.repository} {request.kind.value} {request.digest}".encode(), digest_size=20).digest()
+    name = f"{request.repository} {request.kind.value} {request.digest}"
+    return blake2b(name.encode(), digest_size=20, usedforsecurity=False).digest()
 
 
 def _key(name: bytes, day: int) -> bytes:

@@ -11,7 +11,7 @@ the same one to the registry and to its caches. `mirror.upstream.mirrors` decide
 
 from __future__ import annotations
 
-import hashlib
+import hmac
 import secrets
 from typing import Final
 
@@ -55,4 +55,4 @@ class Logins:
         return self._urls.setdefault(self._hash(authorization), url) == url
 
     def _hash(self, authorization: str) -> bytes:
-        return hashlib.blake2b(authorization.encode(), key=self._key, digest_size=16).digest()
+        return hmac.digest(self._key, authorization.encode(), "sha256")[:16]

@@ -58,7 +58,7 @@ class Obstacle(Enum):
 
     def key(self, image: str | Digest) -> bytes:
         """Return the key for this obstacle to an image."""
-        return b"C" + self.value + blake2b(str(image).encode(), digest_size=16).digest()
+        return b"C" + self.value + blake2b(str(image).encode(), digest_size=16, usedforsecurity=False).digest()
 
     def nodes(self, node: Node, image: str | Digest = ANY_IMAGE) -> list[str]:
         """Return the names of the members that advertise this obstacle to an image, including this node."""

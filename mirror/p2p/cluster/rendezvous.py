@@ -71,4 +71,4 @@ def _ranked(members: list[tuple[int, str]], key: bytes, count: int = RANKS) -> l
 
 
 def _hash(data: bytes) -> int:
-    return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
+    return int.from_bytes(blake2b(data, digest_size=8, usedforsecurity=False).digest(), "big")

@@ -80,4 +80,4 @@ def _id(url: str, *, is_on_node: bool) -> str:
     host = "localhost" if is_on_node else parts.hostname
     port = parts.port or {"https": 443}.get(parts.scheme, 80)
     name = f"{host}:{port}{parts.path.rstrip('/').removesuffix('/v2')}"
-    return blake2b(name.encode(), digest_size=MIRROR_ID_CHARACTERS // 2).hexdigest()
+    return blake2b(name.encode(), digest_size=MIRROR_ID_CHARACTERS // 2, usedforsecurity=False).hexdigest()

@@ -348,4 +348,4 @@ class PublicRepositories:
 
 
 def _hash(repository: Repository, digest: Digest) -> bytes:
-    return blake2b(f"{repository} {digest}".encode(), digest_size=16).digest()
+    return blake2b(f"{repository} {digest}".encode(), digest_size=16, usedforsecurity=False).digest()

@@ -16,6 +16,18 @@ from mirror.commands.serve import _raise_descriptor_limit
 from tests.support.ports import free_port
 
 PORTS = ("client_port", "peer_port", "publish_port", "router_port", "metrics_port")
+FIPS_HASHLIB = """
+import functools, hashlib, sys
+
+def refusing(real, *arguments, usedforsecurity=True, **options):
+    if usedforsecurity:
+        raise ValueError("disabled for FIPS")
+    return real(*arguments, **options)
+
+for name in ("blake2b", "blake2s", "md5"):
+    setattr(hashlib, name, functools.partial(refusing, getattr(hashlib, name)))
+print("hashlib is in FIPS mode", file=sys.stderr)
+"""
 
 
 def start_and_stop(directory: Path, **settings: str) -> str:
@@ -40,7 +52,7 @@ def test_suspicious_settings_are_logged_with_a_remedy(tmp_path: Path) -> None:
         directory = Path(name)
         directory.chmod(0o755)
         secret = directory / "secret"
-        secret.write_bytes(b"\xef\xbb\xbf" + b"x1" * 20)
+        secret.write_bytes(b"# f\xf6r alla\n" + b"x1" * 20)
         secret.chmod(0o644)
         log = start_and_stop(
             directory,
@@ -54,7 +66,7 @@ def test_suspicious_settings_are_logged_with_a_remedy(tmp_path: Path) -> None:
     for words in (
         "did you mean SKVALLER_CLIENT_PORT?",
         f"run `chmod 600 {secret}`",
-        f"{secret} has a byte order mark",
+        f"{secret} is not UTF-8",
         'for Docker Hub, write [registries."docker.io"]',
         "push_bytes_max is only 50 bytes",
     ):
@@ -68,6 +80,16 @@ def test_a_spool_directory_that_cannot_be_created_is_logged(tmp_path: Path) -> N
     assert f"spool_dir {tmp_path}/file/spool cannot be used" in start_and_stop(
         tmp_path, spool_dir=str(tmp_path / "file" / "spool")
     )
+
+
+@pytest.mark.slow
+def test_an_agent_starts_on_a_python_in_fips_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(FIPS_HASHLIB)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    (tmp_path / "secret").write_text("x1" * 20)
+    log = start_and_stop(tmp_path, secret_file=str(tmp_path / "secret"), epoch_file=str(tmp_path / "epoch"))
+    assert "hashlib is in FIPS mode" in log
+    assert "Traceback" not in log
 
 
 def test_a_file_limit_that_cannot_be_raised_is_only_logged(caplog) -> None:
