@@ -28,6 +28,7 @@ def podman(port: int, *, is_insecure: bool) -> dict:
     ("changes", "levels"),
     [
         ({"hosts": (CHECKED,)}, [Level.OK]),
+        ({"hosts": (replace(CHECKED, certificate="another node's, and ours"),)}, [Level.OK]),
         ({"hosts": (CHECKED, hosts_file(URL))}, [Level.WARNING]),
         ({"hosts": (replace(CHECKED, certificate="earlier"),)}, [Level.PROBLEM]),
         ({"hosts": (CHECKED,), "tls": {"certificate": ""}}, [Level.PROBLEM]),
