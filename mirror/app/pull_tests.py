@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from mirror.admin.coverage.pull_tests import NoRuntimeError, PullTests
+from mirror.admin.coverage.pull_tests import STARTING_S, NoRuntimeError, PullTests
 from mirror.config.runtimes.probe_pulls import ContainerdPulls, DockerPulls
 from mirror.config.runtimes.routed_registries import bypassing
 from mirror.config.settings.store_choice import CONTAINERD
@@ -33,7 +34,8 @@ def create_pull_tests(agent: Agent) -> PullTests:
         except NoCriError as error:
             raise NoRuntimeError from error
 
-    return PullTests(pull, partial(bypassed_registries, agent))
+    configured_at = time.monotonic() + STARTING_S
+    return PullTests(pull, partial(bypassed_registries, agent), lambda: time.monotonic() < configured_at)
 
 
 def bypassed_registries(agent: Agent, registries: Collection[str]) -> set[str]:

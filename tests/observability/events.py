@@ -145,6 +145,7 @@ EVENTS = {
     ),
     "an agent stays dead": (Cluster().down("c"), "Down"),
     "the disks of lasting nodes are full": (Cluster().gap("no_space").gap("no_lasting_copy"), "SpareCopiesMissing"),
+    "a node with its own images loses its pod": (Cluster().gap("agent_stopped"), "SpareCopiesMissing"),
     "no agent has seen a pull secret": (Cluster().gap("no_grant"), "SpareCopiesMissing"),
     "the login of the agents has expired": (Cluster().gap("unservable_listed_image"), "SpareCopiesMissing"),
     "a registry is down": (Cluster().registry("c", "down").add("c", SERVED, 4, *RETRIES), "RegistryDown"),

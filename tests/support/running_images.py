@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from starlette.datastructures import QueryParams
 
-from gossip import Config, Member, Node
+from gossip import Config, Member, Node, Status
 from gossip.state.or_set import Epoch, Snapshot
 from mirror.admin.coverage.assessment import Assessor
 from mirror.admin.coverage.missing_grants import MissingGrant
@@ -19,11 +19,13 @@ from mirror.admin.coverage.pull_tests import Outcome
 from mirror.admin.coverage.pushed_copies import PushedCopies
 from mirror.admin.coverage.report import CoverageReport
 from mirror.admin.coverage.space import Allowance
+from mirror.admin.coverage.stopped_agents import StoppedAgents
 from mirror.config.settings.settings import Settings
 from mirror.core.content.source import Content, part_in_memory
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import OCI_MANIFEST, Descriptor, Digest
 from mirror.p2p.cluster.images_in_use import PLATFORM, ClusterUses
+from mirror.p2p.cluster.index import PEER_PORT
 from mirror.p2p.cluster.keys import TagFact, TagKey, Use, UseFlag, content_key, group_of
 from mirror.prefetch.cover.listed import ListedImages
 from mirror.prefetch.cover.workload_list import WorkloadList
@@ -87,12 +89,12 @@ class Manifests:
         return Digest.of(data)
 
 
-def add_member(node, name, keys, platform=AMD, *, reports=True):
+def add_member(node, name, keys, platform=AMD, *, reports=True, epoch=EPOCH):
     """Let `node` know a member with these keys. With `reports`, the member can see its containers."""
     keys = list(dict.fromkeys([*keys, *[UseFlag.TOLD.value] * reports]))
     replica = node._replica
-    replica.membership.learn(Member(name, EPOCH, "127.0.0.1", 9, 9, attributes={PLATFORM: platform}), 0.0)
-    replica.set.apply(Snapshot(name, EPOCH, len(keys), tuple(enumerate(keys, 1))))
+    replica.membership.learn(Member(name, epoch, "127.0.0.1", 9, 9, attributes={PLATFORM: platform}), 0.0)
+    replica.set.apply(Snapshot(name, epoch, len(keys), tuple(enumerate(keys, 1))))
     replica.lookup.outdated(name)
 
 
@@ -125,6 +127,12 @@ class Scene:
         )
         self.login_files = LoginFiles(lambda: self.settings, Registries({}), lambda _: False)
         self.outcomes, self.tested = {}, []
+        self.machines, self.registered = set(), {}
+        self.stopped = StoppedAgents(
+            self.node,
+            lambda address, _port: asyncio.sleep(0, address in self.machines),
+            lambda name: asyncio.sleep(0, self.registered.get(name)),
+        )
         own_tests = SimpleNamespace(outcomes=lambda registries, _age_s: self._test("me", registries))
         self.coverage = CoverageReport(
             self.node,
@@ -143,9 +151,19 @@ class Scene:
             pushed=lambda: PushedCopies(None, lambda _name: None),
             ask_space=lambda name: asyncio.sleep(0, Allowance(self.space.get(name))),
             node_checks=NodeChecks(self.node, own_tests, self._ask_member),
+            stopped=self.stopped,
             ask_caches=lambda _names: asyncio.sleep(0),
             ask_registries=lambda names: self.registries.check(names),  # noqa: PLW0108 (a test sets it later)
         )
+
+    def stop_agent(self, name, status=Status.LEFT):
+        """End a member's agent. Its machine answers while its name, which is also its address, is in `machines`."""
+        member = self.node.member(name)
+        member = replace(member, status=status, address=name, attributes={**member.attributes, PEER_PORT: "9"})
+        self.node._replica.membership.learn(member, 0.0, witnessed=True)
+        self.node._replica.lookup.outdated(name)
+        self.machines.add(name)
+        self.stopped.note(member)
 
     async def _test(self, name, registries):
         """`outcomes` has the nodes that do not pass. One with None does not answer."""

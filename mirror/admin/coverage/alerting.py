@@ -24,7 +24,8 @@ WATCH_INTERVAL_S: Final = 300.0
 REPORTS_MIN: Final = 4
 """The number of successive reports that must show a gap. They span 15 minutes, and two copies take about six."""
 UNSERVABLE_LISTED: Final = "unservable_listed_image"
-REASONS: Final = (UNSERVABLE_LISTED, Risk.NO_LASTING_COPY, Risk.NO_GRANT, *Gap)
+_RISKS: Final = (Risk.NO_LASTING_COPY, Risk.NO_GRANT, Risk.AGENT_STOPPED)
+REASONS: Final = (UNSERVABLE_LISTED, *_RISKS, *Gap)
 
 
 def watchers(nodes: Collection[str], lasting: Collection[str]) -> list[str]:
@@ -42,7 +43,7 @@ class PersistentGaps:
         """Take the next report, which is empty if this node is no watcher, and return the count for each reason."""
         seen: list[tuple[str, ...]] = [(each["gap"],) for each in report.get("gaps", ())]
         for row in report.get("images", ()):
-            if row["risk"] in {Risk.NO_LASTING_COPY, Risk.NO_GRANT}:
+            if row["risk"] in _RISKS:
                 seen.append((row["risk"], row["name"], row["resolves_to"]))
             elif row["risk"] in UNSERVABLE and not is_running(row):  # running images have their own metric
                 seen.append((UNSERVABLE_LISTED, row["name"], row["resolves_to"]))

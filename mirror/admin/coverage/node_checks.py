@@ -2,6 +2,7 @@
 
 One request to a node's peer port shows both, because the node answers with its `mirror.admin.coverage.pull_tests`. Only
 the outage check asks all nodes. Other reports ask this node, and the nodes that bypassed the mirror when last asked.
+A node whose containerd is down says so in gossip, so every report knows of it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from mirror.admin.coverage.pull_tests import Outcome
 from mirror.admin.coverage.risks import Risk
 from mirror.admin.coverage.spare_copies import runtime_members
 from mirror.admin.coverage.totals import some_names
+from mirror.p2p.cluster.outage_reports import nodes_without_runtime
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -32,15 +34,20 @@ REGISTRIES_PER_REQUEST: Final = 24
 """With this many of the longest names, a request stays below the 8 kB that an agent accepts."""
 USUAL_AGE_S_MAX: Final = 600.0
 """How long other reports than the outage check reuse a passed test. Each test leaves an error in the runtime's log."""
+_BYPASSES: Final = frozenset({Outcome.BYPASSED, Outcome.STARTING})
 
 
 @dataclass(slots=True)
 class NodeFindings:
-    """The nodes that did not pass. `bypassing` has them by registry, and `untested` ones have no runtime to ask."""
+    """The nodes that did not pass. `bypassing` has them by registry, and `untested` ones have no runtime to ask.
+
+    `starting` are those of the bypassing nodes whose runtime may be about to get its files.
+    """
 
     bypassing: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     unchecked: set[str] = field(default_factory=set)
     untested: set[str] = field(default_factory=set)
+    starting: set[str] = field(default_factory=set)
 
     def __bool__(self) -> bool:
         return bool(self.bypassing or self.unchecked or self.untested)
@@ -61,7 +68,9 @@ class NodeFindings:
             return row
         remedy = "Run `skvaller doctor` there, and follow its advice."
         no_copy = {"copying": False, "cause": None, "command": None, "restore": None}
-        return row | no_copy | {"covered": False, "risk": risk, "reason": reason, "remedy": remedy}
+        is_starting = bool(nodes and nodes <= self.starting)
+        verdict = {"covered": False, "risk": risk, "reason": reason, "remedy": remedy, "starting": is_starting}
+        return row | no_copy | verdict
 
 
 class NodeChecks:
@@ -76,13 +85,16 @@ class NodeChecks:
     async def of_all(self, registries: Collection[str], age_s_max: float) -> NodeFindings:
         """Check every node that runs containers. A test that has passed within `age_s_max` is not repeated."""
         names = [each.name for each in runtime_members(self._node)]
-        return await self._check(names, registries, age_s_max, waits=True)
+        found = await self._check(names, registries, age_s_max, waits=True)
+        found.unchecked |= nodes_without_runtime(self._node)
+        return found
 
     async def of_known(self, registries: Collection[str]) -> NodeFindings:
-        """Return the runtimes that bypass the mirror, as far as that is known without a wait or asking all nodes."""
+        """Return the runtimes that are down or bypass the mirror, as far as that is known without asking all nodes."""
         doubtful = {self._node.me.name, *self._bypassing}
         names = [each.name for each in runtime_members(self._node) if each.name in doubtful]
-        return NodeFindings((await self._check(names, registries, USUAL_AGE_S_MAX, waits=False)).bypassing)
+        found = await self._check(names, registries, USUAL_AGE_S_MAX, waits=False)
+        return NodeFindings(found.bypassing, nodes_without_runtime(self._node), starting=found.starting)
 
     async def _check(
         self, names: Sequence[str], registries: Collection[str], age_s_max: float, *, waits: bool
@@ -103,16 +115,18 @@ class NodeChecks:
         return found
 
     def _record(self, found: NodeFindings, name: str, outcomes: Mapping[str, object]) -> None:
-        bypassed = [registry for registry, outcome in outcomes.items() if outcome == Outcome.BYPASSED]
+        bypassed = [registry for registry, outcome in outcomes.items() if outcome in _BYPASSES]
         for registry in bypassed:
             found.bypassing[registry].add(name)
         if bypassed:
             self._bypassing.add(name)
         elif Outcome.RUNNING not in outcomes.values():
             self._bypassing.discard(name)
+        if Outcome.STARTING in outcomes.values():
+            found.starting.add(name)
         if Outcome.NO_RUNTIME in outcomes.values():
             found.untested.add(name)
-        if all(each in {Outcome.PASSED, Outcome.BYPASSED, Outcome.NO_RUNTIME} for each in outcomes.values()):
+        if all(each in {Outcome.PASSED, Outcome.NO_RUNTIME, *_BYPASSES} for each in outcomes.values()):
             found.unchecked.discard(name)
 
     async def _outcomes(self, name: str, registries: Sequence[str], age_s_max: float) -> Mapping[str, object]:

@@ -32,6 +32,8 @@ ANSWER_S_MAX: Final = 1.0
 """How long `PullTests.outcomes` waits for running tests. It is well below the timeout of a peer's request."""
 HOLD_S_MAX: Final = 5.0
 """How long the request of a cancelled pull stays unanswered. After an answer, the runtime would ask the registry."""
+STARTING_S: Final = 60.0
+"""How long after the agent's start `skvaller configure` may still be writing the runtime's files, as in a new pod."""
 RETRY_S_MIN: Final = 2.0
 RETRY_SHARE: Final = 0.1
 """A test that has not passed is repeated after this share of the accepted age, and `RETRY_S_MIN` at the earliest."""
@@ -44,6 +46,8 @@ class Outcome(StrEnum):
 
     PASSED = "passed"
     BYPASSED = "bypassed"
+    STARTING = "starting"
+    """The runtime bypasses the mirror, but the agent has only just started."""
     NO_RUNTIME = "no_runtime"
     """The node has no runtime that takes orders to pull, as with podman, or containerd without its CRI plugin."""
     FAILED = "failed"
@@ -69,11 +73,16 @@ class PullTests:
 
     - `pull` makes the runtime pull an image, and ignores its error. It raises `NoRuntimeError` and `UnavailableError`.
     - `bypassing` returns those of some registries that the runtime's files do not send to the agent. It may block.
+    - `is_starting` returns whether the agent is in its first `STARTING_S`.
     """
 
     def __init__(
-        self, pull: Callable[[str], Awaitable[object]], bypassing: Callable[[Collection[str]], set[str]]
+        self,
+        pull: Callable[[str], Awaitable[object]],
+        bypassing: Callable[[Collection[str]], set[str]],
+        is_starting: Callable[[], bool],
     ) -> None:
+        self._is_starting = is_starting
         self._pull = pull
         self._bypassing = bypassing
         self._tests: LRUCache[str, _Test] = LRUCache(REGISTRIES_MAX)
@@ -81,13 +90,14 @@ class PullTests:
 
     async def outcomes(self, registries: Collection[str], age_s_max: float) -> dict[str, Outcome]:
         """Return the outcome for each registry. A test that has passed within `age_s_max` is not repeated."""
+        bypass = self._bypass()
         bypassed = await in_thread_or_here(self._bypassing, registries)
         tests = {each: self._current(each, age_s_max) for each in registries if each not in bypassed}
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S_MAX):
                 for test in tests.values():
                     await test.ended.wait()
-        return dict.fromkeys(bypassed, Outcome.BYPASSED) | {each: test.outcome for each, test in tests.items()}
+        return dict.fromkeys(bypassed, bypass) | {each: test.outcome for each, test in tests.items()}
 
     def in_front_of(self, app: ASGIApp) -> ASGIApp:
         """Middleware for the client ports that takes the requests of tests. They are neither logged nor counted."""
@@ -110,6 +120,10 @@ class PullTests:
     async def aclose(self) -> None:
         """Cancel the running tests."""
         await self._tasks.aclose()
+
+    def _bypass(self) -> Outcome:
+        """Return the outcome for a bypass that is looked for now. A reused test keeps the one from its start."""
+        return Outcome.STARTING if self._is_starting() else Outcome.BYPASSED
 
     def _current(self, registry: str, age_s_max: float) -> _Test:
         """Return the last test of a registry, or start another if that is too old."""
@@ -144,10 +158,11 @@ class PullTests:
 
     async def _pull_to_the_end(self, image: str) -> Outcome:
         """Return the outcome that applies if the pull's request never arrives."""
+        bypass = self._bypass()
         try:
             await self._pull(image)
         except NoRuntimeError:
             return Outcome.NO_RUNTIME
         except UnavailableError:
             return Outcome.FAILED
-        return Outcome.BYPASSED
+        return bypass

@@ -1,4 +1,4 @@
-"""Shares this node's failing registries, failed pulls and kill switch, so that `skvaller status` shows them anywhere.
+"""Shares this node's failing registries, pulls and runtime, and its kill switch, so that any node can show them.
 
 Reports are only displayed. No pull depends on another node's report, because that node alone may have the problem.
 """
@@ -27,6 +27,7 @@ FAILED_PULL_S: Final = 600.0
 
 _FAILED_PULLS: Final = OUTAGE_GROUP + b"failed_pulls"
 _SWITCHED_OFF: Final = OUTAGE_GROUP + b"switched_off"
+_RUNTIME_DOWN: Final = OUTAGE_GROUP + b"runtime_down"
 _REPORTED: Final = frozenset({State.DOWN.value, State.RATE_LIMITED.value})
 
 
@@ -35,6 +36,7 @@ async def publish_outages(
     states: Callable[[], Mapping[str, Status]],
     has_failed_within: Callable[[float], bool],
     is_mirroring: Callable[[], bool],
+    runtime_answers: Callable[[], bool],
 ) -> None:
     """Advertise what is wrong on this node, and withdraw what has ended. Runs until cancelled."""
     published = set(filter(node.holds, node.keys_in_group(OUTAGE_GROUP)))
@@ -47,6 +49,8 @@ async def publish_outages(
             current.add(_FAILED_PULLS)
         if not is_mirroring():
             current.add(_SWITCHED_OFF)
+        if not runtime_answers():
+            current.add(_RUNTIME_DOWN)
         for key in published - current:
             node.remove(key)
         for key in current - published:
@@ -73,6 +77,11 @@ def failed_pulls_elsewhere(node: Node) -> list[str]:
 def switched_off_nodes(node: Node) -> set[str]:
     """Return the names of the nodes, including this one, whose own kill switch is set."""
     return _reporters(node, _SWITCHED_OFF)
+
+
+def nodes_without_runtime(node: Node) -> set[str]:
+    """Return the names of the nodes, including this one, whose containerd does not answer their agent."""
+    return _reporters(node, _RUNTIME_DOWN)
 
 
 def outage_reporters(node: Node, registry: str) -> set[str]:

@@ -26,7 +26,7 @@ from tests.support.simulated_time import run
 def test_a_report_of_the_first_run_is_withdrawn():
     node = Member(Index(group_of))
     for has_failed in (True, False):
-        run(at_most(60, publish_outages(node, dict, Mock(return_value=has_failed), lambda: True)))
+        run(at_most(60, publish_outages(node, dict, Mock(return_value=has_failed), lambda: True, lambda: True)))
         assert len(node.keys_in_group(OUTAGE_GROUP)) == has_failed
 
 

@@ -8,6 +8,7 @@ import pytest
 from mirror.admin.coverage.pull_tests import PULL_S_MAX, RETRY_S_MIN, NoRuntimeError, Outcome, PullTests
 from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.images_in_use import USES_MAX
+from mirror.p2p.cluster.keys import OUTAGE_GROUP
 from tests.support.running_images import AMD
 
 APP = "r.test/app:1"
@@ -27,6 +28,7 @@ def cluster(scene):
         ({}, 0, 1, "Never checked: signatures"),
         ({"me": Outcome.BYPASSED}, 1, 0, "The runtime on me does not use the mirror for r.test."),
         ({"other": Outcome.BYPASSED, "holder": None}, 1, 0, "The runtime on other does not use"),
+        ({"other": Outcome.STARTING}, 1, 0, "The runtime on other does not use the mirror for r.test."),
         ({"other": Outcome.FAILED}, 3, 1, "These nodes could not be checked: other."),
         ({"other": None}, 3, 1, "; 1 node could not be checked."),
         ({"holder": None}, 3, 0, "The nodes that have the image could not be checked."),
@@ -64,13 +66,49 @@ async def test_a_node_with_more_images_than_it_reports_leaves_the_check_incomple
     assert (await scene.run("images", "--at-risk"))[0] == code
 
 
+async def test_every_report_knows_of_a_node_whose_containerd_is_down(scene):
+    scene.add("holder", [*scene.build(APP).running(), OUTAGE_GROUP + b"runtime_down"])
+    report = await scene.report()
+    assert (report["result"], report["covered"], report["unchecked"]) == ("incomplete", 0, 1)
+    [note] = report["notes"]
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, note["what"]) == (3, "These nodes could not be checked: holder.")
+    assert f"{note['what']}\n  > {note['remedy']}" in out
+
+
+@pytest.mark.parametrize("names", [(), (APP,)], ids=["running", "named"])
+@pytest.mark.parametrize(("old", "code"), [(Outcome.PASSED, 0), (Outcome.BYPASSED, 1)])
+@pytest.mark.parametrize("new", ["me", "other"])
+async def test_waiting_outlasts_only_a_new_node_without_its_files(scene, monkeypatch, names, old, code, new):
+    monkeypatch.setattr("mirror.admin.coverage.report.JOINING_S", 0)
+    monkeypatch.setattr("mirror.admin.coverage.report.CPU_SHARE_MAX", float("inf"))
+    monkeypatch.setattr("mirror.commands.await_cover.INTERVAL_S", 0)
+    cluster(scene)
+    scene.outcomes = {new: Outcome.STARTING, "holder": old}
+    scene.bypassed.update(["r.test"] if new == "me" else [])
+    queries = []
+
+    async def answer(query):
+        queries.append(query)
+        if len(queries) == 5:
+            del scene.outcomes[new]
+            scene.bypassed.clear()
+        return await scene.coverage.answer(query)
+
+    scene.answer = answer
+    got, _, progress = await scene.run("images", "--at-risk", "--wait", *names)
+    assert got == code
+    assert (f"Waiting for a new node to use the mirror for {APP}." in progress) == (not code or new == "me")
+
+
 class Runtime:
     """Asks the agent after `delay_s` if it `uses_mirror`, and then the registry unless its pull is cancelled."""
 
     def __init__(self, *, uses_mirror=True, delay_s=0.0, error=None):
         self.uses_mirror, self.delay_s, self.error = uses_mirror, delay_s, error
         self.pulls = self.at_registry = 0
-        self.tests = PullTests(self.pull, {"unlisted.test"}.intersection)
+        self.is_starting = False
+        self.tests = PullTests(self.pull, {"unlisted.test"}.intersection, lambda: self.is_starting)
 
     async def pull(self, image):
         self.pulls += 1
@@ -123,3 +161,14 @@ async def test_a_failed_test_is_repeated_sooner_than_a_passed_one():
 async def test_a_registry_that_the_files_leave_out_needs_no_pull():
     runtime = Runtime()
     assert (await runtime.tests.outcomes(["unlisted.test"], 0), runtime.pulls) == ({"unlisted.test": "bypassed"}, 0)
+
+
+@pytest.mark.simulated_time
+async def test_a_bypass_from_the_agents_start_never_counts_as_a_lasting_one():
+    runtime = Runtime(uses_mirror=False)
+    runtime.is_starting = True
+    assert set((await runtime.tests.outcomes(["r.test", "unlisted.test"], 600)).values()) == {Outcome.STARTING}
+    runtime.is_starting = False
+    assert await runtime.outcome(600) is Outcome.STARTING
+    await asyncio.sleep(600)
+    assert await runtime.outcome(600) is Outcome.BYPASSED

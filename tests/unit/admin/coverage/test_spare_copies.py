@@ -360,6 +360,26 @@ async def test_waiting_gives_up_on_a_setup_that_stays_wrong(scene, monkeypatch):
     assert (code, "No node matches" in out, "within --timeout" in progress) == (1, True, False)
 
 
+async def test_waiting_prints_at_once_and_only_once_what_it_cannot_cure(scene, capsys):
+    scene.list_workloads([APP, JOB], cut=1)
+    scene.node.add(Obstacle.REFUSED.key(JOB))
+    copying = await scene.report()
+    scene.copy(scene.app)
+    answers = iter([copying, copying, await scene.report(), await scene.report()])
+    printed = []
+
+    def ask():
+        printed.append(capsys.readouterr().err)
+        return next(answers)
+
+    await_cover(ask, 60)
+    [remedy] = (row["remedy"] for row in copying["images"] if row["name"] == JOB)
+    assert f"Waiting does not help {JOB}. No node is known to have the image.\n  > {remedy}\n" in printed[1]
+    assert "Delete unused workloads" in printed[1]
+    assert f"Waiting for copies of {APP}." in printed[1]
+    assert not any(printed[2:])
+
+
 async def test_waiting_does_not_end_with_a_cached_report_that_lacks_a_new_container(scene):
     scene.copy(scene.app)
     answers = [await scene.report()] * 3
