@@ -85,7 +85,7 @@ async def test_a_list_is_loading_until_it_is_known_to_be_empty(tmp_path):
     async with serving(app) as url, visiting(url, "images") as visit:
         assert "No node has" not in await visit.shows("#view-images", "Loading the tags")
         may_answer.set()
-        assert "Loading the tags" not in await visit.shows("#view-images", "No node has a pulled tag")
+        assert "Loading the tags" not in await visit.shows("#view-images", "No node has pulled a tag")
 
 
 async def test_more_tabs_than_a_browser_has_connections_work_at_once(tmp_path, monkeypatch):

@@ -22,7 +22,7 @@ async def test_running_images_at_risk_come_first_with_their_remedies(tmp_path, s
         missing, protected, single, safe = await visit.page.locator("#running tbody tr").all_inner_texts()
         assert f"skvaller prefetch registry.test/team/shop@{old.use.digest} --nodes '<i>arm</i>' --wait" in missing
         assert "no agent has seen corp.test accept a pull secret" in protected
-        assert "depends on one node" in single
+        assert "only one node has some or all of its layers. Prefetch it on a second node" in single
         assert safe.count("node-00, node-01, node-02 and 9 more") == 2
         assert not await visit.page.get_by_text("they lower the savings").is_visible()
         await visit.look(screenshots, "running")

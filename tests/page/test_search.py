@@ -2,9 +2,12 @@
 
 import json
 import re
+from dataclasses import replace
 
 import pytest
 
+from gossip import Status
+from mirror.commands.demo.image_builder import build_image
 from mirror.commands.demo.scene import LOADED, TAG, load, running_agents
 from mirror.core.oci import Digest
 from mirror.core.registry_state import State
@@ -18,6 +21,7 @@ from tests.support.running_images import add_member
 from tests.support.serving import serving
 
 SNAPSHOT = "registry.example.com/shop:1.0-SNAPSHOT"
+LISTED = "[...document.querySelectorAll('#image-list td button')].map((each) => each.innerText.split(/[/:]/)[2])"
 PAINTED = """() => {
     const painted = new Map();
     const { fillText } = CanvasRenderingContext2D.prototype;
@@ -113,8 +117,9 @@ async def test_searches_and_the_filter_of_images_ignore_letter_case(tmp_path, mo
         jobs = [{"image": each, "state": "done", "seconds": 1, "sources": ["command"]} for each in simulation.IMAGES]
         same = {"size": 1, "holders": ["node-a"], "copies_wanted": 1, "pushed_at": 0, "digest": f"sha256:{'0' * 64}"}
         pushed = [same | {"name": each} for each in simulation.IMAGES]
+        view = {"images": pushed, "now": 0, "problems": []}
         await visit.page.route("**/api/prefetch*", lambda route: route.fulfill(json={"here": jobs, "nodes": []}))
-        await visit.page.route("**/api/pushed*", lambda route: route.fulfill(json={"images": pushed, "now": 0}))
+        await visit.page.route("**/api/pushed*", lambda route: route.fulfill(json=view))
         await visit.page.click("#tab-images")
         for text, kept, dropped in (("1.0-SNAPSHOT", SNAPSHOT, "python"), ("PYTHON", "python", SNAPSHOT)):
             await visit.page.fill("#image-text", text)
@@ -122,6 +127,51 @@ async def test_searches_and_the_filter_of_images_ignore_letter_case(tmp_path, mo
                 assert dropped not in await visit.shows(table, kept)
         await visit.page.fill("#image-text", digits[:12])
         assert SNAPSHOT not in await visit.shows("#image-list", "python")
+
+
+async def test_the_filter_of_images_finds_the_tags_of_a_node(tmp_path, monkeypatch):
+    node = simulation.simulated_node(1)
+    add_member(node, "Worker-7", [*simulation.image_keys("redis:7"), *simulation.image_keys("python:3")])
+    add_member(node, "worker-8", simulation.image_keys("redis:7"))
+    monkeypatch.setattr(simulation, "simulated_node", lambda *_: node)
+    cases = {"worker-7": "python redis", "WORKER-8": "redis", "worker python": "python", "node-0000": "nginx"}
+    async with thousand(tmp_path) as url, visiting(url, "images") as visit:
+        for text, names in cases.items():
+            await visit.page.fill("#image-text", text)
+            await visit.until(f"{LISTED}.sort().join(' ') === '{names}'")
+
+
+async def test_a_search_keeps_a_dead_node_readable_and_survives_a_reload(tmp_path, screenshots, monkeypatch):
+    node = simulation.simulated_node(1)
+    simulation.learn(node, "idle", "")
+    dead = replace(simulation.learn(node, "dead", ""), status=Status.DOWN)
+    node._replica.membership.learn(dead, 0.0, witnessed=True)
+    monkeypatch.setattr(simulation, "simulated_node", lambda *_: node)
+    async with thousand(tmp_path) as url, visiting(url) as visit:
+        await visit.find("library/nginx:1.27")
+        await visit.page.reload()
+        await visit.shows("#found", "1 node: node-0000")
+        await visit.shows("#zones", "have it")
+        assert await visit.page.input_value("#what") == "library/nginx:1.27"
+        assert await visit.page.evaluate(PAINTED) == {"node-0000": True, "dead": True, "idle": False}
+        await visit.look(screenshots, "found-dead")
+        await visit.page.click("#clear")
+        assert visit.page.url.endswith("#cluster")
+
+
+async def test_the_objects_follow_a_tag_that_moves(tmp_path):
+    async with running_agents(["node-a"], tmp_path, "http://127.0.0.1:1", push=True) as [agent]:
+        await load(agent, tmp_path / "old")
+        async with visiting(agent.url) as visit:
+            await visit.find("hello")
+            await visit.page.click("text=Show objects")
+            old = re.search(r"sha256:\w+", await visit.shows("#explained", "layer"))[0]
+            build_image(tmp_path / "new", str(TAG), {"amd64": [[("hello.txt", b"Another text.")]]})
+            await skvaller(
+                agent, "load", tmp_path / "new", "--name", f"{LOADED}:{TAG}", "--secret-file", agent.secret_file
+            )
+            new = re.search(r"sha256:\w{12}", await visit.shows("#found", f"sha256:(?!{old[7:]})"))[0]
+            assert old not in await visit.shows("#explained", new)
 
 
 async def test_the_filter_of_pulls_matches_the_words_on_screen(tmp_path):

@@ -133,7 +133,7 @@ def simulated_agent(
 
     answers = views.answers() | {
         "pushed": nothing_pushed,
-        "images": Images(node, cluster, FirstOf([]), answer).answer,
+        "images": Images(node, cluster, FirstOf([]), answer, list).answer,
         "find": Search(node, cluster, KnownObjects(node, journal, transfers), coverage.holders, list).answer,
         "running": coverage.answer,
         "savings": Savings(node, metrics, answer).answer,

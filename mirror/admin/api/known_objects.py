@@ -61,7 +61,13 @@ class KnownObjects:
 
     def pushed_copies(self, digest: Digest) -> set[str]:
         """Return the nodes, including this one, that have an object among their pushed images."""
-        key = PUSHED_OBJECT + content_key(digest)
+        return self._holders(PUSHED_OBJECT + content_key(digest))
+
+    def pulled(self, digest: Digest) -> set[str]:
+        """Return the nodes, including this one, that have an object in their store."""
+        return self._holders(content_key(digest))
+
+    def _holders(self, key: bytes) -> set[str]:
         names = {each.name for each in self.node.holders(key, MEMBERS_MAX)}
         return names | {self.node.me.name} if self.node.holds(key) else names
 

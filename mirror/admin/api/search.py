@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from mirror.admin.api.handler import ApiRequestError
 from mirror.admin.api.other_registries import same_elsewhere
 from mirror.core.oci import Digest, InvalidReferenceError, parse_image_name
-from mirror.p2p.cluster.keys import content_key, tag_of
+from mirror.p2p.cluster.keys import tag_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -42,13 +42,14 @@ class PushedImage(NamedTuple):
     name: str
     digest: Digest
     holders: list[str]
+    size: int
 
 
 def pushed_images(replica: Replica) -> list[PushedImage]:
     """List the pushed images, with the nodes that `skvaller images` names."""
     placement = replica.reports.placement()
     return [
-        PushedImage(str(each.name), each.digest, placement.keepers(each) + placement.backers(each))
+        PushedImage(str(each.name), each.digest, placement.keepers(each) + placement.backers(each), each.size)
         for each in placement.catalog.images()
         if each.digest
     ]
@@ -93,12 +94,12 @@ class Search:
 
         def count(image: Digest) -> int:
             if copies := self._pushed_copies(image, pushed):
-                return len(self._pulled(image) - self._lacking(image, complete) | copies)
+                return len(self.known.pulled(image) - self._lacking(image, complete) | copies)
             return len(complete[image]) if image in complete else self.cluster.count_copies(image)
 
         copies = self._pushed_copies(digest, pushed) if digest else set()
         lacking = self._lacking(digest, complete) - copies if digest and (images or digest in complete) else set()
-        holders = self._describe(self._pulled(digest) - lacking | copies) if digest else []
+        holders = self._describe(self.known.pulled(digest) - lacking | copies) if digest else []
         return {
             "what": what,
             "images": [{"name": name, "digest": str(each), "holders": count(each)} for name, each in images],
@@ -164,13 +165,8 @@ class Search:
             return []
         return same_elsewhere(self.node.groups(), repository, reference, self.cluster.last_known)
 
-    def _pulled(self, digest: Digest) -> set[str]:
-        key = content_key(digest)
-        names = {each.name for each in self.node.holders(key, HOLDERS_SHOWN_MAX)}
-        return names | {self.node.me.name} if self.node.holds(key) else names
-
     def _lacking(self, image: Digest, complete: Mapping[Digest, set[str]]) -> set[str]:
-        return self._pulled(image) - complete[image] if image in complete else self.cluster.without_layers(image)
+        return self.known.pulled(image) - complete[image] if image in complete else self.cluster.without_layers(image)
 
     def _pushed_copies(self, digest: Digest, pushed: list[PushedImage]) -> set[str]:
         """A node advertises an object for a while after it has dropped its copy, so the catalog takes precedence."""

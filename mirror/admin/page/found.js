@@ -6,7 +6,7 @@ import { table } from "./table.js";
 
 const NAMES_MAX = 30; // `skvaller find` lists all
 
-/** `choose` and `explain` are called with the image that the user selects or expands. `members` is the agent's list. */
+/** `choose` is called with the image that the user selects, and `explain` for its objects. `members` is the agent's list. */
 export function showFound(place, found, members, choose, explain) {
   const image = found.images.length === 1 ? found.images[0] : null;
   const title = image?.name ?? (found.digest ? shortDigest(found.digest) : `Images matching “${found.what}”`);
@@ -18,11 +18,13 @@ export function showFound(place, found, members, choose, explain) {
   } else {
     parts.push(element("p", {}, `No node is known to have it.${found.meant.length ? ` Did you mean ${found.meant.join(" or ")}?` : ""}`));
   }
-  if (image) {
-    const byDigest = `${image.name.split("@")[0].replace(/:[^:/]*$/, "")}@${found.digest}`;
-    parts.push(element("p", {}, element("button", { type: "button", "data-key": byDigest, onclick: () => explain(byDigest) }, "Show objects")));
-  }
+  if (image) parts.push(element("p", {}, element("button", { type: "button", "data-key": "objects", onclick: explain }, "Show objects")));
   redraw(place, ...parts);
+}
+
+/** The name by digest of the one image that a search has found, or null. */
+export function foundImage(found) {
+  return found?.images.length === 1 ? `${found.images[0].name.split("@")[0].replace(/:[^:/]*$/, "")}@${found.digest}` : null;
 }
 
 function holderFacts({ holders, pushed_copies: copies, without_layers: lacking }, members) {

@@ -31,7 +31,7 @@ export class ImageList {
   /** `list` is the response of api/images, and `nodes` the number of nodes in the cluster. */
   show(list, nodes, filter) {
     if (filter !== this.#filter) this.#start = 0;
-    this.#list = list;
+    this.#list = { ...list, images: list.images.filter((image) => !image.pushed) }; // those have their own table
     this.#nodes = nodes;
     this.#filter = filter;
     this.#draw();
@@ -40,7 +40,7 @@ export class ImageList {
   #draw() {
     const nodes = this.#nodes;
     const matches = filterFor(this.#filter);
-    const found = this.#list.images.filter((image) => matches([image.name, sizeOf(image)], image.digest));
+    const found = this.#list.images.filter((image) => matches([image.name, sizeOf(image), image.on], image.digest));
     found.sort((a, b) => this.#compare(a, b));
     const start = Math.min(this.#start, Math.max(0, ROWS * Math.floor((found.length - 1) / ROWS)));
     const heads = COLUMNS.map(([text, key, kind]) => ({
@@ -56,7 +56,7 @@ export class ImageList {
     ]);
     const place = byId("image-list");
     if (found.length) redraw(place, table("Images", heads, rows));
-    else redraw(place, element("p", { class: "empty" }, this.#list.images.length ? "No matching images." : "No node has a pulled tag yet."));
+    else redraw(place, element("p", { class: "empty" }, this.#list.images.length ? "No matching images." : "No node has pulled a tag from a registry yet."));
     this.#showPages(start, found.length);
   }
 

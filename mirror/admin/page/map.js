@@ -9,12 +9,23 @@ const CARDS_MAX = 60; // with up to this many nodes, each tile shows the node's 
 const SQUARES = [26, 20, 16, 13, 11, 9, 7];
 const HEIGHT_MAX = 620;
 
+/** A state of the local API as text. "2 left" would read as two that remain. */
+export const stateText = (state) => (state === "left" ? "stopped" : state);
+
 /** A member's state as text. */
-export const stateOf = (member) => (member.state === "alive" && !member.mirroring ? "switched off" : member.state);
+export function stateOf(member) {
+  if (member.state !== "alive") return stateText(member.state);
+  if (!member.mirroring) return "switched off";
+  return member.runtime_down ? "without runtime" : "alive";
+}
+
+/** The class of a member's mark, which is also the name of its colour unless it is "off". */
+export const markOf = (member) => (member.state === "alive" && stateOf(member) !== "alive" ? "off" : member.state);
 
 export class ClusterMap {
-  /** `onSelect` and `onHover` are called with a member or null. `onHover` also gets the member's tile. */
-  constructor(canvas, onSelect, onHover) {
+  /** `onSelect` and `onHover` are called with a member or null. `onHover` also gets the member's tile.
+   *  `onOpen` is called when the user asks for the selected member's details, with a click or with Enter. */
+  constructor(canvas, onSelect, onHover, onOpen) {
     this.canvas = canvas;
     this.members = [];
     this.holders = null; // the names of the highlighted nodes, or null for all
@@ -23,9 +34,13 @@ export class ClusterMap {
     this.zones = [];
     this.onSelect = onSelect;
     this.onHover = onHover;
+    this.onOpen = onOpen;
     canvas.addEventListener("mousemove", (event) => this.hover(event));
     canvas.addEventListener("mouseleave", () => onHover(null));
-    canvas.addEventListener("click", (event) => this.select(this.at(event)));
+    canvas.addEventListener("click", (event) => {
+      this.select(this.at(event));
+      if (this.selected) onOpen();
+    });
     canvas.addEventListener("keydown", (event) => this.key(event));
     canvas.addEventListener("focus", () => this.draw());
     canvas.addEventListener("blur", () => this.draw());
@@ -114,8 +129,9 @@ export class ClusterMap {
 
   drawTile(context, tile, colours) {
     const { member, x, y, width, height } = tile;
-    const lit = !this.holders || this.holders.has(member.name);
-    const isOff = stateOf(member) === "switched off";
+    // A node that is gone holds nothing, and may be why a search finds too few holders.
+    const lit = !this.holders || this.holders.has(member.name) || ["down", "left"].includes(member.state);
+    const isOff = markOf(member) === "off";
     const paint = (!this.isOld && colours[isOff ? "suspect" : member.state]) || colours.left;
     const radius = Math.min(5, width / 4);
     context.globalAlpha = lit ? 1 : 0.18;
@@ -181,6 +197,7 @@ export class ClusterMap {
   key(event) {
     const direction = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] }[event.key];
     if (event.key === "Escape") this.select(null);
+    if (event.key === "Enter" && this.selected) this.onOpen();
     if (!direction || !this.tiles.length) return;
     event.preventDefault();
     const now = this.tiles.find((tile) => tile.member.name === this.selected);

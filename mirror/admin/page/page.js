@@ -3,10 +3,10 @@
 import { Throughput, showLatestPulls } from "./activity.js";
 import { byId, countText, durationText, element, redraw, sentences, timeText } from "./dom.js";
 import { Polled, link, present, subscribe } from "./feeds.js";
-import { showExplained, showFound } from "./found.js";
+import { foundImage, showExplained, showFound } from "./found.js";
 import { Gossip } from "./gossip.js";
 import { ImageList } from "./images.js";
-import { ClusterMap, stateOf } from "./map.js";
+import { ClusterMap, stateOf, stateText } from "./map.js";
 import { showHerd, showHerdTitle, showMember, showPulls, showSettings, showTransfers, showZones } from "./panels.js";
 import { showPrefetching } from "./jobs.js";
 import { showNodeProblems, showProblems } from "./problems.js";
@@ -16,6 +16,7 @@ import { coverageProblems, showCoverNotes, showRunning } from "./running.js";
 import { showTiles } from "./tiles.js";
 
 const VIEWS = ["cluster", "images", "transfers", "pulls", "gossip", "settings"];
+const PLACES = { nodes: ["cluster", "node-problems"], cover: ["images", "running"] }; // a link's view and element
 const THEMES = ["system", "light", "dark"];
 const TICK_MS = 250;
 const HERD_MS = 1500; // how often the nodes that pull the selected object are polled
@@ -24,6 +25,7 @@ const SAVINGS_MS = 5000;
 const IMAGES_MS = 10000;
 const COVERAGE_MS = 15000;
 const SIZES_MS = 1000; // the faster interval while image sizes are still arriving
+const TYPING_MS = 300; // how long after a key the filter is sent to the agent
 const GOSSIP_MS = 3000; // the time after which the outage check knows of a problem that the status has
 const OBJECT_S = 8; // the window for rates: a slow client's progress stalls for seconds while the socket buffer is full
 
@@ -31,8 +33,8 @@ const gossip = new Gossip();
 const throughput = new Throughput();
 const rates = new Rates(OBJECT_S);
 const served = new Rates();
-const state = { view: "cluster", rates: { runtime: 0, peers: 0 }, health: "", holders: "", isNewSearch: false, unsized: Infinity, watched: null };
-const map = new ClusterMap(byId("map"), draw, showTip);
+const state = { view: "cluster", rates: { runtime: 0, peers: 0 }, health: "", holders: "", isNewSearch: false, unsized: Infinity, watched: null, target: null };
+const map = new ClusterMap(byId("map"), draw, showTip, openMember);
 const images = new ImageList((name) => {
   choose("cluster");
   find(name);
@@ -64,6 +66,7 @@ const herd = new Polled("herd", null, () => HERD_MS, draw);
 // An explanation may cost requests to the registry, so it is repeated only when the holders change.
 const explained = new Polled("explain", null, () => Infinity, draw);
 const found = new Polled("find", null, () => FAST_MS, () => {
+  if (explained.query && found.value && explained.query.image !== foundImage(found.value)) explain(); // the tag has moved
   const holders = JSON.stringify(found.value?.holders);
   if (holders !== state.holders) explained.refresh();
   state.holders = holders;
@@ -104,6 +107,16 @@ function draw() {
   const moving = transfers.state === "current" ? transfers.value.answers.length + transfers.value.fetching.length : 0;
   redraw(byId("transfers-count"), String(moving || ""));
   DRAW[state.view]();
+  revealTarget();
+}
+
+/** Bring a link's target into view and give it the focus, once its data is there. Until then it has no height. */
+function revealTarget() {
+  const place = state.target;
+  if (!place || place.dataset.state === "loading") return;
+  state.target = null;
+  place.focus({ preventScroll: true });
+  place.scrollIntoView({ block: place.offsetHeight > innerHeight / 2 ? "start" : "nearest" });
 }
 
 function drawHeader() {
@@ -146,7 +159,7 @@ const DRAW = {
     const alive = status.value?.members.alive ?? 0;
     present(byId("running"), running, "the running images", (place, value) => showRunning(place, value, filter), filter);
     present(byId("prefetching"), prefetching, "the prefetch jobs", (place, value) => showPrefetching(place, value, me(), filter), filter, me());
-    present(byId("pushed"), pushed, "the pushed images", (place, value) => showPushed(place, value, filter), filter);
+    present(byId("pushed"), pushed, "the pushed images", (place, value) => showPushed(place, value, filter, tags.value), filter, tags.value);
     present(byId("image-list"), tags, "the tags", (_, value) => images.show(value, alive, filter), filter, alive);
   },
   transfers() {
@@ -193,12 +206,28 @@ function find(what) {
   found.ask(what ? { what } : null);
   explained.ask(null);
   state.isNewSearch = true;
+  saveAddress();
   update();
 }
 
-function explain(image) {
-  explained.ask({ image });
+function explain() {
+  const image = foundImage(found.value);
+  explained.ask(image && { image });
   update();
+}
+
+/** Beside the map the details are in view already, and the focus stays there for the arrow keys. */
+function openMember() {
+  const details = byId("node-detail").getBoundingClientRect();
+  const isBelowMap = details.top >= byId("map").getBoundingClientRect().bottom;
+  if (isBelowMap || details.top < 0 || details.bottom > innerHeight) state.target = byId("node-detail");
+  draw();
+}
+
+/** Only the agent knows which nodes have a tag. The list that is on screen stays until it answers. */
+function filterImages() {
+  tags.query = { on: byId("image-text").value };
+  tags.refresh(TYPING_MS);
 }
 
 /** Show the nodes that pull one object. The agent queries them only while this is open. */
@@ -225,19 +254,26 @@ function choose(view, focus = false) {
     byId(`view-${name}`).hidden = name !== view;
     if (focus && name === view) tab.focus();
   }
-  history.replaceState(null, "", `#${view}`);
+  state.target = null;
+  saveAddress();
   update();
+}
+
+/** The address has the view and the search, so that both survive a reload. */
+function saveAddress() {
+  const search = found.query ? `?${new URLSearchParams({ find: found.query.what })}` : "";
+  history.replaceState(null, "", `#${state.view}${search}`);
 }
 
 /** No element has a view's name as its ID, because the browser would scroll to it, and the first Tab would start there. */
 function followAddress() {
-  const name = location.hash.slice(1);
-  if (name === "nodes") {
-    choose("cluster");
-    byId("node-problems").focus();
-  } else {
-    choose(VIEWS.includes(name) ? name : state.view);
-  }
+  const [name, search] = location.hash.slice(1).split("?");
+  const what = new URLSearchParams(search).get("find");
+  const [view, id] = Object.hasOwn(PLACES, name) ? PLACES[name] : [name];
+  if (what && what !== found.query?.what) find(what);
+  choose(VIEWS.includes(view) ? view : state.view);
+  state.target = id ? byId(id) : null;
+  draw();
 }
 
 function theme(name) {
@@ -266,12 +302,14 @@ for (const form of document.forms) form.addEventListener("submit", (event) => ev
 byId("search").addEventListener("submit", () => find(byId("what").value.trim()));
 byId("clear").addEventListener("click", () => find(""));
 for (const form of ["image-filter", "pull-filter"]) byId(form).addEventListener("input", draw);
+byId("image-filter").addEventListener("input", filterImages);
 byId("theme").addEventListener("click", () => theme(THEMES[(THEMES.indexOf(localStorage.getItem("theme") ?? "system") + 1) % THEMES.length]));
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => map.draw());
 addEventListener("hashchange", followAddress);
-byId("legend").append(...["alive", "suspect", "down", "left"].map((name) => element("li", {}, element("span", { class: `mark ${name}` }), name)), element("li", {}, element("span", { class: "mark off" }), "switched off"), element("li", {}, element("span", { class: "mark me" }), "this node"));
+byId("legend").append(...["alive", "suspect", "down", "left"].map((name) => element("li", {}, element("span", { class: `mark ${name}` }), stateText(name))), element("li", {}, element("span", { class: "mark off" }), "switched off or without runtime"), element("li", {}, element("span", { class: "mark me" }), "this node"));
 
 theme(THEMES.includes(localStorage.getItem("theme")) ? localStorage.getItem("theme") : "system");
+filterImages(); // a browser may restore the field after a reload
 followAddress();
 document.addEventListener("visibilitychange", update);
 setInterval(update, TICK_MS);

@@ -2,7 +2,7 @@
 
 import { bar, countText, durationText, element, imageText, numberText, redraw, sentences, shortDigest, shortName, sizeText, timeText, words } from "./dom.js";
 import { filterFor } from "./filter.js";
-import { stateOf } from "./map.js";
+import { markOf, stateOf } from "./map.js";
 import { table } from "./table.js";
 
 const PULLS_SHOWN = 200;
@@ -24,7 +24,7 @@ export function showMember(place, member) {
     place,
     element("h2", {}, member.name + (member.me ? " (this node)" : "")),
     facts([
-      ["State", element("span", {}, element("span", { class: `mark ${stateOf(member)}` }), stateOf(member))],
+      ["State", element("span", {}, element("span", { class: `mark ${markOf(member)}` }), stateOf(member))],
       ["Zone", member.zone || "none"],
       ...(member.jobs ? [["Role", "Job agent, for builds in pods"]] : []),
       ["Address", member.address],

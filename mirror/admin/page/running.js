@@ -10,12 +10,11 @@ const LISTED = { setting: "listed in the settings", current: "listed for a workl
 const HEADS = [{ text: "Image", kind: "name" }, { text: "Platform", kind: "key" }, "Runs on", "Served by", { text: "Without the registry", kind: "why" }];
 
 function verdict(image) {
-  if (image.covered && [null, "single_holder"].includes(image.risk)) {
-    const newer = image.resolves_to !== image.digest ? " A pull gets the tag's newer image." : "";
-    return `Can be pulled${image.risk ? ", but depends on one node" : ""}.${newer}${image.copying ? " A spare copy is being made." : ""}`;
-  }
+  const newer = image.covered && image.resolves_to !== image.digest ? " A pull gets the tag's newer image." : "";
+  if (!image.risk) return `Can be pulled.${newer}${image.copying ? " A spare copy is being made." : ""}`;
+  const isHarmless = image.copying || image.risk === "single_holder";
   const command = image.command && element("p", {}, element("code", {}, image.command));
-  return [element("b", { class: image.copying ? "" : "error" }, ...sentences(image.reason)), " ", ...sentences(image.remedy), command];
+  return [element("b", { class: isHarmless ? "" : "error" }, ...sentences(image.reason)), newer, " ", ...sentences(image.remedy), command];
 }
 
 function row(image) {
@@ -35,10 +34,7 @@ export function coverageProblems(report) {
   return (report?.gaps ?? []).filter((gap) => gap.level === "warning").map((gap) => ({ ...gap, check: gap.gap, why: "" }));
 }
 
-function unreportedText({ unreported_nodes: nodes }) {
-  if (!nodes.count) return "";
-  return `These nodes do not report their containers: ${namesText(nodes)}. Run \`skvaller doctor\` there. An agent sees only containerd and Docker, and at most 2,048 images.`;
-}
+const noteText = ({ what, remedy }) => `${what} ${remedy}`;
 
 /** Below the tiles, say why the check is incomplete, and why the savings may be low. */
 export function showCoverNotes(place, report) {
@@ -46,7 +42,7 @@ export function showCoverNotes(place, report) {
   if (report.result === "incomplete") {
     const reasons = new Set(report.images.filter((image) => !image.covered).map((image) => image.reason));
     const hints = report.gaps.filter((gap) => gap.level === "hint").map((gap) => gap.what);
-    notes.push(["The outage check is incomplete.", unreportedText(report), ...reasons, ...hints].join(" "));
+    notes.push(["The outage check is incomplete.", ...report.notes.map(noteText), ...reasons, ...hints].join(" "));
   }
   if (report.space.length) notes.push("First spare copies are downloads that no pod asked for, so they lower the savings for a while.");
   redraw(place, ...notes.map((text) => element("p", {}, ...sentences(text))));
@@ -55,14 +51,14 @@ export function showCoverNotes(place, report) {
 /** `report` is the local API's list of running images, those at risk first. */
 export function showRunning(place, report, filter) {
   const matches = filterFor(filter);
-  const found = filter.trim() ? report.images.filter((image) => matches(row(image), image.digest)) : report.images;
+  const found = filter.trim() ? report.images.filter((image) => matches([row(image), image.running_on.names, image.holders.names], image.digest)) : report.images;
   const notes = [
     summaryText(report),
     report.joining ? "The agent is still joining the cluster, and may not know all nodes." : "",
-    unreportedText(report),
+    ...report.notes.map(noteText),
     report.covered ? "`skvaller images --at-risk` also tests that each node's runtime uses the mirror." : "",
     ...report.space.map((each) => each.summary),
-    ...[...report.gaps.filter((gap) => gap.level === "hint"), ...report.hints].map((each) => `${each.what} ${each.remedy}`),
+    ...[...report.gaps.filter((gap) => gap.level === "hint"), ...report.hints].map(noteText),
     ...report.not_checked.map((each) => `${each.what}: ${namesText(each)}.`),
     report.total && !found.length ? "No matching images." : "",
   ];

@@ -1,6 +1,7 @@
 // Draws the tiles at the top. Each takes its figure from one feed, and says so if that is missing or old.
 
 import { countText, element, namesText, numberText, redraw, sizeText, timeText } from "./dom.js";
+import { stateText } from "./map.js";
 
 /** `status`, `savings` and `cover` are feeds. `rates` has the bytes per second to the `runtime` and to `peers`. */
 export function showTiles(place, { status, savings, cover }, rates) {
@@ -35,24 +36,25 @@ function content(feed, describe) {
 function nodes({ members, node_problems: others, problems }) {
   const figure = numberText(members.alive ?? 0);
   if (!others.length) return { figure, remark: problems.some((each) => each.level === "problem") ? "this node has a problem" : "all healthy" };
-  const remark = others.map((each) => `${each.count > 1 ? countText(each.count, "node") : namesText(each)} ${each.state}`).join(", ");
+  const remark = others.map((each) => `${each.count > 1 ? numberText(each.count) : namesText(each)} ${stateText(each.state)}`).join(", ");
   return { figure, remark, kind: others.every((each) => each.state === "left") ? undefined : "bad", view: "nodes" };
 }
 
 // The totals count a pull by its manifest. Its layers may still have bypassed the agent.
-const manifests = (totals) => `${numberText(totals.saved_pulls)} of ${countText(totals.pulls, "manifest")} from the cluster`;
+const manifests = (totals) => `${numberText(totals.saved_pulls)} of ${countText(totals.pulls, "manifest")}`;
 
 function savedHere(here, fallbacks) {
-  return { figure: sizeText(here.saved_bytes), remark: fallbacks ? `${countText(fallbacks, "recent pull")} bypassed` : manifests(here) };
+  return { figure: sizeText(here.saved_bytes), remark: fallbacks ? `${countText(fallbacks, "recent pull")} bypassed` : `${manifests(here)} from the cluster` };
 }
 
 function savedInCluster({ cluster, told, nodes: all }) {
-  return { figure: sizeText(cluster.saved_bytes), remark: manifests(cluster) + (told < all ? `, on ${countText(told, "node")}` : "") };
+  const agents = told < all ? `${numberText(told)} of ${numberText(all)} running agents` : "running agents only";
+  return { figure: sizeText(cluster.saved_bytes), remark: `${manifests(cluster)}, on ${agents}` };
 }
 
 /** The report's `result` is that of `skvaller images --at-risk`, so the tile only has to word it. */
 function covered({ result, joining, total, covered: pullable, unchecked, copying, gaps, no_lasting_copy: transient }) {
-  const view = "images";
+  const view = "cover";
   const figure = `${numberText(pullable - transient)} of ${numberText(total)}`;
   const atRisk = total - pullable - unchecked + transient;
   if (result === "incomplete" && !pullable) return { figure: "Unknown", remark: "cover not checked", kind: "unsure", view };

@@ -88,7 +88,7 @@ async def test_sizes_come_from_the_store_or_from_members_that_have_the_images(tm
         asked.append(name)
         return {"sizes": {str(there): 77}}
 
-    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize, guard=DiskGuard()), ask)
+    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize, guard=DiskGuard()), ask, list)
     for _ in range(2):
         assert await images.answer(QueryParams()) == {
             "images": [
@@ -99,6 +99,7 @@ async def test_sizes_come_from_the_store_or_from_members_that_have_the_images(tm
                     "nodes": 1,
                     "zones": 1,
                     "here": True,
+                    "pushed": False,
                 },
                 {
                     "name": "docker.io/library/redis:7",
@@ -107,6 +108,7 @@ async def test_sizes_come_from_the_store_or_from_members_that_have_the_images(tm
                     "nodes": 2,
                     "zones": 2,
                     "here": False,
+                    "pushed": False,
                 },
             ],
             "left_out": 0,
@@ -133,7 +135,7 @@ async def test_requests_for_an_unknown_size_are_limited(tmp_path: Path, answer: 
         asked.append(name)
         return answer
 
-    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize, guard=DiskGuard()), ask)
+    images = Images(node, Cluster(node), OciLayout(tmp_path, sys.maxsize, guard=DiskGuard()), ask, list)
     for _ in range(3):
         listed = await images.answer(QueryParams())
         assert isinstance(listed, dict)
