@@ -39,7 +39,9 @@ from mirror.admin.coverage.report import COUNT_INTERVAL_S
 from mirror.app.coverage import create_coverage
 from mirror.app.lifecycle import LISTING_S_MAX, run_agent
 from mirror.config.settings.settings import load
-from mirror.p2p.cluster.grants import ANYBODY, OWNERS, SAVE_S
+from mirror.p2p.cluster.grant_clients import ANYBODY
+from mirror.p2p.cluster.grant_sharing import OWNERS
+from mirror.p2p.cluster.grants import SAVE_S
 from mirror.p2p.cluster.keys import GRANT, LINK, REPOSITORY_ID_BYTES
 from mirror.p2p.cluster.links import OBJECT_ID_BYTES
 from mirror.p2p.cluster.password_hashes import HASH_BYTES

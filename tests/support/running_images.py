@@ -121,7 +121,7 @@ class Scene:
             self.pushed.get,
             lambda _: self.obstacle,
             silent_caches=self.silent_caches,
-            missing_grant=lambda repository: self.missing_grant if repository.registry in self.without_cover else None,
+            missing_grant=self._missing_grant,
             is_linked=lambda *_: self.is_linked,
             ask_holder=self._ask_holder,
         )
@@ -173,6 +173,9 @@ class Scene:
 
     async def _ask_member(self, name, path):
         return await self._test(name, QueryParams(path.partition("?")[2])["registries"].split(","))
+
+    async def _missing_grant(self, repository, _digest):
+        return self.missing_grant if repository.registry in self.without_cover else None
 
     async def _ask_holder(self, name, request):
         self.asked.append(name)

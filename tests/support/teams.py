@@ -10,11 +10,13 @@ import asyncio
 import base64
 import json
 import re
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from multidict import CIMultiDict
@@ -22,20 +24,26 @@ from multidict import CIMultiDict
 from mirror.core.content.http_response import read_head
 from mirror.core.content.source import Content, MemoryBody
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, Digest, Repository
-from mirror.upstream.challenge import Challenge, basic_header
+from mirror.upstream.challenge import Challenge, basic_header, read_user
 from mirror.upstream.connecting import ConnectError
+from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from mirror.upstream.error_responses import OutageError
 from mirror.upstream.hangs import MADE_UP_PREFIX
-from mirror.upstream.sender import READ_TIMEOUT_S
+from mirror.upstream.sender import READ_TIMEOUT_S, sent_authorization
 from mirror.upstream.urls import Origin
 from tests.support.fake_edges import MemoryStore
 from tests.support.nodes import PEER_PORT, Node, cluster_in, run, seeded
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 CORP, EVIL = "corp.test", "evil.test"
 """The teams' registry, and a tenant's own one, which confirms every digest but has no bytes."""
 RED, BLUE = basic_header("red", "red-word"), basic_header("blue", "blue-word")
 SETTLE_S = 5.0
 """The time in which agents finish their background checks and save their grants."""
+KEY = "the key of a pool"
+"""The value of the header `X-Key`, which the hosts.toml of some nodes has."""
 _ORIGIN = Origin("https", CORP, 443)
 
 
@@ -72,6 +80,22 @@ class _Response:
         return Content(read_head(request, self)[0], range(len(self.body)), MemoryBody(self.body), origin)
 
 
+class Said(NamedTuple):
+    """An answer to `login` on `node`. `reference` is "" at the token server.
+
+    `is_rejected` means that the password is unknown, and `is_wrong` that the anonymous token was issued for such a one.
+    """
+
+    node: str
+    repository: str
+    reference: str
+    login: str | None
+    key: str | None
+    allows: bool
+    is_rejected: bool = False
+    is_wrong: bool = False
+
+
 class Registry:
     """`style` is "tokens", "basic", "hides" or "lenient".
 
@@ -80,9 +104,10 @@ class Registry:
     - `trouble` is "", "errors", "refuses", "hangs" or "tokens fail", and `delay_s` the time of each answer.
     - `answers` replaces the answer for each path that ends in one of its keys.
     - `has_claims` makes each token a JWT that lists its permissions.
-    - `said` has the latest answer about a manifest or a token, by repository and login. A probe's made-up tag has
-      no manifest, and with "hides" it gets the same 404 from a public repository as from a private one.
-    - `seen_public` has the repositories that a client without any password has pulled from, since their last refusal.
+    - `open_images` are served to anybody, whatever their repository's readers. `readers` can also have a node's `KEY`.
+    - `banned` has the nodes that get 403 for everything.
+    - `heard` is called with each answer about a manifest or a token. A probe's made-up tag has no manifest, and with
+      "hides" it gets the same 404 from a public repository as from a private one.
     - `log` has the method, path, Authorization header and status of each request.
     """
 
@@ -95,8 +120,9 @@ class Registry:
         self.objects: dict[str, dict[str, bytes]] = {}
         self.blocked: dict[str, int] = {}
         self.answers: dict[str, _Response] = {}
-        self.said: dict[tuple[str, str | None], bool] = {}
-        self.seen_public: set[str] = set()
+        self.open_images: list[Image] = []
+        self.banned: set[str] = set()
+        self.heard: Callable[[Said], None] = lambda _said: None
         self.log: list[tuple[str, str, str | None, int]] = []
         self._for_wrong_passwords: set[str] = set()
         self._tokens: dict[str, tuple[str | None, set[str]]] = {}
@@ -121,8 +147,8 @@ class Registry:
     def fail(self, end: str, status: int) -> None:
         self.answers[end] = _Response(status, CIMultiDict({"Content-Type": "application/json"}))
 
-    def allows(self, repository: str, login: str | None) -> bool:
-        return bool({None, login} & self.readers.get(repository, set()))
+    def allows(self, repository: str, login: str | None, key: str | None = None) -> bool:
+        return bool({None, login, key} & self.readers.get(repository, set()))
 
     def knows(self, login: str) -> bool:
         return any(login in each for each in self.readers.values())
@@ -130,7 +156,7 @@ class Registry:
     def count(self, method: str, part: str) -> int:
         return sum(each[0] == method and part in each[1] and each[3] < 300 for each in self.log)
 
-    async def exchange(self, method, server, endpoint, path, headers) -> _Response:
+    async def exchange(self, method, server, endpoint, path, headers, *, node="") -> _Response:
         url = urlsplit(endpoint.address(path))
         if url.hostname == EVIL:
             return self._agree(method, url.path)
@@ -140,47 +166,58 @@ class Registry:
         await asyncio.sleep(self.delay_s)
         if self.trouble == "refuses":
             raise OutageError(f"{server} does not answer") from ConnectError(_ORIGIN, ConnectionRefusedError())
-        response = self.answer(method, url.path, url.query, headers.get("Authorization"), headers.get("Range"))
+        sent = {"Authorization": sent_authorization(endpoint, headers), "X-Key": dict(endpoint.headers).get("X-Key")}
+        response = self.answer(node, method, url.path, url.query, {**headers, **sent})
         self.log.append((method, url.path, headers.get("Authorization"), response.status))
         return response
 
-    def answer(self, method, path, query, header, wanted=None) -> _Response:  # noqa: PLR0911 (a table)
+    def answer(self, node, method, path, query, headers) -> _Response:  # noqa: PLR0911 (a table)
+        header = headers.get("Authorization")
         if self.trouble in {"errors", "refuses", "hangs"} or (self.trouble == "tokens fail" and path == "/token"):
             return _Response(503)
+        if node in self.banned:
+            return _Response(403)
         if path == "/token":
-            return self._issue(header, parse_qs(query).get("scope", ["::"])[0].split(":")[1])
+            return self._issue(node, header, parse_qs(query).get("scope", ["::"])[0].split(":")[1])
         if replaced := next((answer for end, answer in self.answers.items() if path.endswith(end)), None):
             return replaced
         asked = re.fullmatch(r"/v2/(.+)/(manifests|blobs|tags)/(.+)", path)
         repository, kind, reference = asked.groups() if asked else ("", "", "")
-        is_answer = kind == "manifests" and not reference.startswith(MADE_UP_PREFIX)
-        if refusal := self._refuse(repository, header, is_answer=is_answer):
+        data = self.objects.get(repository, {}).get(reference)
+        refusal = self._refuse(repository, kind, data, header, headers.get("X-Key"))
+        has_logged_in = self.style == "basic" or header in self._tokens
+        is_answer = kind == "manifests" and has_logged_in and not reference.startswith(MADE_UP_PREFIX)
+        if is_answer and (refusal or (data and str(Digest.of(data)) not in self.blocked)):
+            login = header if self.style == "basic" else self._tokens[header][0]
+            is_rejected = bool(refusal and login and not self.knows(login) and self.style == "basic")
+            said = Said(node, repository, reference, login, headers.get("X-Key"), not refusal, is_rejected)
+            self.heard(said._replace(is_wrong=header in self._for_wrong_passwords))
+        if refusal:
             return refusal
-        if kind == "tags":
+        if kind in {"tags", ""}:
             return _list([each for each in self.objects.get(repository, ()) if ":" not in each])
-        if (data := self.objects.get(repository, {}).get(reference)) is None:
+        if data is None:
             return _Response(404, CIMultiDict({"Content-Type": "application/json"}))
         if status := self.blocked.get(str(Digest.of(data))):
             return _Response(status)
-        if kind == "manifests":
-            self.said[repository, self._login(header)] = True
-            if self._login(header) is None and header not in self._for_wrong_passwords:
-                self.seen_public.add(repository)
-        return _serve(method, kind, data, wanted)
+        return _serve(method, kind, data, headers.get("Range"))
 
-    def _login(self, header: str | None) -> str | None:
-        return header if self.style == "basic" else self._tokens[header][0]
+    def is_open(self, repository: str, data: bytes | None) -> bool:
+        """Whether an object belongs to one of `open_images`."""
+        images = (each for each in self.open_images if each.repository.name == repository)
+        return any(data == part for image in images for _, part in image.objects)
 
-    def _issue(self, login: str | None, repository: str) -> _Response:
+    def _issue(self, node: str, login: str | None, repository: str) -> _Response:
         is_wrong = login and not self.knows(login)
         if is_wrong:
-            self.said[repository, login] = False
+            self.heard(Said(node, repository, "", login, None, allows=False, is_rejected=self.style != "lenient"))
             if self.style != "lenient":
                 return _Response(401)
             login = None
         token = f"token-{len(self._tokens)}"
         if self.has_claims:
             claims = {"access": [{"name": repository, "actions": ["pull"] if self.allows(repository, login) else []}]}
+            claims["sub"] = read_user(login) if login else ""
             token += f".{base64.urlsafe_b64encode(json.dumps(claims).encode()).decode()}.signature"
         # As at real registries, a token keeps the permissions with which it was issued.
         self._tokens[f"Bearer {token}"] = login, {repository} if self.allows(repository, login) else set()
@@ -188,15 +225,17 @@ class Registry:
             self._for_wrong_passwords.add(f"Bearer {token}")
         return _Response(200, body=json.dumps({"token": token}).encode())
 
-    def _refuse(self, repository: str, header: str | None, *, is_answer: bool) -> _Response | None:
+    def _refuse(self, repository, kind, data, header, key) -> _Response | None:
         is_basic = self.style == "basic"
         has_logged_in = is_basic or header in self._tokens
         if has_logged_in and (self.allows(repository, header) if is_basic else repository in self._tokens[header][1]):
             return None
-        if has_logged_in and is_answer:
-            self.said[repository, self._login(header)] = False
-            if self._login(header) is None:
-                self.seen_public.discard(repository)
+        has_open_images = any(each.repository.name == repository for each in self.open_images)
+        is_open = has_open_images if kind == "tags" else self.is_open(repository, data)
+        if has_logged_in and (is_open or (key and key in self.readers.get(repository, ()))):
+            return None
+        if is_basic and not kind and header and self.knows(header):
+            return None
         if has_logged_in and self.style == "hides":
             return _Response(404, CIMultiDict({"Content-Type": "application/json"}))
         bearer = f'Bearer realm="https://auth.test/token",service="corp",scope="repository:{repository}:pull"'
@@ -277,10 +316,32 @@ class Client:
             status, body = response.status, await response.read()
             url = urlsplit(response.headers.get("Location", ""))
         if url.hostname == "auth.test":
-            answer = self.registry.answer("GET", url.path, url.query, self.login)
+            answer = self.registry.answer("", "GET", url.path, url.query, {"Authorization": self.login})
             status, body = answer.status, answer.body
         self.header = f"Bearer {json.loads(body)['token']}" if status == 200 else None
         return status == 200
+
+
+@dataclass
+class Identity:
+    """A node's credential provider. It fails while `login` is None."""
+
+    login: str | None
+    pool: str = ""
+    name: str = ""
+
+    def is_for(self, _repository) -> bool:
+        return True
+
+    def cloud(self) -> str:
+        return self.name
+
+    async def user(self, _repository) -> str | None:
+        return self.login and read_user(self.login)
+
+    @asynccontextmanager
+    async def of_nodes(self, _repository):
+        yield self.login
 
 
 class Teams:
@@ -294,20 +355,35 @@ class Teams:
         self._stacks: dict[str, AsyncExitStack] = {}
         self._ports = count(PEER_PORT)
 
-    async def start(self, name: str, *, node_login=None, **flags) -> Node:
-        """Start a node's agent. After `stop`, it has the same store and files."""
+    async def start(self, name: str, *, identity: Identity | None = None, key="", login="", **flags) -> Node:
+        """Start a node's agent. After `stop`, it has the same store and files.
+
+        `key` is a header in its hosts.toml, and `login` the agent's own.
+        """
+        if key:
+            itself = Endpoint(f"https://{CORP}", headers=(("X-Key", key),))
+            flags["hosts"] = Registries({}, {CORP: ExistingHosts(itself=itself)})
+        if login:
+            flags["registry_auth_file"] = self.write_login(name, login)
         store = self.nodes[name].store if name in self.nodes else MemoryStore()
         stack = self._cluster.stack = self._stacks[name] = AsyncExitStack()
         flags |= {"epoch_file": self._directory / name / "epoch", "peer_port": next(self._ports)}
         node = self.nodes[name] = await self._cluster.add(name, store=store, **flags)
-        node.sources.upstream.sender.exchange = self.registry.exchange
+        node.sources.upstream.sender.exchange = partial(self.registry.exchange, node=name)
+        node.sources.access.open.credentials.provider = identity
+        node.sources.access.open.credentials.pool = identity.pool if identity else ""
         for digest in store.objects:
             node.advertise(digest)
             store.origin_changes.add_object(digest)
-        for work in node.agent.links.run(), node.agent.grants.run(), node.sources.public.check_stored(node_login):
+        for work in node.agent.links.run(), node.agent.grants.run(), node.sources.stored.run():
             stack.push_async_callback(_cancel, asyncio.create_task(work))
         await asyncio.sleep(0.1)
         return node
+
+    def write_login(self, name: str, login: str | None) -> Path:
+        file = self._directory / f"{name}.json"
+        file.write_text(json.dumps({"auths": {CORP: {"auth": login.removeprefix("Basic ")}} if login else {}}))
+        return file
 
     async def stop(self, name: str) -> None:
         await self._stacks.pop(name).aclose()

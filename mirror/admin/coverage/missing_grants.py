@@ -12,7 +12,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from mirror.admin.coverage.chart_values import with_chart_values
-from mirror.p2p.cluster.grants import ANYBODY, NODES
+from mirror.p2p.cluster.grant_clients import Form
 from mirror.prefetch.credential_provider import DEFAULT_IMAGES
 from mirror.prefetch.credentials import covers
 from mirror.pull.policy import Unreachable
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mirror.config.settings.settings import Settings
-    from mirror.core.oci import Repository
-    from mirror.pull.access.open_repositories import OpenRepositories
+    from mirror.core.oci import Digest, Repository
+    from mirror.pull.access.open_here import OpenHere
     from mirror.pull.policy import Policy
     from mirror.upstream.bypasses import Bypasses
     from mirror.upstream.health import RegistryHealth
@@ -69,7 +69,7 @@ _TEXTS: Final = {
         f"Set prefetch_provider, so that the agents learn what the nodes may pull. {_NO_IDENTITY}",
     ),
     MissingGrant.IDENTITY_UNCHECKED: (
-        "The image is private, and {registry} has not said yet whether the nodes' own identity may pull it.",
+        "The image is private, and {registry} has not said yet whether this node's own identity may pull it.",
         f"The agents ask every ten minutes. `skvaller doctor` says if the credential provider fails. {_NO_IDENTITY}",
     ),
     MissingGrant.NEVER_ANSWERED: (
@@ -91,34 +91,47 @@ _CLOUDS: Final = tuple(chain(*DEFAULT_IMAGES.values()))
 class MissingGrants:
     """Finds the causes. Any accepted password counts as cover, because no agent knows which secrets pods have.
 
+    `ask` has the registry asked about an image with this node's credentials.
     `has_containerd` is whether containerd runs on this node. Other runtimes show no password in an outage.
     `uses_its_store` is whether the agent serves containerd's images.
     """
 
-    open: OpenRepositories
+    open: OpenHere
+    ask: Callable[[Repository, Digest], None]
     settings: Callable[[], Settings]
     bypasses: Bypasses
     health: RegistryHealth
     has_containerd: bool
     uses_its_store: bool
 
-    def cause(self, repository: Repository) -> MissingGrant | None:
-        """Return why the repository's pods would be refused in an outage, or None if they would not."""
-        grants = self.open.grants
+    async def cause(self, repository: Repository, digest: Digest) -> MissingGrant | None:
+        """Return why an image's pods would be refused in an outage, or None if they would not."""
+        await self.open.credentials.refresh(repository)
         is_open_in_outage = self.open.policy().of(repository.registry).unreachable is Unreachable.OPEN
-        if is_open_in_outage or repository in self.open or grants.last(repository, [NODES]):
+        if is_open_in_outage or repository in self.open or self.open.image_answer(repository, digest):
             return None
+        identity = await self.open.identity_answer(repository)
+        # If the registry refuses this node's pool and accepts another, the image's pods run there.
+        if identity or (identity is False and self.open.has_any_identity(repository)):
+            return None
+        cause = self._find_cause(repository, identity=identity)
+        is_unasked = cause in {MissingGrant.NEVER_ANSWERED, MissingGrant.IDENTITY_UNCHECKED}
+        if is_unasked and self.open.grants.answers(repository, Form.NODE):  # it has answered other nodes
+            self.ask(repository, digest)
+        return cause
+
+    def _find_cause(self, repository: Repository, *, identity: bool | None) -> MissingGrant | None:
         settings = self.settings()
-        has_password = grants.has_password(repository)
+        has_password = self.open.has_password(repository)
         if not has_password and self.health.was_never_reached(repository.registry, Server.TOKENS):
             return MissingGrant.NO_TOKEN_SERVER
-        if not has_password and grants.last(repository, [ANYBODY]) is None:
+        if not has_password and self.open.answer(repository) is None:
             return MissingGrant.NEVER_ANSWERED
         if self._keeps_its_login(repository.registry) or (not has_password and self._has_bypassed(repository.registry)):
             return MissingGrant.RUNTIME_LOGIN
         # A cloud's password gets a grant like any other, but the next node comes with a new one.
         has_identity = any(covers(each, repository) for each in settings.prefetch_provider_images or _CLOUDS)
-        if has_identity and grants.last(repository, [NODES]) is None:
+        if has_identity and identity is None:
             return MissingGrant.IDENTITY_UNCHECKED if settings.prefetch_provider else MissingGrant.CLOUD_IDENTITY
         return None if has_password else MissingGrant.SECRET_UNSEEN
 

@@ -136,6 +136,8 @@ class RequestTrace:
     steps: list[Step] = field(default_factory=list)
     is_last_known: bool = False
     """Whether the requested tag got its last known image because of an outage."""
+    agent_login: str = field(default="", repr=False)
+    """The hash of the agent's own login, if a server has served the request for that and not for its client."""
     listed: Collection[Digest] = ()
     """The objects that the requested manifest lists, if the agent has read it."""
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from gossip.state.or_set import KEYS_PER_OWNER_MAX
-from mirror.p2p.cluster.grants import GRANT_KEYS_MAX
+from mirror.p2p.cluster.grant_sharing import GRANT_KEYS_MAX
 from mirror.p2p.cluster.images_in_use import USE_KEYS_MAX
 from mirror.p2p.cluster.links import LINK_KEYS_MAX
 from mirror.p2p.cluster.tags import VERIFIED_MAX

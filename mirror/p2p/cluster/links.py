@@ -44,6 +44,8 @@ OBJECT_ID_BYTES: Final = 12
 """How much of a digest a link has. To forge one, a tenant would need an object whose digest begins alike."""
 OBJECTS_PER_KEY_MAX: Final = 80
 """Gossip limits a key to 1,024 bytes."""
+IMAGES_MAX: Final = 32
+"""The number of a repository's manifests that are remembered, to ask who may pull them."""
 GATHER_S: Final = 0.05
 """How long changes are collected. containerd labels an object within milliseconds of its arrival."""
 PAUSE_S: Final = 1.0
@@ -59,7 +61,8 @@ log = logging.getLogger("mirror.cluster")
 class Links:
     """The links of all members. Pass the store's events to `heard`, and keep `run` running.
 
-    `images` has one manifest of each repository on this node, and `has_new_images` is set when it gains a repository.
+    `images` has this node's manifests of each repository, the latest last.
+    `has_new_images` is set for a new repository.
     `may_link` returns whether an image of a repository links an object that it lists.
     """
 
@@ -74,7 +77,7 @@ class Links:
         self._key_count = 0
         self._changed: dict[Repository, None] = {}  # the repositories whose keys are outdated
         self._is_updating = False
-        self.images: dict[Repository, Digest] = {}
+        self.images: dict[Repository, dict[Digest, None]] = {}
         self.has_new_images = asyncio.Event()
 
     def here(self, digest: Digest) -> Sequence[Repository]:
@@ -180,7 +183,11 @@ class Links:
         """Record a manifest of a repository that this node has, or is about to copy."""
         if repository not in self.images:
             self.has_new_images.set()
-        self.images[repository] = root
+        roots = self.images.setdefault(repository, {})
+        roots.pop(root, None)
+        roots[root] = None
+        if len(roots) > IMAGES_MAX:
+            del roots[next(iter(roots))]
 
     def _set(self, digest: Digest, origins: frozenset[Repository]) -> None:
         before = frozenset(self._origins.pop(digest, ()))
@@ -190,6 +197,8 @@ class Links:
             self._in_images.discard(digest)
         for repository in before - origins:
             self._objects[repository].discard(_object_id(digest))
+            if len(roots := self.images.get(repository, {})) > 1:  # the last one still stands for its layers
+                roots.pop(digest, None)
         for repository in origins - before:
             self._objects.setdefault(repository, set()).add(_object_id(digest))
         self._changed.update(dict.fromkeys(sorted(before ^ origins, key=str)))

@@ -29,6 +29,15 @@ if TYPE_CHECKING:
     from mirror.p2p.discovery.kubernetes import KubernetesApi
 
 ZONE_LABEL: Final = "topology.kubernetes.io/zone"
+POOL_LABELS: Final = (
+    "eks.amazonaws.com/nodegroup",
+    "alpha.eksctl.io/nodegroup-name",
+    "karpenter.sh/nodepool",
+    "cloud.google.com/gke-nodepool",
+    "kubernetes.azure.com/agentpool",
+    "kops.k8s.io/instancegroup",
+)
+"""The labels that name a node's pool. Each pool can have a cloud identity of its own."""
 POLL_INTERVAL_S_MIN: Final = 2.0
 """The first pause between two requests. While the labels are not known, each pause is `BACKOFF` times the last."""
 POLL_INTERVAL_S_MAX: Final = 300.0
@@ -88,6 +97,11 @@ class NodeLabels:
                 await in_thread(self._file.write_bytes, orjson.dumps({self._name: self._labels}))
             except OSError as error:
                 log.warning("%s: %s; after a restart, the agent needs the API server for its labels", self._file, error)
+
+
+def pool_of(labels: Mapping[str, str]) -> str:
+    """Return a text that is equal for the nodes of one pool. It is empty if no label names a pool."""
+    return next((f"{name}={labels[name]}" for name in POOL_LABELS if name in labels), "")
 
 
 def _valid_labels(labels: object) -> dict[str, str]:

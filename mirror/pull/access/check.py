@@ -3,13 +3,14 @@
 | the repository | the agent |
 |---|---|
 | is pushed, or its rule is `authorize = "open"` | checks nothing |
-| is public | asks whether a pull by digest is blocked (`mirror.pull.access.public`) |
+| has no link to a digest that nodes hold | lets only the registry begin a pull of it, also in an outage |
+| is open on this node | asks whether a pull by digest is blocked (`mirror.pull.access.public`) |
 | is private or unknown | asks with the client's credentials, at the hosts that a download would ask |
 | the same, in an outage | admits a client that the registry last accepted (`mirror.p2p.cluster.grants`) |
 
 Each private manifest is requested as the client requested it, so the registry sees, logs and can block the same HEAD
-and GET as in a direct pull. Its answer then admits the client to the repository's blobs for `PULL_S`. A blob needs no
-proof of its own, because only the objects of that repository are served (`mirror.pull.access.provenance`).
+and GET as in a direct pull. Its answer then admits the client to the repository's blobs for some minutes. A blob needs
+no proof of its own, because only the objects of that repository are served (`mirror.pull.access.provenance`).
 
 Slowness is no outage. A request by digest waits as a tag does, and the same verdict ends it (`mirror.pull.outages`).
 """
@@ -27,10 +28,12 @@ from mirror.core.content.source import read_all
 from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import NotFoundError, RefusedError, SourceError, UnavailableError
 from mirror.core.expiring_cache import expiring_cache
-from mirror.core.oci import MANIFEST_BYTES_MAX, Kind
-from mirror.p2p.cluster.grants import ANYBODY, NODES
+from mirror.core.oci import MANIFEST_BYTES_MAX, Digest, Kind
+from mirror.pull.access.admissions import Admissions
+from mirror.pull.access.answers import Answers
 from mirror.pull.access.clients import Shown
-from mirror.pull.access.guesses import Guesses
+from mirror.pull.access.open_images import OpenImages
+from mirror.pull.access.proof import Fact
 from mirror.pull.outages.detection import UnansweredError, Wait, as_unanswered
 from mirror.pull.outages.verdict import Verdict, decide
 from mirror.pull.outages.waiting import SharedRequests
@@ -46,22 +49,14 @@ if TYPE_CHECKING:
     from cachetools import TTLCache
 
     from mirror.core.content.source import Content, Request, Source
-    from mirror.core.oci import Descriptor, Digest, Repository
+    from mirror.core.oci import Descriptor, Repository
     from mirror.pull.access.clients import Client, Clients
-    from mirror.pull.access.open_repositories import OpenRepositories
+    from mirror.pull.access.open_here import OpenHere
     from mirror.pull.access.public import PublicRepositories
     from mirror.pull.outages.detection import Outages
     from mirror.upstream.source import Upstream
 
 
-PULL_S: Final = 300.0
-"""How long one answer admits the blobs of a pull. A refusal on any node ends that time."""
-STAND_IN_PULL_S: Final = 3600.0
-"""Replaces `PULL_S` if a grant has admitted a pull with a stand-in. The registry cannot verify a stand-in."""
-FRESH_TOKEN_S: Final = 30.0
-"""The age up to which a 401 for a token counts against its password. An older token may just have expired."""
-SAME_OUTAGE_S: Final = 30.0
-"""How long a client that a grant has admitted downloads manifests without another wait for the registry."""
 CHALLENGE_S: Final = 60.0
 """How long a challenge is repeated for downloads. containerd logs in again for them, after it has resolved a name."""
 
@@ -105,7 +100,9 @@ class Access:
     """Applies the module's table.
 
     - `upstream` describes objects, and `downloads` is the same registries as the source of a manifest's bytes.
+    - `held` serves the manifests that this node or its peers store.
     - `is_held` returns whether any node has an object. Only then is it worth waiting for an outage.
+    - `is_linked` returns whether any node has it for a repository.
     """
 
     def __init__(
@@ -114,27 +111,27 @@ class Access:
         downloads: Source,
         outages: Outages,
         *,
-        open_repositories: OpenRepositories,
+        open_here: OpenHere,
         clients: Clients,
         public: PublicRepositories,
+        held: Source,
         is_held: Callable[[Digest], bool],
+        is_linked: Callable[[Repository, Digest], bool],
     ) -> None:
         self.clients = clients
-        self.open = open_repositories
+        self.open = open_here
+        self.admissions = Admissions(open_here)
+        self.answers = Answers(upstream, open_here, self.admissions, public, is_linked)
         self._upstream = upstream
         self._downloads = downloads
         self._outages = outages
-        self._grants = open_repositories.grants
-        self._policy = open_repositories.policy
+        self._policy = open_here.policy
         self._public = public
+        self._images = OpenImages(open_here, held)
         self._is_held = is_held
-        self._guesses = Guesses()
+        self._is_linked = is_linked
         self._requests: SharedRequests[Any] = SharedRequests()
-        # These three by repository and client.
-        self._pulls: TTLCache[Hashable, None] = expiring_cache(PULL_S)
-        self._stand_in_pulls: TTLCache[Hashable, None] = expiring_cache(STAND_IN_PULL_S)
-        self._in_outage: TTLCache[Hashable, None] = expiring_cache(SAME_OUTAGE_S)
-        self._challenges: TTLCache[Hashable, RefusedError] = expiring_cache(CHALLENGE_S)
+        self._challenges: TTLCache[Hashable, RefusedError] = expiring_cache(CHALLENGE_S)  # by repository
 
     # Requests by digest.
 
@@ -142,44 +139,59 @@ class Access:
         """Admit a HEAD, or with `is_download` a GET. Raises the error that the client gets."""
         client = self.clients.of(request)
         repository = request.repository
-        if client.shown is Shown.AGENT and request.kind is Kind.MANIFEST:
+        is_manifest = request.kind is Kind.MANIFEST
+        if client.shown is Shown.AGENT and is_manifest:
             self._public.copies(request)
-        if client.shown is Shown.AGENT or self.open.is_unchecked(repository):
+        if client.shown is Shown.AGENT or self.open.everywhere.is_unchecked(repository):
             return Admitted(request)
-        if repository in self.open:
-            await self._public.check_pull(request, is_download=is_download)
+        if is_manifest and is_download:
+            await self._public.await_first_answer(repository)
+        is_confirmed = repository in self.open and await self._public.check_pull(request, is_download=is_download)
+        if not is_confirmed and self._may_be_foreign(request, is_download=is_download):
+            return await self._ask_or_cover(request, client, is_download=is_download)
         if repository in self.open:  # unless that check has found it private
             return Admitted(request)
-        begins_pull = request.kind is Kind.MANIFEST and not is_download
-        if not begins_pull and self._continues_pull(request, client):
+        begins_pull = is_manifest and not is_download
+        if not begins_pull and (self._continues_pull(request, client) or await self._images.continues(request)):
             return Admitted(request)
         if not begins_pull and client.shown is Shown.UNCHALLENGED and (challenge := self._challenges.get(repository)):
             raise replace(challenge)
-        try:
-            return await self._ask_in_outage(request, is_download=is_download)
-        except UnansweredError as failure:
-            if decide(failure.evidence) is not Verdict.OUTAGE:
-                raise failure.failure from failure.failure.__cause__
-            return self.admit_as_before(request, failure, failure.failure)
-        except RefusedError as refusal:
-            can_log_in = client.shown is Shown.UNCHALLENGED and refusal.has_challenge
-            if refusal.status not in {*_DENIED, BLOCKED} or can_log_in or not self._keeps(repository, refusal):
-                raise
-            return self.admit_as_before(request, as_unanswered(str(refusal), kept=True), refusal)
+        return await self._ask_or_cover(request, client, is_download=is_download)
 
     def admit_open(self, request: Request) -> Admitted:
         """Admit a request for a pushed object, or a CI job's request with its proof. Raises `NotFoundError`."""
-        if not (request.confirmed_public or self.open.is_pushed(request.repository)):
+        if not (request.confirmed_public or self.open.everywhere.is_pushed(request.repository)):
             raise NotFoundError(f"{request.repository} is not open to this client")
         return Admitted(request)
 
+    def _may_be_foreign(self, request: Request, *, is_download: bool) -> bool:
+        """Whether a request may begin a pull of a digest that the cluster holds only under other names.
+
+        containerd begins with a HEAD, also for a blob if no manifest has that digest. podman begins with a GET.
+        """
+        may_begin_pull = not is_download or (request.kind is Kind.MANIFEST and request.all_or_nothing)
+        digest = request.digest
+        return may_begin_pull and self._is_held(digest) and not self._is_linked(request.repository, digest)
+
     def _continues_pull(self, request: Request, client: Client) -> bool:
-        repository = request.repository
         if request.kind is Kind.MANIFEST:
-            return self._is_among(self._in_outage, repository, client)
-        if is_stand_in(request.authorization) and self._is_among(self._stand_in_pulls, repository, client):
-            return True
-        return self._is_among(self._pulls, repository, client)
+            return self.admissions.is_in_outage(request.repository, client)
+        return self.admissions.is_pulling(request.repository, client, has_stand_in=is_stand_in(request.authorization))
+
+    async def _ask_or_cover(self, request: Request, client: Client, *, is_download: bool) -> Admitted:
+        try:
+            return await self._ask_in_outage(request, is_download=is_download)
+        except UnansweredError as failure:
+            # A link can arrive later than its object, so this looks again.
+            if decide(failure.evidence) is not Verdict.OUTAGE or self._may_be_foreign(request, is_download=is_download):
+                raise failure.failure from failure.failure.__cause__
+            return await self.admit_as_before(request, failure, failure.failure)
+        except RefusedError as refusal:
+            can_log_in = client.shown is Shown.UNCHALLENGED and refusal.has_challenge
+            is_kept = refusal.status in {*_DENIED, BLOCKED} and self._keeps(request.repository, refusal)
+            if not is_kept or can_log_in or self._may_be_foreign(request, is_download=is_download):
+                raise
+            return await self.admit_as_before(request, as_unanswered(str(refusal), kept=True), refusal)
 
     async def _ask_in_outage(self, request: Request, *, is_download: bool) -> Admitted:
         """Ask the registry. If a grant could decide, repeat the request until it is answered or has a verdict."""
@@ -201,20 +213,22 @@ class Access:
         return Admitted(request, admitted.answer)
 
     async def _ask(self, request: Request, *, is_download: bool) -> Admitted:
-        """Send one request, and record its answer."""
+        """Send one request, and record its answer. A deleted image stays available to the clients of its repository."""
         client = self.clients.of(request)
+        repository = request.repository
         login_age_s = client.age_s()
         try:
             answer = await self._request(request.in_part(None), is_download=is_download)
         except RefusedError as refusal:
-            if refusal.status == 404 and request.kind is Kind.MANIFEST and self._is_held(request.digest):
-                return await self._admit_if_deleted(request, client, refusal)
-            if not await self._spares_grant(request, client, refusal, login_age_s):
-                self._refused(request, client, refusal)
+            is_missing = refusal.status == 404 and request.kind is Kind.MANIFEST
+            if is_missing and self._is_held(request.digest) and await self._outages.is_gone(request, refusal):
+                raise InconclusiveError(f"{repository.registry} answers 404 even for /v2/", RETRY_S) from None
+            if await self._refused(request, client, refusal, login_age_s) is Fact.DELETED:
+                return Admitted(request)
             raise
         if request.kind is Kind.MANIFEST:
-            self._outages.resolved(request.repository.registry)
-        self._accepted(request, client, answer.descriptor.digest)
+            self._outages.resolved(repository.registry)
+        self._accepted(request, client, answer.descriptor.digest, is_download=is_download)
         return Admitted(request, answer)
 
     async def _request(self, request: Request, *, is_download: bool) -> Answer:
@@ -228,18 +242,16 @@ class Access:
         content = await self._downloads.open(request)
         return Answer(content.descriptor, await read_all(content.body, MANIFEST_BYTES_MAX))
 
-    async def _admit_if_deleted(self, request: Request, client: Client, refusal: RefusedError) -> Admitted:
-        """Judge a 404. A deleted image stays available to the clients that may still pull from its repository."""
-        repository = request.repository
-        if await self._outages.is_gone(request, refusal):
-            raise InconclusiveError(f"{repository.registry} answers 404 even for /v2/", RETRY_S) from None
-        is_shown = await self._upstream.shows_tags(request, needs_proof=not self._has_grant(repository, client))
-        if is_shown:
-            self._pulls[repository, client.hashes[0]] = None
-            return Admitted(request)
-        if is_shown is False:  # the registry hides the repository
-            self._refused(request, client, replace(refusal, status=403))
-        raise refusal
+    def _accepted(self, request: Request, client: Client, digest: Digest, *, is_download: bool) -> None:
+        if client.shown is Shown.UNCHALLENGED:  # so its downloads need no login either
+            self._challenges.pop(request.repository, None)
+        self.answers.accepted(request, client, digest, is_download=is_download)
+
+    async def _refused(self, request: Request, client: Client, refusal: RefusedError, login_age_s: float) -> Fact:
+        can_log_in = client.shown is Shown.UNCHALLENGED and refusal.status in _DENIED and refusal.has_challenge
+        if can_log_in and request.repository not in self.open:
+            self._challenges[request.repository] = refusal
+        return await self.answers.refused(request, client, refusal, login_age_s)
 
     # Requests by tag, and lists. `mirror.pull.tag_resolution` decides when to ask, and when there is an outage.
 
@@ -250,16 +262,14 @@ class Access:
         try:
             descriptor = await self._upstream.resolve(request)
         except RefusedError as refusal:
-            if not await self._spares_grant(request, client, refusal, login_age_s):
-                self._refused(request, client, refusal)
+            await self._refused(request, client, refusal, login_age_s)
             raise
-        self._accepted(request, client, descriptor.digest)
+        self._accepted(request, client, descriptor.digest, is_download=False)
         return descriptor
 
     async def tag_missing(self, request: Request, last: Digest) -> None:
         """Judge a 404 for a tag whose `last` image the cluster holds. The registry may be hiding the repository."""
-        client = self.clients.of(request)
-        if self.guards(request) and self._has_grant(request.repository, client):
+        if self.guards(request) and self.admissions.has_grant(request.repository, self.clients.of(request)):
             # A request by digest tells a deleted image from a hidden one, and records the answer.
             with suppress(SourceError):
                 await self._ask(replace(request.by_digest(last), trace=RequestTrace()), is_download=False)
@@ -267,8 +277,7 @@ class Access:
     def admit_unasked(self, request: Request) -> Admitted | None:
         """Admit a client to another pull's answer for a tag (`tags = "cluster"`), if the registry last accepted it."""
         client = self.clients.of(request)
-        repository = request.repository
-        is_admitted = not self.guards(request) or self._has_grant(repository, client)
+        is_admitted = not self.guards(request) or self.admissions.has_grant(request.repository, client)
         return Admitted(request) if is_admitted else None
 
     def tag_resolved(self, request: Request) -> None:
@@ -278,8 +287,7 @@ class Access:
     def may_share_lookup(self, request: Request) -> bool:
         """Whether a request for a tag may lead or follow those of other nodes, which compare no passwords."""
         is_anonymous = self.clients.of(request).shown in {Shown.UNCHALLENGED, Shown.ANONYMOUS}
-        is_unknown = self._grants.last(request.repository, [ANYBODY]) is None
-        return request.repository in self.open or (is_anonymous and is_unknown)
+        return request.repository in self.open or (is_anonymous and self.open.answer(request.repository) is None)
 
     def guards(self, request: Request) -> bool:
         """Whether the registry has to accept a request's client."""
@@ -295,153 +303,88 @@ class Access:
         """Whether a request is worth waiting for an outage. It does not depend on the password, which it would show."""
         repository = request.repository
         client = self.clients.of(request)
-        return self.has_cover(repository) or self._is_job(request) or self._is_among(self._pulls, repository, client)
+        return self.has_cover(repository) or self._is_job(request) or self.admissions.is_pulling(repository, client)
 
     def has_cover(self, repository: Repository) -> bool:
-        """Whether any client could pull from a repository in an outage."""
+        """Whether any client on this node could pull from a repository in an outage."""
         return (
             repository in self.open
-            or self._grants.has_password(repository)
-            or bool(self._grants.last(repository, [NODES]))
+            or self.open.has_password(repository)
+            or self.open.has_any_identity(repository)
+            or self.open.is_mixed(repository)
             or self._policy().of(repository.registry).unreachable is Unreachable.OPEN
         )
 
-    def admit_as_before(self, request: Request, outage: UnansweredError, error: SourceError) -> Admitted:
-        """Let the registry's last answer decide. Raises `error`, or a challenge if a password could help."""
+    async def admit_as_before(self, request: Request, outage: UnansweredError, error: SourceError) -> Admitted:
+        """Let the registry's last answer decide on a request by digest.
+
+        Raises `error`, or a challenge if a password could help.
+        """
+        assert isinstance(request.reference, Digest)
         if not self.guards(request):
             return Admitted(request)
-        self._check_grant(request, outage.failure, error, outage)
+        if await self._was_accepted(request, outage.failure):
+            self.admissions.begin_in_outage(request.repository, self.clients.of(request))
+        elif not await self._images.begin(request):
+            raise self._challenge(request, outage) or error from error.__cause__
         log.info("a client may pull from %s without its registry: %s", request.repository, outage)
-        key = request.repository, self.clients.of(request).hashes[0]
-        self._pulls[key] = None
-        self._stand_in_pulls[key] = None
-        self._in_outage[key] = None
         return Admitted(request)
 
-    def admit_to_list(self, request: Request, failure: UnavailableError) -> None:
+    async def admit_to_list(self, request: Request, failure: UnavailableError) -> None:
         """Let the registry's last answer decide on a list of tags or referrers. Raises `failure`, or a challenge.
 
         The failed request was not retried, so this authorizes no other request.
         """
-        if self.guards(request):
-            self._check_grant(request, failure, failure, None)
+        if self.guards(request) and not await self._was_accepted(request, failure):
+            raise self._challenge(request, None) or failure from failure.__cause__
 
-    def _check_grant(
-        self, request: Request, failure: UnavailableError, error: SourceError, inherited: UnansweredError | None
-    ) -> None:
+    async def _was_accepted(self, request: Request, failure: UnavailableError) -> bool:
         client = self.clients.of(request)
         repository = request.repository
         rule = self._policy().of(repository.registry)
         if rule.refused is Refused.KEEP:
-            self._grants.take_back(repository, client.hashes)
-        if (
+            self.open.take_back(repository)
+            self.open.grants.take_back(repository, client.hashes)
+        return (
             repository in self.open
             # A tenant can cause a rate limit or an error, so only silence opens a repository to all.
             or (rule.unreachable is Unreachable.OPEN and isinstance(failure, OutageError))
-            or self._grants.last(repository, [NODES])
             or self._is_job(request)
-            or self._has_grant(repository, client)
-            or (client.shown is Shown.TOKEN and self._is_among(self._pulls, repository, client))
-        ):
-            return
-        if client.shown is Shown.UNCHALLENGED and self._grants.has_password(repository):
-            self._challenges[repository] = self.clients.challenge(repository, None)
-            raise self.clients.challenge(repository, inherited)
-        log.warning("%s is not served without its registry, which has not accepted this client", repository)
-        raise error from error.__cause__
+            or (client.shown is Shown.TOKEN and self.admissions.is_pulling(repository, client))
+            or bool(await self.open.identity_answer(repository))
+            or self.admissions.has_grant(repository, client)
+        )
 
-    def is_in_outage(self, repository: Repository, client: Client) -> bool:
-        """Whether a grant has just admitted this client, so that its next login need not wait again."""
-        return self._is_among(self._in_outage, repository, client)
+    def _challenge(self, request: Request, inherited: UnansweredError | None) -> RefusedError | None:
+        """Return the agent's own challenge, if a password could admit a client that no grant admits."""
+        repository = request.repository
+        if self.clients.of(request).shown is Shown.UNCHALLENGED and self.open.has_password(repository):
+            self._challenges[repository] = self.clients.challenge(repository, None)
+            return self.clients.challenge(repository, inherited)
+        log.warning("%s is not served without its registry, which has not accepted this client", repository)
+        return None
 
     def _is_job(self, request: Request) -> bool:
         """Whether the runtime pulls for a prefetch job to which the operator has given a login."""
         return self._upstream.prefetch_logins.has_login(request)
 
-    def _has_grant(self, repository: Repository, client: Client) -> bool:
-        return client.shown is Shown.PASSWORD and self._is_known(repository, client) is True
-
-    def _is_among(self, admitted: TTLCache[Hashable, None], repository: Repository, client: Client) -> bool:
-        if client.shown is Shown.PASSWORD and self._is_known(repository, client) is False:
-            return False
-        return (repository, client.hashes[0]) in admitted
-
-    def _is_known(self, repository: Repository, client: Client) -> bool | None:
-        """Look up a password's grant. Every use of a password comes here, so that each guess is counted."""
-        if self._guesses.are_used_up(repository):
-            return False
-        last = self._grants.last(repository, client.hashes)
-        if not last and self._grants.has_password(repository):
-            self._guesses.add(repository, client.hashes[0])
-        return last
-
-    # What the registry said.
-
-    def login_refused(self, repository: Repository, client: Client) -> None:
-        """Record that the registry or its token server has refused a client."""
-        if self._policy().of(repository.registry).refused is Refused.KEEP:
-            return
-        for admitted in self._pulls, self._stand_in_pulls, self._in_outage:
-            admitted.pop((repository, client.hashes[0]), None)
-        if client.shown is Shown.PASSWORD:
-            self._grants.refuse(repository, client.hashes)
-
-    def download_refused(self, request: Request, refusal: RefusedError) -> None:
-        """Record that the registry has refused an admitted request, which may show that it has become private."""
-        if request.kind is Kind.MANIFEST and request.repository in self.open:
-            self._refused(request, self.clients.of(request), refusal)
-
-    def download_served(self, request: Request) -> None:
-        """Record that an admitted request was served. A login may have got it from a repository that is now private."""
-        is_public = request.repository in self.open and not self.open.is_unchecked(request.repository)
-        if is_public and request.kind is Kind.MANIFEST and request.authorization:
-            self._public.check_if_new(request)
-
-    async def _spares_grant(self, request: Request, client: Client, refusal: RefusedError, login_age_s: float) -> bool:
-        """Whether a client with a grant was refused only for an old token, or only for one blocked image."""
-        if request.kind is not Kind.MANIFEST or refusal.status not in _DENIED or not self.guards(request):
-            return False
-        if not self._has_grant(request.repository, client):
-            return False
-        if refusal.status == 401:
-            return login_age_s > FRESH_TOKEN_S
-        return bool(await self._upstream.shows_tags(request, needs_proof=True))
-
-    def _accepted(self, request: Request, client: Client, digest: Digest) -> None:
-        repository = request.repository
-        if self.open.is_unchecked(repository):
-            return
-        # No server has seen a stand-in, so that request was anonymous.
-        is_anonymous = request.authorization is None or is_stand_in(request.authorization)
-        if request.kind is Kind.MANIFEST and (is_anonymous or client.shown is Shown.ANONYMOUS):
-            self._grants.allow(repository, [ANYBODY], client.since)
-        elif request.kind is Kind.MANIFEST:
-            # podman sends its password only to a registry that answers, so it could not use a grant in an outage.
-            if client.shown is Shown.PASSWORD and repository not in self.open and not request.all_or_nothing:
-                self._grants.allow(repository, client.hashes, client.since)
-            self._public.served_to_login(request.by_digest(digest))
-        if self.guards(request):
-            # Some caches find a blob under any name, so a public base layer would admit to the private ones.
-            if request.kind is Kind.MANIFEST or self._has_grant(repository, client):
-                self._pulls[repository, client.hashes[0]] = None
-            self._in_outage.pop((repository, client.hashes[0]), None)
-
-    def _refused(self, request: Request, client: Client, refusal: RefusedError) -> None:
-        repository = request.repository
-        if client.shown is Shown.AGENT or self.open.is_unchecked(repository):
-            return
-        if refusal.status == 404 and request.kind is Kind.MANIFEST and repository in self.open:
-            self._public.not_found(request)
-        if refusal.status not in _DENIED:
-            return
-        has_seen_login = not (isinstance(refusal, LoginMissingError) or is_stand_in(request.authorization))
-        if repository in self.open:
-            self._public.refused(request, refusal)
-        elif client.shown is Shown.UNCHALLENGED and refusal.has_challenge:
-            self._challenges[repository] = refusal
-        elif request.kind is Kind.MANIFEST and has_seen_login:
-            self.login_refused(repository, client)
-
     def _keeps(self, repository: Repository, refusal: RefusedError) -> bool:
         is_kept = self._policy().of(repository.registry).refused is Refused.KEEP
         return is_kept and not isinstance(refusal, LoginMissingError)
+
+    # What the registry said to an admitted request.
+
+    def download_refused(self, request: Request, refusal: RefusedError) -> None:
+        """Record that the registry has refused an admitted request, which may show that it has become private."""
+        if self._is_checked_and_open(request):
+            self._public.refused(request, refusal)
+
+    def download_served(self, request: Request, *, is_download: bool) -> None:
+        """Record that an admitted request was served. A login may have got an image that is not public."""
+        if request.kind is Kind.MANIFEST and request.authorization and self._is_checked_and_open(request):
+            self._public.check_if_new(request, is_download=is_download)
+
+    def _is_checked_and_open(self, request: Request) -> bool:
+        repository = request.repository
+        is_agent = self.clients.of(request).shown is Shown.AGENT
+        return not (is_agent or self.open.everywhere.is_unchecked(repository)) and repository in self.open

@@ -15,14 +15,15 @@ import asyncio
 import hashlib
 import hmac
 import secrets
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import RefusedError
 from mirror.core.expiring_cache import expiring_cache
-from mirror.p2p.cluster.grants import ANYBODY, RENEWAL_S
-from mirror.upstream.challenge import NO_LOGIN, STAND_IN_USER, basic_header, is_basic, is_cloud_token, is_stand_in
+from mirror.p2p.cluster.grant_clients import ANYBODY
+from mirror.p2p.cluster.grants import RENEWAL_S
+from mirror.upstream.challenge import NO_LOGIN, STAND_IN_USER, basic_header, is_basic, is_stand_in
 from mirror.upstream.prefetch_logins import is_ticket
 
 if TYPE_CHECKING:
@@ -32,7 +33,8 @@ if TYPE_CHECKING:
 
     from mirror.core.content.source import Request
     from mirror.core.oci import Repository
-    from mirror.p2p.cluster.grants import Grants
+    from mirror.p2p.cluster.grant_clients import ClientIds
+    from mirror.pull.access.node_credentials import NodeCredentials
     from mirror.pull.outages.detection import UnansweredError
 
 OWN_REALM: Final = "http://skvaller.invalid/"
@@ -62,7 +64,7 @@ class Client:
     """`hashes` identify the client, and `since` is when it logged in, on the event loop's clock."""
 
     shown: Shown
-    hashes: tuple[bytes, ...] = field(repr=False)
+    hashes: ClientIds = field(repr=False)
     since: float
 
     def age_s(self) -> float:
@@ -73,9 +75,9 @@ class Client:
 class Clients:
     """`own_key` is the secret that authenticates the agent's own requests. Any client could forge a User-Agent."""
 
-    def __init__(self, grants: Grants) -> None:
+    def __init__(self, credentials: NodeCredentials) -> None:
         self.own_key = secrets.token_hex()
-        self._grants = grants
+        self._credentials = credentials
         self._tokens: TTLCache[Hashable, Client] = expiring_cache(RENEWAL_S, TOKENS_MAX)
         self._failures: TTLCache[Hashable, UnansweredError] = expiring_cache(INHERITED_S)
 
@@ -86,25 +88,20 @@ class Clients:
             return Client(Shown.AGENT, (), _now())
         if header is None:
             return Client(Shown.UNCHALLENGED, (ANYBODY,), _now())
-        return self._tokens.get(_key(request.repository.registry, header)) or self.of_login(header)
+        registry = request.repository.registry
+        return self._tokens.get(_key(registry, header)) or self.of_login(registry, header)
 
-    def of_login(self, login: str | None) -> Client:
+    def of_login(self, registry: str, login: str | None) -> Client:
         """Return the client that logs in with this Authorization header, or with none."""
         if login is None or login == NO_LOGIN:
             return Client(Shown.ANONYMOUS, (ANYBODY,), _now())
         if is_basic(login) and not (is_ticket(login) or is_stand_in(login)):
-            # Each node has its own token. It still gets a grant, because a pull secret may hold such a token too.
-            hashes = self._grants.hashes_of(login[6:].strip(), is_short_lived=is_cloud_token(login))
-            return Client(Shown.PASSWORD, hashes, _now())
+            return Client(Shown.PASSWORD, self._credentials.with_password(registry, login), _now())
         return Client(Shown.TOKEN, (_key("", login),), _now())
 
     def issued(self, registry: str, token: str, client: Client) -> None:
-        """Record that a client got a token."""
-        key = _key(registry, f"Bearer {token}")
-        known = self._tokens.get(key)
-        # Some servers give every client the same token, which then proves no password.
-        is_shared = known is not None and known.hashes != client.hashes
-        self._tokens[key] = replace(client, shown=Shown.TOKEN, hashes=(key,)) if is_shared else client
+        """Record that a client got a token. Nexus repeats a user's token, which then stands for the latest login."""
+        self._tokens[_key(registry, f"Bearer {token}")] = client
 
     def stand_in(self, repository: Repository, client: Client, failure: UnansweredError | None) -> str:
         """Return an Authorization header that identifies a client to this agent, and that inherits `failure`."""

@@ -10,7 +10,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.expiring_cache import expiring_cache
-from mirror.p2p.cluster.grants import REPOSITORIES_MAX
+from mirror.p2p.cluster.grant_table import REPOSITORIES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Hashable

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import OverQuotaError
 from mirror.core.expiring_cache import expiring_cache
-from mirror.pull.access.check import SAME_OUTAGE_S
+from mirror.pull.access.admissions import SAME_OUTAGE_S
 from mirror.pull.outages.detection import UnansweredError, Wait
 from mirror.pull.outages.verdict import Verdict, decide
 from mirror.pull.outages.waiting import SharedRequests
@@ -72,7 +72,7 @@ class PrivateLogins:
     def stand_in(self, repository: Repository, login: str | None, realm: str = "") -> str:
         """Return a stand-in. It inherits the failure behind `realm`, if that is from the agent's own challenge."""
         failure = self._clients.inherited(repository, realm)
-        return self._clients.stand_in(repository, self._clients.of_login(login), failure)
+        return self._clients.stand_in(repository, self._clients.of_login(repository.registry, login), failure)
 
     async def fetch(self, repository: Repository, request: TokenRequest, *, is_download: bool) -> TokenAnswer:
         """Return what `Tokens.relay` does. Raises `UnavailableError`, or `StandInError` in an outage.
@@ -80,9 +80,9 @@ class PrivateLogins:
         `is_download` means that the challenge was for a download, and not for the request that begins a pull.
         """
         login = request.login
-        client = self._clients.of_login(login)
+        client = self._clients.of_login(repository.registry, login)
         key = repository, request.anonymous().url, hashlib.sha256(ascii(login).encode()).digest()
-        if is_download and repository in self._failed and self._access.is_in_outage(repository, client):
+        if is_download and repository in self._failed and self._access.admissions.is_in_outage(repository, client):
             raise StandInError(self._clients.stand_in(repository, client, None))
         if is_download and (token := self._issued.pop(key, None)):
             return 200, token
@@ -100,7 +100,7 @@ class PrivateLogins:
                 self._issued[key] = token
         elif login and status in {401, 403} and not request.falls_back(status):
             self._issued.pop(key, None)
-            self._access.login_refused(repository, client)
+            await self._access.answers.token_refused(repository, client, request, status)
         return status, token
 
     async def _ask(self, repository: Repository, request: TokenRequest) -> TokenAnswer:

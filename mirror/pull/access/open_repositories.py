@@ -1,4 +1,4 @@
-"""Says which repositories are *open*: every client gets their objects, under any name."""
+"""Says which repositories are *open*: every client on every node gets their objects, under any name."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from mirror.core.oci import Repository
-from mirror.p2p.cluster.grants import ANYBODY
+from mirror.p2p.cluster.grant_clients import ANYBODY
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -52,7 +52,8 @@ class Pull:
         self._login = [LOGIN] * image.is_private
         try:
             async with asyncio.timeout(PULL_S_MAX), asyncio.TaskGroup() as layers:
-                await self._ask_in_turn(f"manifests/{image.tag}", image.index, None)
+                reference = image.index.digest if image.by_digest else image.tag
+                await self._ask_in_turn(f"manifests/{reference}", image.index, None)
                 if image.is_private:  # containerd downloads without a login until it is challenged again
                     self._headers = list(HEADERS)
                 await self._download("manifests", image.index)

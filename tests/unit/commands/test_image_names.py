@@ -84,7 +84,7 @@ async def ask(
         registries=plain_registries(),
         is_recalled=lambda _digest: False,
         is_open=lambda _repository: True,
-        missing_grant=lambda _: None,
+        missing_grant=lambda *_: asyncio.sleep(0),
     )
     known = KnownObjects(node, journal, transfers)
     search = Search(node, cluster, known, Scene().coverage.holders, list)

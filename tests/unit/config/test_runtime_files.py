@@ -73,7 +73,7 @@ def test_the_operators_hosts_toml_takes_precedence_over_dockers_mirrors(text, fi
 
 async def first_host(live: LiveSettings, user_agent: str) -> str | None:
     """The host that the agent asks first for a client's tag, or None if it answers 404."""
-    admission = Admission(Mock(), Mock(), AsyncMock(), Mock(), lambda: live.policy)
+    admission = Admission(Mock(), Mock(), AsyncMock(), Mock(open=AsyncMock()), lambda: live.policy)
     request = Request(Repository("docker.io", "team/app"), Kind.MANIFEST, Tag("1"), user_agent=user_agent)
     try:
         await admission.resolve(request)

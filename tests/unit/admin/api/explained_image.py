@@ -125,7 +125,7 @@ class World:
             registries=plain_registries(),
             is_recalled=lambda _digest: False,
             is_open=lambda _repository: self.is_open,
-            missing_grant=lambda _: None,
+            missing_grant=lambda *_: asyncio.sleep(0),
         )
         self.known = KnownObjects(node, self.journal, transfers=[])
 

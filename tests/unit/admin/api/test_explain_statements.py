@@ -1,5 +1,6 @@
 """`explain` says what a pull would get, and reports the image's own latest pull."""
 
+import asyncio
 import time
 from dataclasses import asdict, replace
 from types import SimpleNamespace
@@ -45,7 +46,7 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, i
         knowledge=SimpleNamespace(known=lambda *_: known),
         is_recalled=lambda _: recalled,
         is_open=lambda _: is_open,
-        missing_grant=lambda _: None,
+        missing_grant=lambda *_: asyncio.sleep(0),
         copies=lambda _: 1,
         registries=plain_registries(
             condition=history.health,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import hashlib
 import os
 import time
@@ -15,9 +16,11 @@ import pytest
 
 from gossip import Config
 from mirror.core.oci import Repository
+from mirror.p2p.cluster import grant_sharing, grant_table, grants_file, password_hashes
 from mirror.p2p.cluster import grants as module
-from mirror.p2p.cluster import password_hashes
-from mirror.p2p.cluster.grants import ANYBODY, NODES, OWNERS, RENEWAL_S, REVIEW_S, SAVE_S, TAKE_BACK_S, Grants
+from mirror.p2p.cluster.grant_clients import ANY_IDENTITY, ANYBODY, with_password
+from mirror.p2p.cluster.grant_sharing import OWNERS
+from mirror.p2p.cluster.grants import RENEWAL_S, REVIEW_S, SAVE_S, TAKE_BACK_S, Grants
 from mirror.p2p.cluster.grants_file import HEADER, read_keys, write_keys
 from mirror.p2p.cluster.keys import GRANT, repository_id
 from mirror.p2p.cluster.password_hashes import PasswordHashes
@@ -29,6 +32,10 @@ APP = Repository("corp.test", "red/app")
 OTHERS = [Repository("corp.test", f"app{number}") for number in range(9)]
 OLD, NEW = b"o" * 32, b"n" * 32
 ANN = (b"a" * 16,)
+
+
+def client(grants, password, user="user"):
+    return with_password(grants.hashes, password, user, "")
 
 
 def now():
@@ -50,14 +57,14 @@ class Cluster:
 @pytest.fixture
 async def cluster(monkeypatch):
     async def in_thread(work, *arguments):
-        work(*arguments)
+        return work(*arguments)
 
     cluster = Cluster()
     clock = asyncio.get_running_loop().time
     monkeypatch.setattr(time, "time", lambda: 1.8e9 + clock())
     monkeypatch.setattr(module, "to_tick", lambda seconds: seconds)
-    monkeypatch.setattr(module, "in_thread", in_thread)
-    monkeypatch.setattr(module, "write_keys", lambda _file, keys: cluster.saved.append(keys))
+    monkeypatch.setattr(grants_file, "in_thread", in_thread)
+    monkeypatch.setattr(grants_file, "write_keys", lambda _file, keys: cluster.saved.append(list(keys)) or 100)
     return cluster
 
 
@@ -94,7 +101,7 @@ async def test_an_unchanged_yes_is_published_again_only_when_it_is_old(cluster, 
     [
         pytest.param(ANYBODY, True, False, id="the repository turns private"),
         pytest.param(ANYBODY, False, True, id="it has always been private"),
-        pytest.param(NODES, True, True, id="the nodes lose their access"),
+        pytest.param(ANY_IDENTITY, True, True, id="the nodes lose their access"),
     ],
 )
 async def test_a_passwords_yes_ends_only_with_the_time_in_which_any_password_got_one(
@@ -105,7 +112,7 @@ async def test_a_passwords_yes_ends_only_with_the_time_in_which_any_password_got
         grants.allow(APP, [client], now())
     grants.allow(APP, ANN, now())
     grants.refuse(APP, [client])
-    assert grants.last(APP, ANN) == grants.has_password(APP) == stays
+    assert grants.last(APP, ANN) == grants.has_password(APP, [ANYBODY]) == stays
 
 
 @pytest.mark.parametrize("where", ["here, and it never had a yes", "on another node"])
@@ -154,14 +161,50 @@ async def test_taking_back_does_not_renew_a_yes(cluster, client):
     assert (grants.last(APP, client), grants.age_s(APP, client)) == (True, pytest.approx(10, abs=0.1))
 
 
-async def test_short_lived_passwords_do_not_push_out_a_lasting_one(cluster, monkeypatch):
-    monkeypatch.setattr(module, "CLIENTS_MAX", 2)
+async def test_a_suspension_is_for_one_registry_and_takes_no_space_for_a_guess(cluster):
+    grants, other = cluster.add(), cluster.add()
+    elsewhere = Repository("other.test", APP.name)
+    logged_in_at = now()
+    for repository in APP, OTHERS[0], elsewhere:
+        grants.allow(repository, ANN, now())
+    await asyncio.sleep(1)
+    for each in ANN, client(grants, "a guess"):
+        grants.suspend(APP, each)
+    other.allow(APP, ANN, logged_in_at)
+    assert [other.last(each, ANN) for each in (APP, OTHERS[0], elsewhere)] == [False, False, True]
+    assert not other.is_suspended(APP, client(grants, "a guess"))
+    other.take_back(APP, ANN)
+    assert grants.last(OTHERS[0], ANN)
+
+
+async def test_the_forms_of_0_16_0_stay_for_a_rollback_and_rank_before_new_ones_there(cluster):
     grants = cluster.add()
-    grants.allow(APP, lasting := grants.hashes_of("lasting"), now())
+    (whole,) = grants.hashes.of("word")
+    lasting = [grants.hashes.of(f"lasting {number}") for number in range(63)]
+    for each in lasting:
+        grants.allow(APP, each, now())
+    for stored in whole, b"\xff" * 4 + grants.hashes.of("token")[0][4:]:
+        grants.allow(APP, [stored], now())
+    assert [grants.last(APP, client(grants, each)) for each in ("word", "token")] == [True, True]
+    for number in range(2 * grant_table.CLIENTS_MAX):
+        grants.allow(APP, client(grants, "word"), now())
+        grants.allow(APP, client(grants, str(number), "job"), now())
+    clients = [grant_table.Grant.parse(key).client for key in advertised(grants)]
+    assert [each for each in clients if not each.startswith(b"\xff" * 4)] == sorted(
+        [whole, *(each[0] for each in lasting)]
+    )
+    grants.refuse(APP, client(grants, "word"))
+    assert grants.last(APP, [whole]) is False
+
+
+async def test_short_lived_passwords_do_not_push_out_a_lasting_one(cluster, monkeypatch):
+    monkeypatch.setattr(grant_table, "CLIENTS_MAX", 3)
+    grants = cluster.add()
+    grants.allow(APP, lasting := client(grants, "lasting"), now())
     for token in "abc":
-        grants.allow(APP, grants.hashes_of(token, is_short_lived=True), now())
+        grants.allow(APP, client(grants, token, "job"), now())
     assert grants.last(APP, lasting)
-    assert len(advertised(grants)) == 2
+    assert len(advertised(grants)) == 3
 
 
 @pytest.mark.parametrize("damage", ["longer", "another kind", "another answer"])
@@ -179,7 +222,7 @@ async def test_a_key_of_another_form_does_not_replace_a_grant(cluster, tmp_path,
 
 
 async def test_a_node_advertises_only_its_newest_grants_and_adopts_none_beyond_that_limit(cluster, monkeypatch):
-    monkeypatch.setattr(module, "GRANT_KEYS_MAX", 2)
+    monkeypatch.setattr(grant_sharing, "GRANT_KEYS_MAX", 2)
     grants = cluster.add()
     for repository in OTHERS[:4]:
         grants.allow(repository, ANN, now())
@@ -188,7 +231,7 @@ async def test_a_node_advertises_only_its_newest_grants_and_adopts_none_beyond_t
 
 
 async def test_a_dropped_repository_is_no_longer_advertised(cluster, monkeypatch):
-    monkeypatch.setattr(module, "REPOSITORIES_MAX", 8)
+    monkeypatch.setattr(grant_table, "REPOSITORIES_MAX", 8)
     grants = cluster.add()
     for repository in OTHERS:
         grants.allow(repository, ANN, now())
@@ -205,19 +248,48 @@ async def test_the_chance_to_adopt_a_new_grant_grows_while_it_has_too_few_owners
         assert advertised(second)
 
 
-async def test_a_yes_that_a_refusal_replaces_during_a_review_is_not_adopted(cluster, monkeypatch):
-    monkeypatch.setattr(module, "STEP_KEYS", 2)
+@pytest.mark.parametrize("steps", [1, 2])
+async def test_a_yes_that_a_refusal_replaces_during_a_review_is_not_adopted(cluster, monkeypatch, steps):
+    monkeypatch.setattr(grant_sharing, "STEP_KEYS", 2)
     first, second = cluster.add(), cluster.add()
-    for repository in (*OTHERS[:2], APP):
+    *_, last = repositories = sorted(OTHERS[:3], key=repository_id)
+    for repository in repositories:
         first.allow(repository, ANN, now())
         second.last(repository, ANN)
     task = asyncio.create_task(second.run())
-    await asyncio.sleep(0)
-    assert [len(advertised(second, each)) for each in (*OTHERS[:2], APP)] == [1, 1, 0], "other tasks run in between"
-    second.refuse(APP, ANN)
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    assert not advertised(second, last), "other tasks run in between"
+    second.refuse(last, ANN)
     await asyncio.sleep(SAVE_S)
-    assert [key[-1:] for key in advertised(second)] == [b"n"]
+    assert [[key[-1:] for key in advertised(second, each)] for each in repositories] == [[b"y"], [b"y"], [b"n"]]
     task.cancel()
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 12])
+async def test_a_new_node_learns_lasting_grants_and_refusals_however_many_tokens_came(cluster, monkeypatch, nodes):
+    monkeypatch.setattr(grant_sharing, "GRANT_KEYS_MAX", 64)
+    monkeypatch.setattr(grant_sharing, "SHARED_MAX", 100)
+    group = [cluster.add() for _ in range(nodes)]
+    tasks = [asyncio.create_task(each.run()) for each in group]
+    kept, revoked, expired = client(group[0], "kept"), client(group[0], "revoked"), client(group[0], "first", "job")
+    for repository in OTHERS:
+        for each in kept, revoked, expired:
+            group[0].allow(repository, each, now())
+        for each in revoked, expired:
+            group[0].refuse(repository, each)
+    for number in range(grant_table.CLIENTS_MAX + 10):
+        for repository in OTHERS:
+            group[number % nodes].allow(repository, client(group[0], str(number), "job"), now())
+        await asyncio.sleep(0.5)
+    for _ in range(2):
+        new = cluster.add()
+        learned = {tuple(new.last(repository, each) for each in (kept, revoked, expired)) for repository in OTHERS}
+        assert learned == {(True, False, False)}
+        await asyncio.sleep(3 * REVIEW_S)
+    assert len({key for each in group for repository in OTHERS for key in advertised(each, repository)}) <= 100
+    for task in tasks:
+        task.cancel()
 
 
 async def test_an_idle_node_reads_nothing_again_and_counts_the_owners_of_others_grants_once_per_review(cluster):
@@ -247,6 +319,40 @@ async def test_the_file_is_written_once_after_each_change_and_not_otherwise(clus
     assert len(cluster.saved) == 1
 
 
+async def test_a_large_table_is_saved_at_a_limited_rate_and_only_refusals_get_ahead_of_it(
+    cluster, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(grants_file, "BYTES_PER_S", 1)  # so that each write takes 100 s of the budget
+    monkeypatch.setattr(grants_file, "AHEAD_S", 300)
+    grants = cluster.add(tmp_path / "grants")
+    counts = []
+    async with running(grants):
+        for change in (lambda each: grants.allow(each, ANN, now()), lambda each: grants.refuse(each, ANN)):
+            for repository in OTHERS:
+                change(repository)
+                await asyncio.sleep(SAVE_S)
+            counts.append(len(cluster.saved))
+        await asyncio.sleep(100)
+        assert [key[-1:] for key in cluster.saved[-1]] == [b"n"] * len(OTHERS)
+    assert counts == [1, 4]
+
+
+async def test_a_failed_save_is_repeated_and_leaves_a_file_that_allows_too_little(
+    cluster, tmp_path, monkeypatch, caplog
+):
+    (file := tmp_path / "grants").touch()
+    grants = cluster.add(file)
+    caplog.clear()
+    async with running(grants):
+        with monkeypatch.context() as full_disk:
+            full_disk.setattr(grants_file, "write_keys", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+            grants.allow(APP, ANN, now())
+            await asyncio.sleep(3 * SAVE_S)
+        assert (file.exists(), len(caplog.records), cluster.saved) == (True, 1, [])
+        await asyncio.sleep(SAVE_S)
+        assert cluster.saved == [advertised(grants)]
+
+
 async def test_another_nodes_refusal_just_before_a_stop_is_saved(cluster, tmp_path):
     grants, other = cluster.add(tmp_path / "grants"), cluster.add()
     other.allow(APP, ANN, now())
@@ -256,13 +362,13 @@ async def test_another_nodes_refusal_just_before_a_stop_is_saved(cluster, tmp_pa
 
 
 async def test_a_password_stays_known_after_a_rotation_through_the_file_and_through_the_cluster(cluster, tmp_path):
-    before = cluster.add().hashes_of("word")
+    before = cluster.add().hashes.of("word")
     async with running(cluster.add(tmp_path / "rotating", keys=(NEW, OLD))):
         (wrapped,) = cluster.saved
     write_keys(tmp_path / "rotated", wrapped)
-    assert Cluster().add(tmp_path / "rotated", keys=(NEW,)).hashes_of("word")[1:] == before
+    assert Cluster().add(tmp_path / "rotated", keys=(NEW,)).hashes.of("word")[1:] == before
     new = cluster.add(tmp_path / "new", keys=(NEW,))
-    assert new.hashes_of("word")[1:] == before
+    assert new.hashes.of("word")[1:] == before
     async with running(new):
         assert cluster.saved == [wrapped, wrapped]
 
@@ -281,14 +387,14 @@ async def test_a_wrapped_key_that_is_already_saved_neither_causes_nor_prevents_a
 async def test_a_file_of_another_version_is_not_read(tmp_path):
     body = HEADER.replace(b"1", b"2") + b"\x03key"
     (tmp_path / "grants").write_bytes(body + hashlib.sha256(body).digest())
-    assert read_keys(tmp_path / "grants") == []
+    assert not list(read_keys(tmp_path / "grants"))
 
 
 async def test_the_file_is_whole_on_the_disk_before_it_replaces_the_last_one_also_after_a_crash(tmp_path, monkeypatch):
     file = tmp_path / "grants"
     (tmp_path / "grants.new").write_text("left by a crash")
     synced = []
-    monkeypatch.setattr(os, "fsync", lambda _: synced.append((read_keys(tmp_path / "grants.new"), file.exists())))
+    monkeypatch.setattr(os, "fsync", lambda _: synced.append(([*read_keys(tmp_path / "grants.new")], file.exists())))
     write_keys(file, [b"key"])
     assert synced == [([b"key"], False)]
 

@@ -11,8 +11,11 @@ from hypothesis import strategies as st
 
 from gossip import Config
 from mirror.core.oci import Repository
-from mirror.p2p.cluster import grants as module
-from mirror.p2p.cluster.grants import ANYBODY, CLIENTS_MAX, OWNERS, REVIEW_S, Grants
+from mirror.p2p.cluster import grant_table as module
+from mirror.p2p.cluster.grant_clients import ANYBODY, with_password
+from mirror.p2p.cluster.grant_sharing import OWNERS
+from mirror.p2p.cluster.grant_table import CLIENTS_MAX
+from mirror.p2p.cluster.grants import REVIEW_S, Grants
 from mirror.p2p.cluster.grants_file import read_keys, write_keys
 from mirror.p2p.cluster.keys import GRANT, repository_id
 from mirror.p2p.cluster.password_hashes import PasswordHashes
@@ -29,12 +32,16 @@ def member(members, file=None, keys=(OLD,), is_held=lambda _identity: True) -> G
     return Grants(node, file, PasswordHashes(keys), is_held, random.Random(len(members)))
 
 
+def client(grants: Grants, password="word"):
+    return with_password(grants.hashes, password, "user", "")
+
+
 def allow(grants: Grants, password="word", repository=APP) -> None:
-    grants.allow(repository, grants.hashes_of(password), asyncio.get_running_loop().time())
+    grants.allow(repository, client(grants, password), asyncio.get_running_loop().time())
 
 
 def last(grants: Grants, password="word", repository=APP) -> bool | None:
-    return grants.last(repository, grants.hashes_of(password))
+    return grants.last(repository, client(grants, password))
 
 
 async def run_for(seconds: float, *group: Grants) -> None:
@@ -52,7 +59,7 @@ async def test_a_later_refusal_applies_whatever_the_clocks_say(monkeypatch, skew
     first, second = member(members), member(members)
     allow(first)
     monkeypatch.setattr(time, "time", lambda: now + skew_s)
-    second.refuse(APP, second.hashes_of("word"))
+    second.refuse(APP, client(second, "word"))
     assert last(first) is False
     await asyncio.sleep(1)
     monkeypatch.setattr(time, "time", lambda: now)
@@ -63,7 +70,7 @@ async def test_a_later_refusal_applies_whatever_the_clocks_say(monkeypatch, skew
 async def test_a_guess_takes_no_space_and_a_grant_is_for_one_password_and_repository():
     grants = member([])
     allow(grants)
-    grants.refuse(APP, grants.hashes_of("a guess"))
+    grants.refuse(APP, client(grants, "a guess"))
     assert [last(grants, "a guess"), last(grants, repository=Repository("corp.test", "blue/app"))] == [None, None]
 
 
@@ -72,7 +79,7 @@ async def test_during_a_rotation_a_refusal_reaches_the_agents_with_the_old_secre
     behind, ahead = member(members), member(members, keys=(NEW, OLD))
     allow(behind)
     assert last(ahead) is True
-    ahead.refuse(APP, ahead.hashes_of("word"))
+    ahead.refuse(APP, client(ahead, "word"))
     assert last(behind) is False
 
 
@@ -127,7 +134,7 @@ async def test_the_file_is_private_and_any_damage_opens_nothing(tmp_path):
     for position in range(len(whole)):
         for damaged in whole[:position], whole[:position] + bytes([whole[position] ^ 1]) + whole[position + 1 :]:
             file.write_bytes(damaged)
-            assert read_keys(file) == []
+            assert list(read_keys(file)) == []
     file.unlink()
     assert last(member([], file)) is None
 
@@ -138,7 +145,7 @@ async def test_a_file_that_cannot_take_a_refusal_does_not_keep_the_yes(tmp_path)
     allow(grants)
     await run_for(1, grants)
     (tmp_path / "grants.new").mkdir()
-    grants.refuse(APP, grants.hashes_of("word"))
+    grants.refuse(APP, client(grants, "word"))
     await run_for(1, grants)
     assert last(member([], file)) is None
 
@@ -147,5 +154,5 @@ async def test_a_file_that_cannot_take_a_refusal_does_not_keep_the_yes(tmp_path)
 def test_no_saved_bytes_fail_an_agent_or_open_a_repository(tmp_path_factory, keys):
     file = tmp_path_factory.mktemp("grants") / "grants"
     write_keys(file, keys := [key[:255] for key in keys])
-    assert read_keys(file) == keys
+    assert list(read_keys(file)) == keys
     assert member([], file).last(APP, [ANYBODY]) is None

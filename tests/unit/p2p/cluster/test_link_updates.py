@@ -80,7 +80,7 @@ async def test_objects_are_published_with_pauses_that_only_an_image_ends_early(h
     holder.store.origin_changes.add_image(OTHER, second)
     await asyncio.sleep(SOON_S)
     assert holder.seen.has(OTHER, second)
-    assert holder.links.images == {OTHER: second}
+    assert holder.links.images == {OTHER: {second: None}}
 
 
 async def test_an_idle_pause_does_not_poll(holder, monkeypatch):
@@ -107,7 +107,7 @@ async def test_a_repository_is_known_from_its_tag_until_its_last_object_is_gone(
     digest = holder.store.put(APP, b"manifest")
     holder.links.heard(TagSet(APP, Tag("v1"), digest, 0))
     await asyncio.sleep(LATER_S)
-    assert holder.links.images == {APP: digest}
+    assert holder.links.images == {APP: {digest: None}}
     holder.store.origin_changes.add_image(APP, digest)
     await asyncio.sleep(LATER_S)
     holder.remove(digest)
@@ -169,5 +169,5 @@ async def test_a_pinned_image_without_a_name_is_found_without_reading_every_obje
     listed = asyncio.Event()
     listed.set()
     await holder.links.note_unnamed_images(listed)
-    assert holder.links.images == {APP: Digest.of(pinned), OTHER: named}
+    assert holder.links.images == {APP: {Digest.of(pinned): None}, OTHER: {named: None}}
     assert holder.store.blob_file.call_count == 3 + 4

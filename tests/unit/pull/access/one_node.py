@@ -11,16 +11,17 @@ from unittest.mock import AsyncMock, Mock
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.errors import RefusedError, SourceError
 from mirror.core.oci import Descriptor, Digest, Kind, Repository
-from mirror.p2p.cluster.grants import ANYBODY, Grants
+from mirror.p2p.cluster.grant_clients import ANYBODY
+from mirror.p2p.cluster.grants import Grants
 from mirror.p2p.cluster.password_hashes import PasswordHashes
 from mirror.pull.access.check import Access
 from mirror.pull.access.clients import Clients
-from mirror.pull.access.open_repositories import OpenRepositories
+from mirror.pull.access.proof import Others
 from mirror.pull.outages.waiting import loop_time
 from mirror.pull.policy import Policy, RegistryPolicy
 from mirror.upstream.challenge import NO_LOGIN, basic_header
 from mirror.upstream.error_responses import OutageError
-from tests.support.gating import lone_node, unprobed_outages
+from tests.support.gating import lone_node, open_here_of, unprobed_outages
 
 APP = Repository("corp.test", "red/app")
 DATA = b"a manifest"
@@ -49,28 +50,36 @@ class OneNode:
         self.asked = []
         self.is_held = True
         self.is_job = False
-        self.shows_tags = AsyncMock(return_value=False)
+        self.is_linked = True
+        self.tokens = SimpleNamespace(relay=AsyncMock(return_value=(200, {})))
+        self.ask_hosts = AsyncMock(return_value=Others.REFUSED)
         self.prefetch_logins = SimpleNamespace(has_login=lambda _request: self.is_job)
-        self.public = Mock(check_pull=AsyncMock())
+        self.public = Mock(check_pull=AsyncMock(return_value=False))
+        self.public.check_image = lambda _request: None
+        self.public.await_first_answer = lambda _repository: asyncio.sleep(0)
         self.outages = unprobed_outages()
         self.grants = Grants(lone_node(), None, PasswordHashes([bytes(32)]), lambda _: True, random.Random(0))
-        self.clients = Clients(self.grants)
         self.policy = Policy({APP.registry: RegistryPolicy(**rules)})
-        open_ = OpenRepositories(self.grants, lambda: self.policy, lambda _repository: state == "pushed")
+        open_ = open_here_of(self.grants, lambda: self.policy, lambda _repository: state == "pushed")
+        self.clients = Clients(open_.credentials)
+        self.ann = self.clients.of_login(APP.registry, ANN)
         parts = {"clients": self.clients, "public": self.public, "is_held": lambda _digest: self.is_held}
-        self.access = Access(self, self, self.outages, open_repositories=open_, **parts)
+        parts |= {"held": None, "is_linked": lambda _repository, _digest: self.is_held and self.is_linked}
+        self.access = Access(self, self, self.outages, open_here=open_, **parts)
         if state == "public":
             self.grants.allow(APP, [ANYBODY], loop_time())
         if state == "private":
             self.grants.refuse(APP, [ANYBODY])
-            self.grants.allow(APP, self.clients.of_login(ANN).hashes, loop_time())
+            self.grants.allow(APP, self.ann.hashes, loop_time())
 
     def by(self, who, request=MANIFEST):
         """Return the request as a client of `HEADERS`, "agent" or "stand-in" (Ann's) sends it."""
         if who == "agent":
             return replace(request, own_key=self.clients.own_key)
         if who == "stand-in":
-            return replace(request, authorization=self.clients.stand_in(APP, self.clients.of_login(ANN), None))
+            return replace(
+                request, authorization=self.clients.stand_in(APP, self.clients.of_login(APP.registry, ANN), None)
+            )
         return replace(request, authorization=HEADERS[who])
 
     async def admit(self, who, request=MANIFEST, *, is_download=False):
@@ -89,6 +98,9 @@ class OneNode:
 
     def last(self, who):
         return self.grants.last(APP, self.clients.of(self.by(who)).hashes)
+
+    def route(self, _request):
+        return ()
 
     async def resolve(self, request):
         self.asked.append(request)

@@ -1,7 +1,6 @@
 """Access to private images, on whole agents in simulated time. `tests.property.test_private` has the general law."""
 
 import asyncio
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
@@ -11,15 +10,18 @@ from mirror.core.content.source import Request
 from mirror.core.errors import NotFoundError
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import Digest, Kind
-from mirror.pull.access.check import CHALLENGE_S, PULL_S
+from mirror.pull.access.admissions import PULL_S
+from mirror.pull.access.check import CHALLENGE_S
 from mirror.pull.access.guesses import GUESSES_MAX, WINDOW_S
-from mirror.pull.access.public import STORED_RETRY_S
+from mirror.pull.access.inquiry import Inquiry
+from mirror.pull.access.proof import Asker, Evidence, Fact
+from mirror.pull.access.stored import RETRY_S
 from mirror.pull.oci_api.request import OWN_KEY_HEADER
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.upstream.challenge import STAND_IN_USER, basic_header
 from mirror.upstream.error_responses import OutageError
 from mirror.upstream.hangs import HANG_S, HUNG_WAIT_S
-from tests.support.teams import BLUE, CORP, RED, Teams, password_of, play
+from tests.support.teams import BLUE, CORP, RED, Identity, Teams, password_of, play
 
 LAYER = b"the red team's code"
 both_logins = pytest.mark.parametrize("style", ["tokens", "basic"])
@@ -235,18 +237,15 @@ def test_only_the_agents_own_key_needs_no_grant():
 
 @pytest.mark.parametrize(("identity", "is_covered"), [(RED, True), (BLUE, False)])
 def test_what_the_nodes_identity_may_pull_is_open_only_in_an_outage(identity, is_covered):
-    @asynccontextmanager
-    async def node_login(_repository):
-        yield identity
-
     async def scene(teams: Teams):
-        await teams.start("a", node_login=node_login)
+        for name in "ab":
+            await teams.start(name, identity=Identity(identity))
         image = await held(teams)
         assert not await teams.pull("b", image, None)
         teams.registry.trouble = "errors"
         assert await teams.pull("b", image, basic_header("red", "a new password")) is is_covered
 
-    play(scene, "basic", "b")
+    play(scene, "basic", "")
 
 
 @pytest.mark.parametrize(("trouble", "is_served"), [("", False), ("tokens fail", False), ("refuses", True)])
@@ -364,7 +363,8 @@ def test_a_deleted_image_is_judged_by_the_mirror_that_lists_its_repository():
             return await teams.registry.exchange(method, server, endpoint, path, headers)
 
         upstream.sender.exchange = exchange
-        assert await upstream.shows_tags(request, needs_proof=True)
+        missing = Evidence(asker=Asker.PASSWORD, status=404, is_linked=True, has_grant=True)
+        assert (await Inquiry(upstream, request).conclude(missing)).fact is Fact.DELETED
         assert asked == {cache.url}
 
     play(scene, "basic", "a")
@@ -372,26 +372,23 @@ def test_a_deleted_image_is_judged_by_the_mirror_that_lists_its_repository():
 
 @pytest.mark.parametrize(("status", "is_covered"), [(404, True), (403, False)])
 def test_only_a_denial_ends_the_cover_of_the_nodes_identity(status, is_covered, monkeypatch):
-    monkeypatch.setattr("mirror.pull.access.public.STORED_S", 0)
-
-    @asynccontextmanager
-    async def node_login(_repository):
-        yield RED
+    monkeypatch.setattr("mirror.pull.access.stored.STORED_S", 0)
 
     async def scene(teams: Teams):
-        await teams.start("a", node_login=node_login)
+        for name in "ab":
+            await teams.start(name, identity=Identity(RED))
         image = await held(teams)
         teams.registry.fail(f"/manifests/{image.digest}", status)
-        await asyncio.sleep(2 * STORED_RETRY_S)
+        await asyncio.sleep(2 * RETRY_S)
         teams.registry.trouble = "errors"
         assert await teams.pull("b", image, basic_header("red", "a new password")) is is_covered
 
-    play(scene, "basic", "b")
+    play(scene, "basic", "")
 
 
-@pytest.mark.parametrize("user", ["AWS", "_token"])
-def test_cloud_tokens_have_cover_and_push_out_no_lasting_password(user, monkeypatch):
-    monkeypatch.setattr("mirror.p2p.cluster.grants.CLIENTS_MAX", 3)
+@pytest.mark.parametrize("user", ["AWS", "gitlab-ci-token"])
+def test_short_lived_passwords_have_cover_and_push_out_no_lasting_password(user, monkeypatch):
+    monkeypatch.setattr("mirror.p2p.cluster.grant_table.CLIENTS_MAX", 5)
     tokens = [basic_header(user, str(number)) for number in range(4)]
 
     async def scene(teams: Teams):

@@ -12,10 +12,12 @@ import pytest
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import State
-from mirror.p2p.cluster.grants import ANYBODY, NODES
-from mirror.pull.access.check import FRESH_TOKEN_S, PULL_S, SAME_OUTAGE_S
+from mirror.p2p.cluster.grant_clients import ANY_IDENTITY, ANYBODY
+from mirror.pull.access.admissions import PULL_S, SAME_OUTAGE_S
+from mirror.pull.access.answers import FRESH_TOKEN_S
 from mirror.pull.access.clients import OWN_REALM, Shown
 from mirror.pull.access.guesses import GUESSES_MAX
+from mirror.pull.access.proof import Others
 from mirror.pull.access.provenance import Provenance
 from mirror.pull.admission import Admission
 from mirror.pull.outages.detection import as_unanswered
@@ -24,6 +26,8 @@ from mirror.pull.policy import OtherRuntime, Policy, Refused, Unreachable
 from mirror.upstream.challenge import STAND_IN_USER, Challenge, basic_header
 from mirror.upstream.error_responses import InconclusiveError, LoginMissingError
 from mirror.upstream.prefetch_logins import USERNAME
+from mirror.upstream.token_request import TokenRequest
+from tests.support.teams import Identity
 from tests.unit.pull.access.one_node import ANN, APP, BLOB, CHALLENGE, DATA, DOWN, MANIFEST, OneNode
 from tests.unit.pull.outages.certificate_errors import caused_by
 
@@ -43,7 +47,7 @@ def use_up_guesses(node, header=lambda number: basic_header("eve", str(number)))
     for number in range(GUESSES_MAX):
         request = replace(MANIFEST, authorization=header(number))
         node.access.admit_unasked(request)
-        node.access.is_in_outage(APP, node.clients.of(request))
+        node.access.admissions.is_in_outage(APP, node.clients.of(request))
 
 
 # Who is asked.
@@ -204,7 +208,7 @@ async def test_only_a_manifest_ends_an_outage(request_, state):
 )
 async def test_a_public_manifest_that_a_login_has_downloaded_may_need_a_check(state, who, request_, checks):
     node = OneNode(state)
-    node.access.download_served(node.by(who, request_))
+    node.access.download_served(node.by(who, request_), is_download=True)
     assert called(node.public) == checks
 
 
@@ -224,20 +228,20 @@ async def refuse(node, request, how):
 
 @pytest.mark.parametrize("how", ["tag", "digest"])
 @pytest.mark.parametrize(
-    ("who", "request_", "refusal", "shows_tags", "stays"),
+    ("who", "request_", "refusal", "others", "stays"),
     [
-        pytest.param("ann", MANIFEST, RefusedError(401), True, False, id="the password is refused"),
-        pytest.param("ann", MANIFEST, DENIED, False, False, id="the repository is closed"),
-        pytest.param("ann", MANIFEST, DENIED, True, True, id="one image is blocked"),
-        pytest.param("ann", MANIFEST, RefusedError(400), False, True, id="the request is bad"),
-        pytest.param("ann", MANIFEST, LoginMissingError(401), False, True, id="a cache lacks a login"),
-        pytest.param("ann", BLOB, RefusedError(401), False, True, id="a blob is refused"),
-        pytest.param("stand-in", MANIFEST, RefusedError(401), False, True, id="the registry saw no password"),
+        pytest.param("ann", MANIFEST, RefusedError(401), Others.SERVED, False, id="the password is refused"),
+        pytest.param("ann", MANIFEST, DENIED, Others.REFUSED, False, id="the repository is closed"),
+        pytest.param("ann", MANIFEST, DENIED, Others.SERVED, True, id="one image is blocked"),
+        pytest.param("ann", MANIFEST, RefusedError(400), Others.REFUSED, True, id="the request is bad"),
+        pytest.param("ann", MANIFEST, LoginMissingError(401), Others.REFUSED, True, id="a cache lacks a login"),
+        pytest.param("ann", BLOB, RefusedError(401), Others.REFUSED, True, id="a blob is refused"),
+        pytest.param("stand-in", MANIFEST, RefusedError(401), Others.REFUSED, True, id="the registry saw no password"),
     ],
 )
-async def test_a_grant_ends_only_if_the_registry_refuses_its_password(how, who, request_, refusal, shows_tags, stays):
+async def test_a_grant_ends_only_if_the_registry_refuses_its_password(how, who, request_, refusal, others, stays):
     node = OneNode(error=refusal)
-    node.shows_tags.return_value = shows_tags
+    node.ask_hosts.return_value = others
     await refuse(node, node.by(who, request_), how)
     assert node.last("ann") == stays
 
@@ -245,7 +249,7 @@ async def test_a_grant_ends_only_if_the_registry_refuses_its_password(how, who, 
 @pytest.mark.parametrize(("age_s", "stays"), [(FRESH_TOKEN_S - 1, False), (FRESH_TOKEN_S + 1, True)])
 async def test_the_refusal_of_an_old_token_does_not_count_against_its_password(age_s, stays):
     node = OneNode(error=CHALLENGE)
-    node.clients.issued(APP.registry, "anns", node.clients.of_login(ANN))
+    node.clients.issued(APP.registry, "anns", node.clients.of_login(APP.registry, ANN))
     await asyncio.sleep(age_s)
     await refuse(node, replace(TAG, authorization="Bearer anns"), "tag")
     assert node.last("ann") == stays
@@ -265,7 +269,7 @@ async def test_a_refusal_causes_no_further_request_unless_it_could_end_a_grant(s
     if state == "turned public":
         node.grants.allow(APP, [ANYBODY], loop_time() + 1)
     await refuse(node, node.by(who, request_), "tag")
-    assert not node.shows_tags.called
+    assert not node.ask_hosts.called
 
 
 @pytest.mark.parametrize(("rules", "goes_on"), [({}, False), (KEEP, True)])
@@ -273,44 +277,37 @@ async def test_a_refusal_causes_no_further_request_unless_it_could_end_a_grant(s
 async def test_a_refusal_ends_the_clients_running_pull_unless_the_rule_keeps_it(who, rules, goes_on):
     node = OneNode(**rules)
     await node.admit(who)
-    node.access.login_refused(APP, node.clients.of(node.by(who)))
+    await node.access.answers.token_refused(APP, node.clients.of(node.by(who)), TokenRequest("https://auth.test"), 403)
     assert await node.passes_unasked(who) == goes_on
 
 
 async def test_only_the_refusal_of_a_password_is_published():
     node = OneNode("unknown")
-    node.access.login_refused(APP, node.clients.of_login(None))
+    await node.access.answers.token_refused(
+        APP, node.clients.of_login(APP.registry, None), TokenRequest("https://auth.test"), 403
+    )
     assert node.last("anonymous") is None
 
 
 async def test_a_refusal_on_another_node_ends_a_running_pull():
     node = OneNode()
     await node.admit("ann")
-    node.grants.refuse(APP, node.clients.of_login(ANN).hashes)
+    node.grants.refuse(APP, node.clients.of_login(APP.registry, ANN).hashes)
     assert not await node.passes_unasked("ann")
 
 
 @pytest.mark.parametrize(
-    ("state", "who", "request_", "refusal", "checks"),
-    [
-        ("public", "token", MANIFEST, DENIED, ["refused"]),
-        ("public", "token", MANIFEST, MISSING, ["not_found"]),
-        ("public", "token", MANIFEST, RefusedError(400), []),
-        ("public", "token", BLOB, MISSING, []),
-        ("public", "agent", MANIFEST, DENIED, []),
-        ("pushed", "token", MANIFEST, DENIED, []),
-        ("unknown", "token", MANIFEST, MISSING, []),
-    ],
+    ("state", "who", "checks"), [("public", "token", ["refused"]), ("public", "agent", []), ("pushed", "token", [])]
 )
-async def test_a_public_repository_is_checked_again_when_it_refuses_a_manifest(state, who, request_, refusal, checks):
-    node = OneNode(state, refusal)
-    await refuse(node, node.by(who, request_), "tag")
+async def test_the_checks_hear_of_a_refusal_unless_nothing_is_checked(state, who, checks):
+    node = OneNode(state, DENIED)
+    await refuse(node, node.by(who, TAG), "tag")
     assert called(node.public) == checks
 
 
 @pytest.mark.parametrize(
     ("state", "request_", "checks"),
-    [("public", MANIFEST, ["refused"]), ("public", BLOB, []), ("private", MANIFEST, [])],
+    [("public", MANIFEST, ["refused"]), ("pushed", MANIFEST, []), ("private", MANIFEST, [])],
 )
 async def test_a_refused_download_counts_only_for_a_public_manifest(state, request_, checks):
     node = OneNode(state)
@@ -323,16 +320,17 @@ async def test_a_refused_download_counts_only_for_a_public_manifest(state, reque
 
 
 @pytest.mark.parametrize(
-    ("who", "shows_tags", "is_admitted", "grant"),
-    [("ann", True, True, True), ("ann", None, False, True), ("ann", False, False, False), ("token", True, True, None)],
+    ("who", "others", "is_admitted", "grant"),
+    [
+        ("ann", Others.SERVED, True, True),
+        ("ann", Others.UNANSWERED, False, True),
+        ("ann", Others.REFUSED, False, False),
+    ],
 )
-async def test_a_deleted_image_stays_available_to_a_client_that_sees_the_repository(
-    who, shows_tags, is_admitted, grant
-):
+async def test_a_deleted_image_stays_available_to_a_client_that_sees_the_repository(who, others, is_admitted, grant):
     node = OneNode(error=MISSING)
-    node.shows_tags.return_value = shows_tags
+    node.ask_hosts.return_value = others
     assert await node.admit(who) is (True if is_admitted else MISSING)
-    assert node.shows_tags.call_args.kwargs == {"needs_proof": who != "ann"}
     assert (node.last(who), await node.passes_unasked(who)) == (grant, is_admitted)
 
 
@@ -342,13 +340,13 @@ async def test_a_deleted_image_stays_available_to_a_client_that_sees_the_reposit
 async def test_no_other_refusal_is_taken_for_a_deleted_image(request_, refusal, is_held):
     node = OneNode(error=refusal)
     node.is_held = is_held
-    node.shows_tags.return_value = True
+    node.ask_hosts.return_value = Others.SERVED
     assert await node.admit("stranger", request_) is refusal
 
 
 async def test_the_404_of_a_proxy_without_its_registry_admits_nobody():
     node = OneNode("unknown", MISSING)
-    node.shows_tags.return_value = True
+    node.ask_hosts.return_value = Others.SERVED
     node.outages.is_gone = AsyncMock(return_value=True)
     assert isinstance(await node.admit("stranger"), InconclusiveError)
 
@@ -372,7 +370,8 @@ async def test_a_request_waits_for_an_outage_only_if_someone_could_be_admitted(w
     node.is_held = why != "not held"
     node.is_job = why == "job"
     if why == "nodes":
-        node.grants.allow(APP, [NODES], loop_time())
+        node.access.open.credentials.provider = Identity(None)
+        node.grants.allow(APP, [ANY_IDENTITY], loop_time())
     if why == "running pull":
         await node.admit("token")
     assert node.access.may_cover(node.by("token")) == (why != "nothing")
@@ -440,7 +439,7 @@ async def test_a_pull_waits_once_although_it_shows_its_password_only_after_the_a
     realm = Challenge.find((await node.admit("unchallenged")).headers).realm
     assert realm.startswith(OWN_REALM)
     node.asked.clear()
-    header = node.clients.stand_in(APP, node.clients.of_login(ANN), node.clients.inherited(APP, realm))
+    header = node.clients.stand_in(APP, node.clients.of_login(APP.registry, ANN), node.clients.inherited(APP, realm))
     await node.access.admit(replace(MANIFEST, authorization=header), is_download=False)
     assert (await node.admit("unchallenged", BLOB)).has_challenge
     assert not node.asked
@@ -462,9 +461,9 @@ async def test_tags_and_lists_follow_the_same_grants(state, who, outcome, what):
     node = OneNode(state)
     with pytest.raises(type(DOWN)) if outcome else nullcontext():
         if what == "tag":
-            node.access.admit_as_before(node.by(who, TAG), as_unanswered("down", kept=True), DOWN)
+            await node.access.admit_as_before(node.by(who), as_unanswered("down", kept=True), DOWN)
         else:
-            node.access.admit_to_list(node.by(who, TAG), DOWN)
+            await node.access.admit_to_list(node.by(who, TAG), DOWN)
 
 
 @pytest.mark.parametrize(
@@ -480,7 +479,8 @@ async def test_tags_and_lists_follow_the_same_grants(state, who, outcome, what):
 )
 async def test_with_keep_a_refusal_of_the_clients_last_attempt_counts_as_an_outage(who, refusal, rules, is_admitted):
     node = OneNode(error=refusal, **rules)
-    node.grants.allow(APP, [NODES], loop_time())
+    node.access.open.credentials.provider = Identity(None)
+    node.grants.allow(APP, [ANY_IDENTITY], loop_time())
     assert await node.admit(who) is (True if is_admitted else refusal)
 
 
@@ -488,9 +488,9 @@ async def test_with_keep_a_refusal_of_the_clients_last_attempt_counts_as_an_outa
 @pytest.mark.parametrize("state", ["private", "public"])
 async def test_only_keep_takes_back_a_refusal_from_before_the_rule(state, rules, is_admitted):
     node = OneNode(state, **rules)
-    node.grants.refuse(APP, node.clients.of_login(ANN if state == "private" else None).hashes)
+    node.grants.refuse(APP, node.clients.of_login(APP.registry, ANN if state == "private" else None).hashes)
     with nullcontext() if is_admitted else pytest.raises(type(DOWN)):
-        node.access.admit_to_list(node.by("ann", TAG), DOWN)
+        await node.access.admit_to_list(node.by("ann", TAG), DOWN)
 
 
 # Guesses.
@@ -501,9 +501,11 @@ async def test_only_wrong_passwords_use_up_the_guesses(tried):
     node = OneNode("unknown" if tried == "passwords before any grant" else "private")
     if tried == "right passwords":
         for number in range(GUESSES_MAX):
-            node.grants.allow(APP, node.clients.of_login(basic_header("eve", str(number))).hashes, loop_time())
+            node.grants.allow(
+                APP, node.clients.of_login(APP.registry, basic_header("eve", str(number))).hashes, loop_time()
+            )
     use_up_guesses(node, *[lambda number: f"Bearer {number}"] if tried == "tokens" else [])
-    node.grants.allow(APP, node.clients.of_login(ANN).hashes, loop_time())
+    node.grants.allow(APP, node.clients.of_login(APP.registry, ANN).hashes, loop_time())
     assert bool(node.access.admit_unasked(node.by("ann"))) == (tried != "wrong passwords")
 
 
@@ -524,11 +526,11 @@ async def test_only_a_real_password_counts_as_one(header, own_key, shown):
     assert OneNode().clients.of(replace(MANIFEST, authorization=header, own_key=own_key)).shown is shown
 
 
-@pytest.mark.parametrize(("second", "shown"), [(ANN, Shown.PASSWORD), (None, Shown.TOKEN)])
-async def test_a_token_that_two_clients_got_proves_no_password(second, shown):
+@pytest.mark.parametrize(("second", "shown"), [(ANN, Shown.PASSWORD), (None, Shown.ANONYMOUS)])
+async def test_a_token_that_two_clients_got_stands_for_the_latest(second, shown):
     clients = OneNode().clients
     for login in (ANN, second):
-        clients.issued(APP.registry, "same", clients.of_login(login))
+        clients.issued(APP.registry, "same", clients.of_login(APP.registry, login))
     assert clients.of(replace(MANIFEST, authorization="Bearer same")).shown is shown
 
 

@@ -66,7 +66,7 @@ async def test_the_agent_needs_the_passwords_of_a_repository_that_is_not_known_t
 async def test_a_token_is_known_as_its_passwords():
     server = TokenServer()
     client = server.node.clients.of(replace(MANIFEST, authorization=f"Bearer {await server.fetch()}"))
-    assert (client.shown, client.hashes) == (Shown.PASSWORD, server.node.clients.of_login(ANN).hashes)
+    assert (client.shown, client.hashes) == (Shown.PASSWORD, server.node.clients.of_login(APP.registry, ANN).hashes)
 
 
 async def test_an_identity_token_counts_as_a_password():
@@ -116,7 +116,7 @@ async def test_the_token_of_a_get_serves_the_post_of_the_same_pulls_downloads():
 async def test_the_refusal_of_an_anonymous_token_ends_no_pull():
     server = TokenServer(status=401)
     server.node.is_job = True
-    server.node.access.admit_as_before(MANIFEST, as_unanswered("down", kept=True), DOWN)
+    await server.node.access.admit_as_before(MANIFEST, as_unanswered("down", kept=True), DOWN)
     await server.fetch(None)
     assert await server.node.passes_unasked("unchallenged")
 

@@ -7,7 +7,7 @@ import pytest
 from mirror.core.content.source import Request
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest, Kind, Repository
-from mirror.p2p.cluster.grants import ANYBODY
+from mirror.p2p.cluster.grant_clients import ANYBODY
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy
 from tests.support.nodes import OPEN

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from mirror.core.oci import Digest
-from mirror.pull.access.public import PAUSE_S, STORED_RETRY_S, WAIT_S, YES_S
+from mirror.pull.access.public import PAUSE_S, WAIT_S, YES_S
+from mirror.pull.access.stored import RETRY_S
 from mirror.pull.retention import DELAY_S
 from tests.support.teams import RED, SETTLE_S, Teams, play
 
@@ -126,7 +127,7 @@ def test_a_refused_report_of_a_pull_closes_a_repository_that_has_become_private(
 @pytest.mark.parametrize("style", ["tokens", "basic", "hides"])
 @pytest.mark.parametrize("sign", ["a pull by digest", "a pull by tag", "a new image", "a day"])
 def test_a_repository_that_has_become_private_is_closed_after(style, sign, monkeypatch):
-    monkeypatch.setattr("mirror.pull.access.public.STORED_S", STORED_RETRY_S)
+    monkeypatch.setattr("mirror.pull.access.stored.STORED_S", RETRY_S)
 
     async def scene(teams: Teams):
         image = await held(teams)
@@ -135,7 +136,7 @@ def test_a_repository_that_has_become_private_is_closed_after(style, sign, monke
         if sign == "a new image":
             assert await teams.pull("a", teams.registry.push("library/app:2", b"new"), RED, by_tag=True)
         elif sign == "a day":
-            await asyncio.sleep(3 * STORED_RETRY_S)
+            await asyncio.sleep(3 * RETRY_S)
         else:
             assert not await teams.pull("b", image, None, by_tag=sign == "a pull by tag")
         assert await teams.client("c", None).get(image.repository, "blobs", Digest.of(LAYER)) is None
@@ -162,7 +163,7 @@ def test_without_its_stored_image_a_repository_is_public_only_if_another_can_be_
 @pytest.mark.parametrize("status", [403, 404])
 @pytest.mark.parametrize("sign", ["a pull by digest", "a pull by tag", "a day"])
 def test_a_repository_that_has_become_private_is_closed_although_anybody_may_list_its_tags(status, sign, monkeypatch):
-    monkeypatch.setattr("mirror.pull.access.public.STORED_S", STORED_RETRY_S)
+    monkeypatch.setattr("mirror.pull.access.stored.STORED_S", RETRY_S)
 
     async def scene(teams: Teams):
         image = await held(teams)
@@ -172,7 +173,7 @@ def test_a_repository_that_has_become_private_is_closed_although_anybody_may_lis
         for reference in (image.tag, image.digest) if status == 403 else ():
             teams.registry.fail(f"/manifests/{reference}", status)
         if sign == "a day":
-            await asyncio.sleep(3 * STORED_RETRY_S)
+            await asyncio.sleep(3 * RETRY_S)
         else:
             assert not await teams.pull("b", image, None, by_tag=sign == "a pull by tag")
             await asyncio.sleep(PAUSE_S)

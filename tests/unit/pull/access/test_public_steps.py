@@ -16,10 +16,14 @@ from gossip import Config
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.core.registry_state import State
-from mirror.p2p.cluster.grants import ANYBODY, HAS_LOGIN, NODES, RENEWAL_S
+from mirror.p2p.cluster.grant_clients import ANYBODY
+from mirror.p2p.cluster.grants import RENEWAL_S
 from mirror.p2p.cluster.keys import content_key
 from mirror.p2p.cluster.links import Links
 from mirror.pull.access import public as module
+from mirror.pull.access.anonymous import Finding
+from mirror.pull.access.open_here import STORED_S
+from mirror.pull.access.proof import Fact, Proof
 from mirror.pull.access.public import (
     AFTER_MANIFESTS_S,
     BLOCKED_S,
@@ -27,25 +31,24 @@ from mirror.pull.access.public import (
     PAUSE_S,
     PODMAN_PULL_S,
     SPREAD_S,
-    STORED_RETRY_S,
-    STORED_S,
     WAIT_S,
     YES_S,
     PublicRepositories,
 )
+from mirror.pull.access.stored import RETRY_S, StoredRepositories
 from mirror.pull.policy import Refused
-from mirror.upstream.anonymous import Visibility
 from tests.support.fake_edges import FakeGossip, MemoryStore
+from tests.support.teams import RED, Identity
 from tests.unit.pull.access.one_node import APP, BLOB, CHALLENGE, MANIFEST, OneNode
 from tests.unit.pull.outages.certificate_errors import caused_by
 
 pytestmark = pytest.mark.simulated_time
 
 DENIED = RefusedError(403, body=b"the registry's reason")
-SERVED = Visibility.PUBLIC, None
-BLOCKED = Visibility.PUBLIC, DENIED
-CLOSED = Visibility.PRIVATE, None
-SILENT = Visibility.UNKNOWN, None
+SERVED = Fact.ALLOWED, None
+BLOCKED = Fact.BLOCKED, DENIED
+CLOSED = Fact.DENIED, None
+SILENT = None, None
 KEEP = {"refused": Refused.KEEP}
 TAG = replace(MANIFEST, reference=Tag("v1"))
 NEW = replace(MANIFEST, reference=Digest.of(b"no node has this"), authorization="Bearer login")
@@ -71,16 +74,22 @@ class Checks:
             self.peer.add(content_key(each.digest))
         self.links = Links(self.gossip, MemoryStore(), lambda *_: True)
         self.upstream = SimpleNamespace(condition=self.node.outages.condition, confirm=AsyncMock())
-        self.upstream.has_login = AsyncMock(return_value=False)
-        rng = SimpleNamespace(uniform=lambda _low, high: high, shuffle=list.reverse)
-        parts = self.gossip, self.upstream, self.links, self.node.access.open, rng
-        self.public = PublicRepositories(*parts, runtime_token=None)
+        self.upstream.route = lambda _request: ()
+        rng = SimpleNamespace(uniform=lambda _low, high: high, sample=lambda items, _count: items[::-1])
+        self.open = self.node.access.open
+        parts = {"health": self.upstream.condition, "last_digest": lambda *_: None}
+        self.public = PublicRepositories(self.gossip, self, self.links, self.open, rng, **parts)
+        self.stored = StoredRepositories(self.upstream, self.links, self.open, self.public, rng)
 
-    async def ask(self, _upstream, request, _runtime_token, *, may_be_deleted):
+    async def ask(self, request, *, needs_login, **_):
         self.asked.append(request)
-        self.may_be_deleted = may_be_deleted
+        self.needs_login = needs_login
         await asyncio.sleep(self.answer_s)
-        return self.answer
+        fact, refusal = self.answer
+        return [Finding([ANYBODY], request, Proof(fact), refusal)] if fact else []
+
+    def served_to_login(self, request):
+        self.public.served_to_login(request, is_nodes=False)
 
     async def pull(self, request=MANIFEST, *, is_download=False):
         """Return the refusal, or None."""
@@ -96,15 +105,11 @@ class Checks:
 
     @asynccontextmanager
     async def storing(self, *repositories, login=None):
-        """Run `check_stored` on a node that has an image of each repository."""
-
-        @asynccontextmanager
-        async def node_login(_repository):
-            yield login or None
-
+        """Run the stored checks on a node that has an image of each repository."""
+        self.open.credentials.provider = None if login is None else Identity(login or None)
         for repository in repositories or [APP]:
             self.public.copies(replace(MANIFEST, repository=repository))
-        task = asyncio.create_task(self.public.check_stored(None if login is None else node_login))
+        task = asyncio.create_task(self.stored.run())
         await asyncio.sleep(1)
         yield
         assert not task.done()
@@ -117,9 +122,7 @@ def checks(monkeypatch):
     def create(state="public", answer=SERVED, **rules):
         clock = asyncio.get_running_loop().time
         monkeypatch.setattr(time, "time", lambda: 1.8e9 + clock())
-        created = Checks(state, answer, rules)
-        monkeypatch.setattr(module, "ask_anonymously", created.ask)
-        return created
+        return Checks(state, answer, rules)
 
     return create
 
@@ -266,10 +269,9 @@ async def test_closing_lets_a_waiting_pull_pass_and_leaves_no_timer(checks):
 async def test_a_check_publishes_whether_the_repository_is_public(checks, state, answer, rules, is_public):
     node = checks(state, answer, **rules)
     await asyncio.sleep(1)
-    node.public.refused(LOGGED_IN, DENIED)
+    node.public.refused(LOGGED_IN, DENIED) if state == "public" else node.served_to_login(LOGGED_IN)
     await asyncio.sleep(10)
     assert node.grants.last(APP, [ANYBODY]) is is_public
-    assert node.may_be_deleted == (state == "public")
 
 
 async def test_a_check_in_the_background_renews_the_grant_and_vouches_for_no_image(checks):
@@ -313,14 +315,12 @@ async def test_a_refused_report_causes_a_check_of_a_public_repository(checks, st
     await asyncio.sleep(after_s)
     node.public.report_refused(replace(LOGGED_IN, user_agent="known", all_or_nothing=True), RefusedError(status))
     assert await node.count_after() == count
-    assert all(
-        (each.user_agent, each.all_or_nothing, each.authorization) == ("known", True, None) for each in node.asked
-    )
+    assert all((each.user_agent, each.all_or_nothing) == ("known", True) for each in node.asked)
 
 
 async def test_another_nodes_answer_during_the_wait_spares_the_check(checks):
     node = checks("unknown")
-    node.public.served_to_login(LOGGED_IN)
+    node.served_to_login(LOGGED_IN)
     await asyncio.sleep(SPREAD_S / 2)
     node.grants.refuse(APP, [ANYBODY])
     assert await node.count_after() == 0
@@ -340,7 +340,7 @@ async def test_a_404_for_a_token_is_checked_rarely_and_with_a_stored_image(check
     if stored:
         node.public.copies(MANIFEST)
     await asyncio.sleep(after_s)
-    node.public.not_found(request_)
+    node.public.refused(request_, RefusedError(404))
     await asyncio.sleep(10)
     assert [each.reference for each in node.asked] == asked
 
@@ -354,7 +354,7 @@ async def test_a_404_for_a_token_is_checked_rarely_and_with_a_stored_image(check
         ("public", 10, LOGGED_IN, 0),
         ("public", 10, MANIFEST, 0),
         ("public", 10, NEW, 1),
-        ("public", 0, NEW, 0),
+        ("public", 0, NEW, 1),
         ("public", RENEWAL_S + 1, LOGGED_IN, 1),
     ],
 )
@@ -363,15 +363,15 @@ async def test_a_logins_manifest_is_checked_if_it_is_new_or_the_last_answer_is_o
 ):
     node = checks(state)
     await asyncio.sleep(after_s)
-    node.public.served_to_login(request_)
+    node.served_to_login(request_)
     assert await node.count_after(AFTER_MANIFESTS_S + 1) == count
-    assert not (count and node.may_be_deleted)
+    assert not count or node.needs_login
 
 
 async def test_a_token_that_says_that_it_is_anonymous_renews_the_grant_without_a_check(checks):
     node = checks()
     await asyncio.sleep(RENEWAL_S + 1)
-    node.public.served_to_login(replace(MANIFEST, authorization=ANONYMOUS_TOKEN))
+    node.served_to_login(replace(MANIFEST, authorization=ANONYMOUS_TOKEN))
     assert node.grants.age_s(APP, [ANYBODY]) < 1
     assert await node.count_after() == 0
 
@@ -380,7 +380,7 @@ async def test_a_check_without_an_answer_is_not_repeated_for_every_login(checks)
     node = checks("unknown", SILENT)
     counts = []
     for pause_s in (1, PAUSE_S, 1):
-        node.public.served_to_login(LOGGED_IN)
+        node.served_to_login(LOGGED_IN)
         counts.append(await node.count_after(pause_s))
     assert counts == [1, 1, 2]
 
@@ -400,7 +400,7 @@ async def test_a_check_without_an_answer_is_not_repeated_for_every_login(checks)
 async def test_which_stored_repositories_are_checked(checks, state, rules, counts):
     node = checks(state, **rules)
     async with node.storing():
-        assert [len(node.asked), await node.count_after(4 * STORED_RETRY_S)] == counts
+        assert [len(node.asked), await node.count_after(4 * RETRY_S)] == counts
 
 
 async def test_a_stored_repository_is_checked_again_after_a_day(checks):
@@ -410,84 +410,11 @@ async def test_a_stored_repository_is_checked_again_after_a_day(checks):
         assert len(node.asked) == 1
 
 
-@pytest.mark.parametrize(
-    ("state", "answer", "login_age_s", "counts"),
-    [
-        pytest.param("public", SERVED, 1, [1, 1], id="the login may have opened it"),
-        pytest.param("public", SERVED, 1.5 * STORED_S, [1, 1], id="the login's date was about to be renewed"),
-        pytest.param("public", SILENT, 1, [1, 3], id="until the registry answers"),
-        pytest.param("public", SERVED, 2 * STORED_S, [0, 0], id="a daily check has seen that"),
-        pytest.param("private", SERVED, 1, [0, 0], id="it is closed in any case"),
-    ],
-)
-async def test_an_agent_that_starts_without_the_earlier_login_checks(checks, state, answer, login_age_s, counts):
-    node = checks(state, answer)
-    node.grants.allow(APP, [HAS_LOGIN], 0)
-    await asyncio.sleep(login_age_s)
-    if state == "public":
-        node.grants.allow(APP, [ANYBODY], login_age_s, 0)
-    await asyncio.sleep(1)
-    async with node.storing():
-        assert [len(node.asked), await node.count_after(2.5 * STORED_RETRY_S)] == counts
-
-
-async def test_each_removal_of_a_login_is_noticed_without_a_restart(checks):
-    node = checks()
-    node.upstream.has_login.return_value = True
-    counts = []
-    async with node.storing():
-        for has_login in True, False, True, False:
-            node.upstream.has_login.return_value = has_login
-            counts.append(await node.count_after(2.5 * STORED_RETRY_S))
-    assert counts == [0, 1, 1, 2]
-    assert not node.grants.has_password(APP)
-
-
-async def test_a_repository_opens_again_once_a_damaged_file_of_logins_is_repaired(checks):
-    node = checks()
-    node.upstream.has_login.return_value = True
-    states = []
-    async with node.storing():
-        for has_login, node.answer in (False, (Visibility.PRIVATE, None)), (True, SERVED):
-            node.upstream.has_login.return_value = has_login
-            await asyncio.sleep(2.5 * STORED_RETRY_S)
-            states.append(node.grants.last(APP, [ANYBODY]))
-    assert (states, len(node.asked)) == ([False, True], 2)
-
-
-@pytest.mark.parametrize(("state", "rules", "has_login"), [("private", {}, True), ("public", KEEP, False)])
-async def test_a_start_causes_no_check_that_would_change_nothing(checks, state, rules, has_login):
-    node = checks(state, **rules)
-    node.grants.allow(APP, [HAS_LOGIN], 0)
-    node.upstream.has_login.return_value = has_login
-    await asyncio.sleep(1)
-    async with node.storing():
-        assert await node.count_after(2.5 * STORED_RETRY_S) == 0
-
-
-async def test_new_images_do_not_make_the_agent_read_its_logins_for_the_others(checks):
-    node = checks()
-    async with node.storing():
-        node.public.copies(replace(MANIFEST, repository=Repository(APP.registry, "second")))
-        await asyncio.sleep(1)
-    assert node.upstream.has_login.call_count == 2
-
-
-async def test_a_repository_that_was_removed_and_comes_back_is_doubted_again(checks):
-    node = checks("unknown")
-    node.grants.allow(APP, [HAS_LOGIN], 0)
-    async with node.storing():
-        node.links.images.clear()
-        await asyncio.sleep(2 * STORED_RETRY_S)
-        node.public.copies(MANIFEST)
-        assert await node.count_after() == 2
-
-
 async def test_a_new_repository_is_checked_at_once_and_does_not_repeat_the_failed_checks_of_others(checks):
     node = checks("unknown", SILENT)
     node.upstream.confirm.side_effect = UnavailableError
     others = [Repository(APP.registry, name) for name in ("second", "third")]
-    async with node.storing(APP, others[0], login="Basic nodes"):
+    async with node.storing(APP, others[0], login=RED):
         node.public.copies(replace(MANIFEST, repository=others[1]))
         assert await node.count_after(SPREAD_S / 2) == 2, "nodes wait, so that one answer spares the others"
         await asyncio.sleep(1)
@@ -498,7 +425,7 @@ async def test_a_new_repository_is_checked_at_once_and_does_not_repeat_the_faile
 async def test_a_running_check_spares_that_of_the_stored_image(checks):
     node = checks("unknown")
     node.answer_s = 5
-    node.public.served_to_login(LOGGED_IN)
+    node.served_to_login(LOGGED_IN)
     async with node.storing():
         assert len(node.asked) == 1
 
@@ -506,20 +433,20 @@ async def test_a_running_check_spares_that_of_the_stored_image(checks):
 @pytest.mark.parametrize(
     ("state", "login", "error", "rules", "grant"),
     [
-        ("private", "Basic nodes", None, {}, True),
-        ("private", "Basic nodes", RefusedError(401), {}, False),
-        ("private", "Basic nodes", caused_by(RefusedError(403)), {}, False),
-        ("private", "Basic nodes", RefusedError(401), KEEP, None),
-        ("private", "Basic nodes", RefusedError(404), {}, None),
-        ("private", "Basic nodes", UnavailableError(), {}, None),
+        ("private", RED, None, {}, True),
+        ("private", RED, RefusedError(401), {}, False),
+        ("private", RED, caused_by(RefusedError(403)), {}, False),
+        ("private", RED, RefusedError(401), KEEP, None),
+        ("private", RED, RefusedError(404), {}, None),
+        ("private", RED, UnavailableError(), {}, None),
         ("private", "", None, {}, None),
-        ("public", "Basic nodes", None, {}, None),
+        ("public", RED, None, {}, None),
     ],
 )
 async def test_the_nodes_own_identity_gets_a_grant_once_a_day(checks, state, login, error, rules, grant):
     node = checks(state, **rules)
     node.upstream.confirm.side_effect = error
     async with node.storing(login=login):
-        assert node.grants.last(APP, [NODES]) is grant
-        await asyncio.sleep(2 * STORED_RETRY_S)
+        assert await node.open.identity_answer(APP) is grant
+        await asyncio.sleep(2 * RETRY_S)
     assert grant is None or node.upstream.confirm.call_count == 1

@@ -1,0 +1,45 @@
+"""Creates the parts that decide who may pull (`mirror.pull.access`)."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+from typing import TYPE_CHECKING
+
+from mirror.app.agent import last_known_digest
+from mirror.app.prefetch import create_job_logins
+from mirror.pull.access.anonymous import AnonymousRequests
+from mirror.pull.access.node_credentials import NodeCredentials
+from mirror.pull.access.open_here import OpenHere
+from mirror.pull.access.public import PublicRepositories
+from mirror.pull.access.stored import StoredRepositories
+
+if TYPE_CHECKING:
+    from contextlib import AsyncExitStack
+
+    from mirror.app.agent import Agent
+    from mirror.pull.access.open_repositories import OpenRepositories
+    from mirror.pull.outages.detection import Outages
+    from mirror.upstream.source import Upstream
+
+
+def create_checks(
+    stack: AsyncExitStack, agent: Agent, upstream: Upstream, outages: Outages, everywhere: OpenRepositories
+) -> tuple[OpenHere, PublicRepositories, StoredRepositories]:
+    """Create what is open on this node, and the two checks that find that out. `stack` closes them."""
+    provider = create_job_logins(agent, upstream) if agent.settings.prefetch_provider else None
+    credentials = NodeCredentials(agent.grants, agent.live.registries, upstream.logins, provider)
+    stack.push_async_callback(credentials.aclose)
+    open_here = OpenHere(everywhere, credentials)
+    rng = random.Random()  # noqa: S311 (spreads load)
+    public = PublicRepositories(
+        agent.node,
+        AnonymousRequests(upstream, open_here, outages.probes.fetch_token),
+        agent.links,
+        open_here,
+        rng,
+        health=upstream.condition,
+        last_digest=partial(last_known_digest, agent),
+    )
+    stack.push_async_callback(public.aclose)
+    return open_here, public, StoredRepositories(upstream, agent.links, open_here, public, rng)

@@ -1,0 +1,144 @@
+"""Asks who may pull the images that this node stores, so that they have outage cover without any pull.
+
+That covers images from before the agent, and notices a changed repository within a day. Two clients are asked for: the
+one without a password, and the node's cloud identity. Nodes wait a random time first, and each answer spares the other
+nodes with the same credentials their requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from mirror.core.content.source import Request
+from mirror.core.errors import RefusedError, SourceError
+from mirror.core.expiring_cache import expiring_cache
+from mirror.core.oci import Kind
+from mirror.p2p.cluster.grant_clients import ANYBODY
+from mirror.p2p.cluster.grant_table import REPOSITORIES_MAX
+from mirror.pull.access.inquiry import Inquiry
+from mirror.pull.access.open_here import ABANDONED_S, STORED_S
+from mirror.pull.access.proof import Asker, Evidence, Fact
+from mirror.pull.policy import Refused
+from mirror.upstream.error_responses import causes
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Hashable, Sequence
+
+    from cachetools import TTLCache
+
+    from mirror.core.oci import Digest, Repository
+    from mirror.p2p.cluster.links import Links
+    from mirror.pull.access.open_here import OpenHere
+    from mirror.pull.access.public import PublicRepositories
+    from mirror.upstream.source import Upstream
+
+REVIEW_S: Final = 60.0
+"""How often the agent looks for repositories that have become mixed (`mirror.pull.access.open_here`)."""
+RETRY_S: Final = 600.0
+"""How often it looks for old answers, and how long after a check without an answer the next one follows."""
+IMAGES_MAX: Final = 16
+"""The maximum number of a repository's images in one check. They are chosen at random."""
+
+
+class StoredRepositories:
+    """Keep `run` running."""
+
+    def __init__(
+        self, upstream: Upstream, links: Links, open_here: OpenHere, public: PublicRepositories, rng: random.Random
+    ) -> None:
+        self._upstream = upstream
+        self._links = links
+        self._open = open_here
+        self._grants = open_here.grants
+        self._credentials = open_here.credentials
+        self._public = public
+        self._rng = rng
+        self._wanted: TTLCache[Hashable, tuple[Repository, Digest]] = expiring_cache(RETRY_S, REPOSITORIES_MAX)
+        self._mixed: TTLCache[Hashable, None] = expiring_cache(RETRY_S, REPOSITORIES_MAX)
+        self._tried: TTLCache[Hashable, None] = expiring_cache(RETRY_S, 3 * REPOSITORIES_MAX)
+
+    def want(self, repository: Repository, digest: Digest) -> None:
+        """Also ask about an image that only other nodes store, because their answer is for other credentials."""
+        if repository not in self._wanted:
+            self._wanted[repository] = repository, digest
+            self._links.has_new_images.set()
+
+    async def run(self) -> None:
+        """Check the repositories whose answers are missing or old, until cancelled."""
+        while True:
+            self._links.has_new_images.clear()
+            await self._public.spread()
+            images = {repository: [digest] for repository, digest in self._wanted.values()}
+            images |= {repository: list(digests) for repository, digests in self._links.images.items()}
+            for repository in self._rng.sample(list(images), len(images)):  # so that nodes check different ones
+                digests = self._rng.sample(images[repository], len(images[repository]))
+                is_mirrored = self._open.policy().mirrors(repository, digests[0])
+                if is_mirrored and not self._open.everywhere.is_unchecked(repository):
+                    await self._review(repository, digests)
+                await asyncio.sleep(0)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REVIEW_S):
+                    await self._links.has_new_images.wait()
+
+    async def _review(self, repository: Repository, digests: Sequence[Digest]) -> None:
+        first = Request(repository, Kind.MANIFEST, digests[0])
+        if self._takes_turn(repository):
+            await self._credentials.refresh(repository)
+            if self._open.age_s(repository) > STORED_S and not self._public.is_checking(repository):
+                await self._public.check(first, further=digests[1:IMAGES_MAX])
+            if repository not in self._open:
+                await self._check_identity(repository, digests[:IMAGES_MAX])
+        if repository in self._open:
+            return
+        clients = [[ANYBODY], *self._credentials.own(repository)]
+        was_open = any(self._grants.closed_s(repository, each) < ABANDONED_S for each in clients)
+        if not (is_mixed := self._open.is_mixed(repository)) and not was_open:
+            return
+        # The first open image may mean that the whole repository has become public, so earlier refusals are repeated.
+        age_s_max = REVIEW_S if is_mixed and repository not in self._mixed else STORED_S
+        if is_mixed:
+            self._mixed[repository] = None
+        for digest in digests:
+            if self._open.is_image_due(repository, digest, age_s_max) and self._takes_turn((repository, digest)):
+                await self._public.check(first.by_digest(digest))
+        if self._open.may_reopen(repository) and self._takes_turn((repository, None)):
+            await self._public.check(first, further=digests[1:IMAGES_MAX])
+
+    def _takes_turn(self, key: Hashable) -> bool:
+        is_due = key not in self._tried
+        if is_due:
+            self._tried[key] = None
+        return is_due
+
+    async def _check_identity(self, repository: Repository, digests: Sequence[Digest]) -> None:
+        provider = self._credentials.provider
+        identities = await self._credentials.identities(repository)
+        if not (provider and identities) or self._grants.age_s(repository, identities[0]) <= STORED_S:
+            return
+        asked_at = asyncio.get_running_loop().time()
+        fact = Fact.NOTHING
+        async with provider.of_nodes(repository) as header:
+            # An image that every client gets says nothing about the identity.
+            private = (each for each in digests if header and not self._open.image_answer(repository, each))
+            for digest in private:
+                status, fact = await self._ask_as_identity(repository, digest, header)
+                if status != 404:
+                    break
+        for each in identities:
+            if fact in {Fact.ALLOWED, Fact.BLOCKED}:
+                self._grants.allow(repository, each, asked_at)
+            elif fact is Fact.DENIED and self._open.policy().of(repository.registry).refused is not Refused.KEEP:
+                self._grants.refuse(repository, each)
+
+    async def _ask_as_identity(self, repository: Repository, digest: Digest, header: str | None) -> tuple[int, Fact]:
+        request = Request(repository, Kind.MANIFEST, digest, authorization=header)
+        status = 200
+        try:
+            await self._upstream.confirm(request)
+        except (SourceError, TimeoutError) as error:
+            status = next((each.status for each in causes(error) if isinstance(each, RefusedError)), 0)
+        proof = await Inquiry(self._upstream, request).conclude(Evidence(asker=Asker.IDENTITY, status=status))
+        return status, proof.fact
