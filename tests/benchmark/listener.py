@@ -3,6 +3,7 @@
     python -m tests.benchmark.listener PORT LAYOUT [PEER_URL]
 
 It serves from the image layout in LAYOUT. With a peer's URL it relays everything from that peer and stores nothing.
+The port serves both TLS and plain HTTP.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import uvloop
 
 from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
-from mirror.core.http_server.tls_transport import ONLY_PLAIN
+from mirror.core.http_server.tls_transport import Schemes
+from mirror.core.key_pair import KeyPair
 from mirror.stores.oci_layout import OciLayout
 from tests.support.fake_edges import MemoryStore
 from tests.support.fakes import FakeRegistry
@@ -33,7 +35,11 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
             # No runtime commits the blobs, so the agent must not expect that.
             store = MemoryStore(answering_since=None) if peers_urls else OciLayout(layout, 10**12, guard=DiskGuard())
             node = await cluster.add(store=store, policy=OPEN, real_link=True, spool_bytes_max=0)
-            server = HttpServer(node.client_app, "127.0.0.1", port, 1, observer=None, schemes=ONLY_PLAIN)
+            context = KeyPair.generate(["127.0.0.1"]).server_context()
+            schemes = Schemes(lambda: context, lambda: True)
+            server = HttpServer(
+                node.client_app, "127.0.0.1", port, 1, observer=None, schemes=schemes, budget=node.agent.budget
+            )
             server.bind()
             gc.freeze()  # as an agent does
             await server.serve()

@@ -15,6 +15,7 @@ from starlette.middleware import Middleware
 from mirror.commands.demo import scene
 from mirror.commands.demo.client import pull
 from mirror.commands.demo.scene import REPOSITORY, TAG, Agent, DemoRegistry, build_demo_image, prefetch, running_agents
+from mirror.core.budget import Budget
 from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.tls_transport import ONLY_PLAIN
@@ -374,7 +375,8 @@ async def test_throughput_is_stacked_by_source_for_the_last_minute(tmp_path: Pat
 async def test_the_page_reports_a_lost_agent_and_reconnects(tmp_path: Path) -> None:
     app = simulated_agent(tmp_path, 3)
     first, second = (
-        HttpServer(app, HOST, port, grace_s=1, observer=None, schemes=ONLY_PLAIN) for port in [free_port()] * 2
+        HttpServer(app, HOST, port, grace_s=1, observer=None, schemes=ONLY_PLAIN, budget=Budget())
+        for port in [free_port()] * 2
     )
     first.bind()
     running = asyncio.create_task(first.serve())

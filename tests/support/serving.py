@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from multidict import CIMultiDict
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from mirror.core.budget import Budget
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.request_limits import RefusalObserver
 from mirror.core.http_server.tls_transport import ONLY_PLAIN, Schemes
@@ -39,10 +40,11 @@ async def serving(
     observer: RefusalObserver | None = None,
     tls: ssl.SSLContext | None = None,
     schemes: Schemes = ONLY_PLAIN,
+    budget: Budget | None = None,
 ) -> AsyncGenerator[str]:
     """Serve an app as an agent does, and yield its URL. With `tls`, the port serves nothing else."""
     schemes = Schemes.only_tls(tls) if tls else schemes
-    server = HttpServer(app, HOST, free_port(), grace_s, observer=observer, schemes=schemes)
+    server = HttpServer(app, HOST, free_port(), grace_s, observer=observer, schemes=schemes, budget=budget or Budget())
     server.bind()
     task = asyncio.create_task(server.serve())
     try:

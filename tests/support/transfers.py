@@ -3,6 +3,7 @@
 from pathlib import Path
 from types import SimpleNamespace
 
+from mirror.core.budget import Budget
 from mirror.core.disk import DiskGuard
 from mirror.p2p.pieces.uploader import Availability
 from mirror.p2p.transfers.single_flight import Transfers
@@ -18,7 +19,7 @@ def transfers_of(
     spool: Spool, store, blame=lambda *_: None, *, pieces=lambda: False, may_share=lambda *_: True
 ) -> Transfers:
     """`Transfers` that report wrong bytes to the function `blame`."""
-    return Transfers(spool, store, SimpleNamespace(blame=blame), may_share=may_share, pieces=pieces)
+    return Transfers(spool, store, SimpleNamespace(blame=blame), budget=Budget(), may_share=may_share, pieces=pieces)
 
 
 def availability_of(pieces=lambda *_: None, holds=lambda _digest: True) -> Availability:

@@ -22,6 +22,7 @@ from starlette.middleware import Middleware
 
 from mirror.commands.demo.image_builder import build_image
 from mirror.config.settings.settings import ENVIRONMENT_PREFIX
+from mirror.core.budget import Budget
 from mirror.core.disk import DiskGuard
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.tls_transport import ONLY_PLAIN
@@ -99,7 +100,9 @@ class DemoRegistry:
 
     def __init__(self, layout: Path) -> None:
         app = create_registry(OciLayout(layout, sys.maxsize, guard=DiskGuard()), self, [Middleware(_AddNamespace)])
-        self._server = HttpServer(app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S, observer=None, schemes=ONLY_PLAIN)
+        self._server = HttpServer(
+            app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S, observer=None, schemes=ONLY_PLAIN, budget=Budget()
+        )
         self._serving: asyncio.Task[None] | None = None
         self.requests = 0
         self.bytes = 0

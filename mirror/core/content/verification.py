@@ -4,10 +4,12 @@ If the bytes are wrong, the agent can then still use another source. So a manife
 so is a *small* blob: one of up to `VERIFY_FIRST_BYTES_MAX`. A larger blob is streamed unverified, and the runtime
 verifies it at the end. A blob of unknown size is treated as small until it exceeds the limit.
 
-In two cases a small blob is streamed too:
+In three cases a small blob is streamed too:
 
 - It is still arriving after `SIZED_S`, so the client might time out. If its size is known, it is hashed on the way, and
   its last chunk waits for the result.
+- The agent is short of memory (`Request.saves_memory`), and the blob exceeds `IN_MEMORY_BYTES_MAX`. It is then treated
+  like a slow one.
 - It goes into a transfer that hashes it (`Request.hashes`), and is larger than `IN_MEMORY_BYTES_MAX`. Reading it whole
   would slow down a chain, because each node would get the blob only after the previous node had all of it.
 """
@@ -95,9 +97,13 @@ async def _read_for_a_while(content: Content, request: Request, limit: int) -> C
     try:
         async for chunk in chunks:
             begun += chunk
+            has_read_enough = clock() >= until or (request.saves_memory and len(begun) > IN_MEMORY_BYTES_MAX)
+            is_complete = len(begun) == size and request.saves_memory  # streaming would save nothing now
             # After the deadline, still read up to the start of the requested range, so that the streamed body can
             # deliver its first byte at once.
-            if len(begun) > limit or (clock() >= until and len(begun) > (positions or range(1)).start):
+            if len(begun) > limit or (
+                has_read_enough and not is_complete and len(begun) > (positions or range(1)).start
+            ):
                 rest = _PartlyReadBody(begun, chunks, content.body)
                 body = rest if positions is None else _HashedBody(rest, request.digest, positions)
                 return replace(content, positions=positions, body=body)

@@ -26,6 +26,11 @@ to copy the bytes.
 - `moved` returns how many bytes of the current message the kernel has accepted;
 - `source_s` returns how long the last message waited for its file or socket.
 
+With TLS, the app has to read a file itself. `scope["extensions"][WRITE_BUFFER]["reserve"]()` is then an asynchronous
+context manager. Its value is the most bytes that the app should send inside the block. On leaving, it waits until the
+kernel has taken them, so a client that stalls keeps few bytes in the agent's memory. Entering raises `ClientGoneError`
+if the client has left.
+
 `REASON` is an extra key of `http.response.start`, with text to append to the status line. Other servers ignore it.
 """
 
@@ -35,6 +40,7 @@ from typing import Final
 
 ZERO_COPY_SEND: Final = "http.response.zerocopysend"
 SPLICE: Final = "skvaller.response.splice"
+WRITE_BUFFER: Final = "skvaller.response.write_buffer"
 REASON: Final = "skvaller.response.reason"
 
 

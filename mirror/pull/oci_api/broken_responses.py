@@ -51,18 +51,20 @@ class BrokenResponses:
     async def check(self, request: Request) -> None:
         """Raise `UnavailableError` if the client should use the registry."""
         key = request.repository, request.reference
-        if self._counts.get(key, 0) >= BROKEN_MAX and await self._has_fallback(request):
+        if self._counts.get(key, 0) >= BROKEN_MAX and await has_fallback(self._fallback, self._pushed, request):
             self._counts.pop(key, None)
             raise UnavailableError(f"the agent's last {BROKEN_MAX} responses for it broke off")
 
-    async def _has_fallback(self, request: Request) -> bool:
-        if needs_agent(request, self._pushed):
-            return False
-        try:
-            async with asyncio.timeout(REGISTRY_S_MAX):
-                return await self._fallback.can_serve(request)
-        except TimeoutError:
-            return False
+
+async def has_fallback(fallback: Fallback, pushed: Container[str], request: Request) -> bool:
+    """Whether the client would get the object from the registry after a 503."""
+    if needs_agent(request, pushed):
+        return False
+    try:
+        async with asyncio.timeout(REGISTRY_S_MAX):
+            return await fallback.can_serve(request)
+    except TimeoutError:
+        return False
 
 
 def needs_agent(request: Request, pushed: Container[str]) -> bool:

@@ -6,17 +6,19 @@ import asyncio
 import os
 import random
 import socket
+import ssl
 import struct
 import subprocess
 import sys
 import time
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
+from mirror.core.budget import SPARE_BYTES
 from mirror.core.oci import Digest
 from tests.support.ports import free_port
 from tests.support.repetitions import first_in_ci
@@ -34,6 +36,8 @@ READER_BYTES_MAX = {"store": 50_000, "relay": 250_000}
 """The memory that a stalled client may cost. Relays have a limited number of pipes, and buffer for the other
 clients.
 """
+TLS_READER_BYTES_MAX = {"store": 200_000, "relay": 450_000}
+"""The same with TLS, apart from the budget's spare memory. Most of it is OpenSSL's buffers."""
 
 
 @dataclass
@@ -166,3 +170,24 @@ async def test_a_thousand_slow_readers_cost_no_threads_and_little_memory(mirror:
     finally:
         for reader in readers:
             await reader.__aexit__(None, None, None)
+
+
+@pytest.mark.timeout(120)
+async def test_slow_readers_with_tls_cost_little_memory(mirror: Process) -> None:
+    count = 300
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    assert DIGEST.matches(await whole(mirror))
+    resident = mirror.resident_bytes
+    with ExitStack() as stack:
+        for _ in range(count):
+            client = stack.enter_context(context.wrap_socket(socket.socket()))
+            client.settimeout(START_S)
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 * 1024)
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            client.connect((HOST, mirror.port))
+            client.sendall(REQUEST)
+            assert client.recv(12) == b"HTTP/1.1 200"
+        assert DIGEST.matches(await whole(mirror))
+        assert mirror.resident_bytes < resident + SPARE_BYTES + count * TLS_READER_BYTES_MAX[mirror.kind]

@@ -165,3 +165,39 @@ def test_the_source_of_a_blob_is_released(delay_s: float) -> None:
         assert (body.is_closed, body.has_ended) == (True, True)
 
     run(pull())
+
+
+class PartsBody:
+    """Sends its parts at once, and counts them."""
+
+    def __init__(self, parts: list[bytes]) -> None:
+        self.parts = parts
+        self.sent = 0
+
+    async def pieces(self):
+        for part in self.parts:
+            self.sent += 1
+            yield part
+
+    async def aclose(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize(("saves_memory", "read_first"), [(False, 8), (True, 2)])
+async def test_without_spare_memory_a_small_blob_is_streamed(saves_memory: bool, read_first: int) -> None:
+    body = PartsBody([bytes(IN_MEMORY_BYTES_MAX)] * 8)
+    data = b"".join(body.parts)
+    request = replace(asked(Kind.BLOB, Digest.of(data)), saves_memory=saves_memory)
+    content = await open_verified(sending(body, len(data)), request)
+    assert body.sent == read_first
+    assert await read_all(content.body, len(data)) == data
+
+
+async def test_without_spare_memory_a_wrong_blob_is_never_completed() -> None:
+    request = replace(asked(Kind.BLOB, Digest.of(b"right")), saves_memory=True)
+    parts = [bytes(IN_MEMORY_BYTES_MAX)] * 3
+    content = await open_verified(sending(PartsBody(parts), 3 * IN_MEMORY_BYTES_MAX), request)
+    with pytest.raises(CorruptError):
+        await read_all(content.body, 3 * IN_MEMORY_BYTES_MAX)
+    with pytest.raises(CorruptError):  # a blob that is already in memory is still verified first
+        await open_verified(sending(PartsBody(parts[:2]), 2 * IN_MEMORY_BYTES_MAX), request)

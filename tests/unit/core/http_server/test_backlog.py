@@ -12,6 +12,7 @@ import pytest
 import trustme
 from starlette.responses import PlainTextResponse
 
+from mirror.core.budget import Budget
 from mirror.core.http_server.backlog import ACCEPTED_MAX
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.tls_transport import ONLY_PLAIN, Schemes
@@ -23,7 +24,7 @@ CLIENTS = ACCEPTED_MAX - 4
 
 @asynccontextmanager
 async def served(app, schemes=ONLY_PLAIN):
-    server = HttpServer(app, HOST, free_port(), 1, schemes=schemes, observer=None)
+    server = HttpServer(app, HOST, free_port(), 1, schemes=schemes, budget=Budget(), observer=None)
     server.bind()
     serving = asyncio.create_task(server.serve())
     try:

@@ -10,6 +10,7 @@ import pytest
 from starlette.responses import Response
 from uvicorn.config import Config
 
+from mirror.core.budget import Budget
 from mirror.core.http_server import draining
 from mirror.core.http_server.draining import RangedPulls
 from mirror.core.http_server.listener import HttpServer, _Server
@@ -21,7 +22,9 @@ from tests.waiting import HANG_S, until
 
 @asynccontextmanager
 async def client_port(grace_s):
-    server = HttpServer(Response(b"layer"), HOST, free_port(), grace_s, drains=True, observer=None, schemes=ONLY_PLAIN)
+    server = HttpServer(
+        Response(b"layer"), HOST, free_port(), grace_s, drains=True, observer=None, schemes=ONLY_PLAIN, budget=Budget()
+    )
     server.bind()
     serving = asyncio.create_task(server.serve())
 

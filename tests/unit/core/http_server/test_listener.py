@@ -14,6 +14,7 @@ from starlette.applications import Starlette
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
+from mirror.core.budget import Budget
 from mirror.core.http_server import listener as http_server
 from mirror.core.http_server.listener import HttpServer
 from mirror.core.http_server.tls_transport import ONLY_PLAIN
@@ -28,7 +29,9 @@ async def page(_: object) -> PlainTextResponse:
 
 @asynccontextmanager
 async def served() -> AsyncGenerator[str]:
-    server = HttpServer(Starlette(routes=[Route("/", page)]), HOST, free_port(), 1, observer=None, schemes=ONLY_PLAIN)
+    server = HttpServer(
+        Starlette(routes=[Route("/", page)]), HOST, free_port(), 1, observer=None, schemes=ONLY_PLAIN, budget=Budget()
+    )
     server.bind()
     serving = asyncio.create_task(server.serve())
     try:
@@ -62,7 +65,7 @@ async def test_an_idle_server_does_not_wake_up(monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_a_server_that_is_stopped_before_it_begins_ends_at_once() -> None:
-    server = HttpServer(Starlette(), HOST, free_port(), 1, observer=None, schemes=ONLY_PLAIN)
+    server = HttpServer(Starlette(), HOST, free_port(), 1, observer=None, schemes=ONLY_PLAIN, budget=Budget())
     server.bind()
     server.stop()
     serving = asyncio.create_task(server.serve())

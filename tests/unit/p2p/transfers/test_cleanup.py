@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
+from mirror.core.budget import Budget
 from mirror.core.content.gaps import PieceMap
 from mirror.core.content.resuming import resuming
 from mirror.core.content.socket_to_file import finished
@@ -47,6 +48,7 @@ async def test_a_reader_of_a_range_within_one_piece_learns_that_the_stream_has_f
         lambda _: failed.set(),
         PieceMap(file, SIZE),
         copy=None,
+        budget=Budget(),
     )
     try:
         await transfer.reach(999)
