@@ -125,7 +125,7 @@ class Links:
                     changes.add_image(repository, root)
                 for digest in objects:
                     changes.add_object(digest)
-                await asyncio.sleep(PAUSE_S)
+                await self._wait_for_store(objects[0] if objects else images[0][1])
             self._is_updating = False
             await self._pause()
 
@@ -149,6 +149,15 @@ class Links:
             root = await in_thread(find_manifest, objects[:SEARCHED_MAX], self._store.blob_file)
             if root and repository in self.here(root):
                 self.note_image(repository, root)
+
+    async def _wait_for_store(self, digest: Digest) -> None:
+        """Ask for one object until the store answers. An update would first read every changed image from disk."""
+        while True:
+            await asyncio.sleep(PAUSE_S)
+            with suppress(UnavailableError):
+                with suppress(OSError):  # one bad file must not hold up the other objects
+                    await self._store.origins(digest)
+                return
 
     async def _pause(self) -> None:
         changes = self._store.origin_changes

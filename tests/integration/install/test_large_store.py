@@ -15,12 +15,12 @@ from tests.lab import Lab, Node
 from tests.lab.control_group import cpu_s, cpu_share
 from tests.waiting import until
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = pytest.mark.timeout(400)
 
 OBJECTS = 100_000
 CPU = 0.05
 """The share of a core for each agent, as the chart requests it."""
-LISTED_S_MAX = 600
+LISTED_S_MAX = 200
 """It only catches a hang."""
 BYTES_EACH_MAX = 1500
 """The memory per object, for the index, the store's own list, and the keys that are not advertised."""

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -76,6 +77,21 @@ async def test_an_idle_store_is_not_read_and_an_unreadable_one_is_read_again():
         digest = store.put(APP, b"a layer")
         await asyncio.sleep(3600)
         assert (other.has(APP, digest), len(reads)) == (True, 2)
+
+
+@pytest.mark.simulated_time
+async def test_while_the_runtime_is_down_no_update_is_repeated():
+    store = MemoryStore()
+    down = UnavailableError("the runtime is down")
+    store.origins = AsyncMock(side_effect=down)
+    store.record_origins = update = AsyncMock(side_effect=down)
+    async with following(store) as (_, other):
+        digest = store.put(APP, b"a layer")
+        await asyncio.sleep(600)
+        assert update.call_count == 1
+        del store.origins, store.record_origins
+        await asyncio.sleep(5)
+        assert other.has(APP, digest)
 
 
 @pytest.mark.parametrize("has_attributes", [True, False])
