@@ -15,9 +15,14 @@ pytestmark = pytest.mark.timeout(1800)  # the first test that needs helm may hav
 
 @pytest.mark.parametrize(
     ("value", "verbs"),
-    [("readNode=true", ["get"]), ("prefetch.copiesNodeSelector.a=b", ["get"]), ("startupTaint=key", ["get", "patch"])],
+    [
+        ("readNode=true", ["get"]),
+        ("prefetch.copiesNodeSelector.a=b", ["get"]),
+        ("prefetch.provider=/bin/provider", ["get"]),
+        ("startupTaint=key", ["get", "patch"]),
+    ],
 )
-def test_three_values_let_the_agent_get_its_node(value, verbs):
+def test_four_values_let_the_agent_get_its_node(value, verbs):
     flag = f"--set={value},secret.existingSecret=given"
     found = objects(flag)
     assert found["ClusterRole"]["rules"] == [

@@ -77,6 +77,20 @@ async def test_late_labels_reach_all_parts_of_the_agent_and_its_peers(tmp_path, 
         await until(lambda: lasting(agent) == lasting(peer) == {"n1": ""})
 
 
+@pytest.mark.parametrize(
+    ("labels", "pool"), [({"karpenter.sh/nodepool": "gpu"}, "karpenter.sh/nodepool=gpu"), ({}, "")]
+)
+async def test_the_pool_of_a_cloud_identity_is_unknown_until_the_node_is_read(tmp_path, api, started, labels, pool):
+    api.error = "forbidden"
+    api.labels["n0"] = labels
+    async with agents(tmp_path, zone="a", read_node=True, prefetch_provider="/bin/provider"):
+        credentials = started[0][1].access.open.credentials
+        await until(lambda: api.asked)
+        assert credentials.pool is None
+        api.error = ""
+        await until(lambda: credentials.pool == pool)
+
+
 async def test_a_configured_zone_wins(tmp_path, api, started):
     api.labels["n0"] = {ZONE_LABEL: "a", "pool": "system"}
     async with agents(tmp_path, zone="rack-1", prefetch_copies_selector="pool"):

@@ -59,6 +59,14 @@ async def test_an_image_is_covered_only_if_a_pull_finds_a_holder_that_serves_it(
     assert {await check(scene) for _ in range(5)} == {result}
 
 
+@pytest.mark.parametrize(("is_linked", "risk"), [(True, None), (False, "image_unknown")])
+async def test_a_digest_that_nodes_hold_only_under_another_name_has_no_cover(is_linked, risk):
+    scene = cluster([None, None])
+    scene.is_linked = is_linked
+    report = await next_report(scene, {"images": f"r.test/app@{scene.image.use.digest}"})
+    assert report["images"][0]["risk"] == risk
+
+
 async def test_no_holder_is_asked_about_a_linked_object():
     scene = cluster([WITHHOLDS] * 2)
     scene.is_linked = True
