@@ -59,6 +59,8 @@ if TYPE_CHECKING:
 
 CHALLENGE_S: Final = 60.0
 """How long a challenge is repeated for downloads. containerd logs in again for them, after it has resolved a name."""
+FOREIGN_S: Final = 600.0
+"""How long after a HEAD for a manifest the same HEAD for a blob can belong to the same pull."""
 
 _DENIED: Final = frozenset({401, 403})
 
@@ -132,6 +134,7 @@ class Access:
         self._is_linked = is_linked
         self._requests: SharedRequests[Any] = SharedRequests()
         self._challenges: TTLCache[Hashable, RefusedError] = expiring_cache(CHALLENGE_S)  # by repository
+        self._foreign: TTLCache[Hashable, None] = expiring_cache(FOREIGN_S)  # by repository and digest
 
     # Requests by digest.
 
@@ -167,11 +170,18 @@ class Access:
     def _may_be_foreign(self, request: Request, *, is_download: bool) -> bool:
         """Whether a request may begin a pull of a digest that the cluster holds only under other names.
 
-        containerd begins with a HEAD, also for a blob if no manifest has that digest. podman begins with a GET.
+        containerd begins with a HEAD, and repeats it for a blob if no manifest has that digest. podman begins with a
+        GET. Docker sends a HEAD for layers in the middle of a pull.
         """
-        may_begin_pull = not is_download or (request.kind is Kind.MANIFEST and request.all_or_nothing)
-        digest = request.digest
-        return may_begin_pull and self._is_held(digest) and not self._is_linked(request.repository, digest)
+        key = request.repository, request.digest
+        if request.kind is Kind.MANIFEST:
+            may_begin_pull = not is_download or request.all_or_nothing
+        else:
+            may_begin_pull = not is_download and key in self._foreign
+        is_foreign = may_begin_pull and self._is_held(request.digest) and not self._is_linked(*key)
+        if is_foreign:
+            self._foreign[key] = None
+        return is_foreign
 
     def _continues_pull(self, request: Request, client: Client) -> bool:
         if request.kind is Kind.MANIFEST:
