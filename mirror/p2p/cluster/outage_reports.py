@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from mirror.core.registry_state import Status
 
 INTERVAL_S: Final = 2.0
+RUNTIME_INTERVAL_S: Final = 0.25
+"""The interval while containerd does not answer. That report makes checks fail, so it must end soon."""
 REPORTS_MAX: Final = 16
 """The number of reports that a node publishes or shows. Clients could otherwise name endless registries."""
 FAILED_PULL_S: Final = 600.0
@@ -40,6 +42,7 @@ async def publish_outages(
 ) -> None:
     """Advertise what is wrong on this node, and withdraw what has ended. Runs until cancelled."""
     published = set(filter(node.holds, node.keys_in_group(OUTAGE_GROUP)))
+    is_starting = True  # containerd has had no time to answer
     while True:
         reports = sorted(
             f"{each.state.value} {name}" for name, each in states().items() if each.state.value in _REPORTED
@@ -49,14 +52,15 @@ async def publish_outages(
             current.add(_FAILED_PULLS)
         if not is_mirroring():
             current.add(_SWITCHED_OFF)
-        if not runtime_answers():
+        if not (is_starting or runtime_answers()):
             current.add(_RUNTIME_DOWN)
         for key in published - current:
             node.remove(key)
         for key in current - published:
             node.add(key)
         published = current
-        await asyncio.sleep(to_tick(INTERVAL_S))
+        is_starting = False
+        await asyncio.sleep(RUNTIME_INTERVAL_S if _RUNTIME_DOWN in current else to_tick(INTERVAL_S))
 
 
 def outages_elsewhere(node: Node) -> dict[str, dict[str, str]]:
