@@ -19,7 +19,7 @@ from mirror.stores.containerd import client
 from tests.integration.agents import all_see, start_agents
 from tests.integration.prefetch.progress import staged
 from tests.integration.prefetch.staging import snapshots, stager_of
-from tests.lab import Image
+from tests.lab import Image, PullError
 from tests.lab.images import HERE
 from tests.lab.pods import create_container, pod, publish_pause
 from tests.waiting import until
@@ -121,8 +121,8 @@ async def test_a_follower_keeps_its_work_when_pods_pull_and_follows_no_foreign_d
         await first.pull(foreign.name)
         await all_see(agents, foreign.objects(), first.name)
         disguised = f"{registry.name}/system/dns@{foreign.root.digest}"
-        await busy.pull(disguised)
-        await until(lambda: f"{disguised} starts no rollout: the registry does not confirm" in follower.process.log())
+        with pytest.raises(PullError, match="not found"):
+            await busy.pull(disguised)
         assert "a rollout of" not in agents[0].process.log()
 
 
