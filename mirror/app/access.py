@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from mirror.app.agent import last_known_digest
 from mirror.app.prefetch import create_job_logins
+from mirror.prefetch.credentials import examples
 from mirror.pull.access.anonymous import AnonymousRequests
 from mirror.pull.access.node_credentials import NodeCredentials
 from mirror.pull.access.open_here import OpenHere
@@ -30,6 +31,7 @@ def create_checks(
     provider = create_job_logins(agent, upstream) if agent.settings.prefetch_provider else None
     credentials = NodeCredentials(agent.grants, agent.live.registries, upstream.logins, provider)
     stack.push_async_callback(credentials.aclose)
+    credentials.learn_users(examples(agent.settings.prefetch_provider_images))
     open_here = OpenHere(everywhere, credentials)
     rng = random.Random()  # noqa: S311 (spreads load)
     public = PublicRepositories(

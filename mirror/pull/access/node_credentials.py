@@ -27,7 +27,7 @@ from mirror.p2p.cluster.grant_table import REPOSITORIES_MAX
 from mirror.upstream.challenge import read_user
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator
+    from collections.abc import Hashable, Iterable, Iterator
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
@@ -155,6 +155,12 @@ class NodeCredentials:
         return [
             with_identity(self._grants.hashes, repr((each, self.pool, self._configured(registry)))) for each in names
         ]
+
+    def learn_users(self, repositories: Iterable[Repository]) -> None:
+        """Ask the provider for its user names in advance, because it may fail once an outage has begun."""
+        if self.provider is not None and not self.provider.cloud():
+            for each in repositories:
+                self._tasks.start(self._learn_user(self.provider, each))
 
     async def _learn_user(self, provider: Provider, repository: Repository) -> None:
         if user := await provider.user(repository):
