@@ -30,30 +30,32 @@ class Mutant(NamedTuple):
 
 
 CHECK = "mirror/pull/access/check.py"
+ADMISSIONS = "mirror/pull/access/admissions.py"
+ANSWERS = "mirror/pull/access/answers.py"
 MUTANTS = (
     Mutant(
         "the registry is not asked",
         CHECK,
-        "client.shown is Shown.AGENT or self.open.is_unchecked(repository):\n            return Admitted",
+        "client.shown is Shown.AGENT or self.open.everywhere.is_unchecked(repository):\n            return Admitted",
         "True:\n            return Admitted",
     ),
     Mutant(
         "one admitted client opens the repository for all",
-        CHECK,
+        ADMISSIONS,
         "return (repository, client.hashes[0]) in admitted",
         "return any(each == repository for each, _ in admitted)",
     ),
     Mutant(
         "an outage admits every password",
-        CHECK,
+        ADMISSIONS,
         "return client.shown is Shown.PASSWORD and self._is_known(repository, client) is True",
         "return client.shown is Shown.PASSWORD",
     ),
-    Mutant("a refusal leaves the grant", CHECK, "self._grants.refuse(repository, client.hashes)", "pass"),
+    Mutant("a refusal leaves the grant", ANSWERS, "self._grants.refuse(repository, client.hashes)", "pass"),
     Mutant(
         "an accepted password gets no grant",
-        CHECK,
-        "self._grants.allow(repository, client.hashes, client.since)",
+        ANSWERS,
+        "self._grants.allow(request.repository, client.hashes, client.since)",
         "pass",
     ),
     Mutant(
