@@ -28,7 +28,7 @@ SERVER_POST_S: Final = 3600.0
 
 
 class TokenRejections:
-    """The statuses with which token servers have lately rejected logins."""
+    """The statuses with which token servers have recently rejected logins."""
 
     def __init__(self) -> None:
         self._secret = secrets.token_bytes(32)
