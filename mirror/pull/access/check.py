@@ -43,7 +43,7 @@ from mirror.upstream.error_responses import RETRY_S, InconclusiveError, LoginMis
 from mirror.upstream.harbor import BLOCKED
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Hashable
+    from collections.abc import Awaitable, Callable, Coroutine, Hashable
     from typing import Any
 
     from cachetools import TTLCache
@@ -104,7 +104,7 @@ class Access:
     - `upstream` describes objects, and `downloads` is the same registries as the source of a manifest's bytes.
     - `held` serves the manifests that this node or its peers store.
     - `is_held` returns whether any node has an object. Only then is it worth waiting for an outage.
-    - `is_linked` returns whether any node has it for a repository.
+    - `is_linked` returns whether any node has it for a repository, and `is_linked_here` asks this node's store.
     """
 
     def __init__(
@@ -119,6 +119,7 @@ class Access:
         held: Source,
         is_held: Callable[[Digest], bool],
         is_linked: Callable[[Repository, Digest], bool],
+        is_linked_here: Callable[[Repository, Digest], Awaitable[bool]],
     ) -> None:
         self.clients = clients
         self.open = open_here
@@ -132,6 +133,7 @@ class Access:
         self._images = OpenImages(open_here, held)
         self._is_held = is_held
         self._is_linked = is_linked
+        self._is_linked_here = is_linked_here
         self._requests: SharedRequests[Any] = SharedRequests()
         self._challenges: TTLCache[Hashable, RefusedError] = expiring_cache(CHALLENGE_S)  # by repository
         self._foreign: TTLCache[Hashable, None] = expiring_cache(FOREIGN_S)  # by repository and digest
@@ -183,6 +185,11 @@ class Access:
             self._foreign[key] = None
         return is_foreign
 
+    async def _is_foreign(self, request: Request, *, is_download: bool) -> bool:
+        """Look again before a pull fails, because a link can arrive later than its object."""
+        may_be_foreign = self._may_be_foreign(request, is_download=is_download)
+        return may_be_foreign and not await self._is_linked_here(request.repository, request.digest)
+
     def _continues_pull(self, request: Request, client: Client) -> bool:
         if request.kind is Kind.MANIFEST:
             return self.admissions.is_in_outage(request.repository, client)
@@ -192,14 +199,14 @@ class Access:
         try:
             return await self._ask_in_outage(request, is_download=is_download)
         except UnansweredError as failure:
-            # A link can arrive later than its object, so this looks again.
-            if decide(failure.evidence) is not Verdict.OUTAGE or self._may_be_foreign(request, is_download=is_download):
+            is_outage = decide(failure.evidence) is Verdict.OUTAGE
+            if not is_outage or await self._is_foreign(request, is_download=is_download):
                 raise failure.failure from failure.failure.__cause__
             return await self.admit_as_before(request, failure, failure.failure)
         except RefusedError as refusal:
             can_log_in = client.shown is Shown.UNCHALLENGED and refusal.has_challenge
             is_kept = refusal.status in {*_DENIED, BLOCKED} and self._keeps(request.repository, refusal)
-            if not is_kept or can_log_in or self._may_be_foreign(request, is_download=is_download):
+            if not is_kept or can_log_in or await self._is_foreign(request, is_download=is_download):
                 raise
             return await self.admit_as_before(request, as_unanswered(str(refusal), kept=True), refusal)
 

@@ -12,9 +12,10 @@ client listener and the peer listener. Running downloads apply the same rule (`m
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.errors import NotFoundError
+from mirror.core.errors import NotFoundError, UnavailableError
 from mirror.core.oci import Digest
 
 if TYPE_CHECKING:
@@ -69,6 +70,12 @@ class Provenance:
     def is_linked(self, repository: Repository, digest: Digest) -> bool:
         """Whether every holder of an object serves it under a repository's name, wherever that holder has it from."""
         return digest in EMPTY or self._open.policy().is_all_open or self._links.has(repository, digest)
+
+    async def is_linked_here(self, repository: Repository, digest: Digest) -> bool:
+        """Whether the store has an object from a repository. Links follow it later, above all after a start."""
+        with suppress(UnavailableError):
+            return repository in await self._links.read_again(digest)
+        return False
 
     def may_share(self, origin: Repository, request: Request) -> bool:
         """Whether a request may read an object that is being downloaded from `origin`."""
