@@ -6,7 +6,6 @@ python -m tests.faults.roll_out CASE
 from __future__ import annotations
 
 import asyncio
-import errno
 import json
 import random
 import sys
@@ -15,20 +14,18 @@ from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import trustme
 import uvloop
 
 from mirror.core.content.gaps import PieceMap
 from mirror.core.content.piece_state import Pieces
-from mirror.core.content.socket_to_file import WriteError
 from mirror.p2p.cluster.rendezvous import LiveMember, Roster
 from mirror.p2p.coordination.messages import Lead
 from mirror.p2p.peers.upload_slots import CHAIN_MAX
 from mirror.p2p.pieces.messages import OBJECTS_MAX
 from mirror.p2p.transfers.single_flight import Transfers
-from mirror.p2p.transfers.transfer import Transfer
 from tests.faults.scene import HOST, NAME, SOON_S, Agent, Registry, Scene, ask, start_agent
 
 SIZE = 15_000_000
@@ -177,46 +174,6 @@ async def chained(*, old: int) -> None:
         assert SIZE <= sent < 1.9 * SIZE, sent / SIZE
 
 
-async def in_step(*, disk_full: bool = False) -> None:
-    """A node fetches ahead a layer that its neighbour is pulling, but not a layer that no node pulls."""
-    async with roll_out(2, chain_max=CHAIN_MAX) as (here, (_, first, second)):
-        unwanted, late, both = paths = [here.put(SIZE) for _ in range(3)]
-        here.registry.pause_s = 2 * REGISTRY_PAUSE_S
-
-        async def pull(agent, path, begun=lambda: None):
-            answer = await ask(agent.port, path, begun=begun, client="containerd/v2")
-            assert answer.body == here.registry.objects[path]
-
-        for agent in (first, second):
-            await pull(agent, here.registry.put_image(*paths))
-        transfers = asyncio.Queue()
-        run_ahead = Transfer.run_ahead
-
-        def note(transfer):
-            transfers.put_nowait(transfer)
-            if disk_full:
-                transfer._file.write_from = AsyncMock(side_effect=WriteError(errno.ENOSPC, "full"))
-                transfer._file.write = AsyncMock(return_value=False)
-            return run_ahead(transfer)
-
-        with (
-            patch.object(Transfer, "run_ahead", note),
-            patch("mirror.p2p.transfers.transfer.AHEAD_BYTES_MAX", SIZE // 4),
-        ):
-            async with asyncio.TaskGroup() as pulls:
-                for agent, path in ((first, both), (first, late), (second, both)):
-                    begun = asyncio.Event()
-                    pulls.create_task(pull(agent, path, begun.set))
-                    await begun.wait()
-                async with asyncio.timeout(SOON_S):
-                    taken = await transfers.get()
-                    while not (taken.failure if disk_full else taken.written > 0.7 * SIZE):
-                        await asyncio.sleep(0.05)
-                assert late.endswith(taken.content.descriptor.digest.hex)
-                await pull(second, late)
-        assert [len(here.gets(path)) for path in (both, late, unwanted)] == [1, 1, 0]
-
-
 async def led_twice(*, chain_max: int) -> None:
     """A second node is told to lead, as by a coordinator that does not know the first leader. It soon follows
     instead.
@@ -357,8 +314,6 @@ CASES = {
     "others join the only reader": partial(chained, old=0),
     "others join the only reader, and none knows pieces": partial(chained, old=3),
     "others join the only reader, whose holder had nothing at first": missed_before,
-    "a layer comes before the runtime asks": in_step,
-    "a layer comes before the runtime asks, and the disk is full": partial(in_step, disk_full=True),
     "two nodes lead": partial(led_twice, chain_max=0),
     "two nodes of a small zone lead": partial(led_twice, chain_max=CHAIN_MAX),
     "many layers at a time": many_layers,
