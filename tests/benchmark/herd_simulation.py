@@ -9,6 +9,7 @@ The scenes:
 - `faulty`: warm, while 5 % of the nodes die (half of them silently), and 5 % have a tenth of the uplink.
 - `zones`: cold, in three zones.
 - `leaders`: cold, and the leader is killed twice.
+- `joiners`: like `leaders`, but half of the nodes start only when the second leader is killed.
 - `stuck`: cold, and twice the leader stays alive but receives nothing for one F/u.
 - `late`: cold, the registry takes 9 s to its first byte, and then the leader receives nothing for a while.
 - `very_late`: like `late` with 14 s, in three zones.
@@ -26,8 +27,8 @@ The scenes:
 - `crowd`: in a large zone, followers are referred to each other, and wait while the leader makes progress.
 
 Times are in units of F/u, the image's size divided by a node's uplink. `herd_cluster` says which parts are real and
-which are simulated, and `herd_flows` describes the network model. Nodes need CPU time only in `busy`. All nodes start
-their pulls within 100 ms.
+which are simulated, and `herd_flows` describes the network model. Nodes need CPU time only in `busy`. The nodes that
+start together do so within 100 ms.
 """
 
 from __future__ import annotations
@@ -75,6 +76,8 @@ class Scene:
     zones: int = 1
     layers: int = 1
     faulty: bool = False
+    joiners_at: float = 0.0
+    """When every other node starts, in F/u."""
     leaders_killed: int = 0
     leaders_stuck: int = 0
     first_byte_s: float | None = None
@@ -95,6 +98,7 @@ SCENES = (
     Scene("faulty", warm=True, faulty=True, slowest_max=4.5),
     Scene("zones", zones=3, copies_max=1.05, crossed_max=2.4, slowest_max=3.0),
     Scene("leaders", leaders_killed=2, copies_max=1.5),
+    Scene("joiners", joiners_at=0.5, leaders_killed=2),
     Scene("stuck", leaders_stuck=2, slowest_max=4.0),
     Scene("late", first_byte_s=9.0, leaders_stuck=1, slowest_max=4.5),
     Scene("very_late", first_byte_s=14.0, leaders_stuck=1, zones=3, slowest_max=5.5, crossed_max=9.0),
@@ -201,7 +205,8 @@ async def play(scene: Scene, options: Options) -> Outcome:
     began = loop.time()
     moving = asyncio.create_task(cluster.network.run())
     faults = asyncio.create_task(disturb(scene, cluster, digests, pulling, rng, unit_s))
-    pulls = [node.spawn(later(node, rng.uniform(0, SPREAD_S), digests)) for node in pulling]
+    delays_s = [rng.uniform(0, SPREAD_S) + number % 2 * scene.joiners_at * unit_s for number in range(len(pulling))]
+    pulls = [node.spawn(later(node, delay_s, digests)) for node, delay_s in zip(pulling, delays_s, strict=True)]
     await asyncio.wait(pulls, timeout=ENOUGH * unit_s)
     await asyncio.wait([faults])
     faults.result()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from mirror.p2p.coordination import leases
 from mirror.p2p.coordination.plan import Plan
 from tests.benchmark.herd_simulation import SCENES, Options, Scene, play
 from tests.support.repetitions import first_in_ci
@@ -11,6 +12,7 @@ from tests.support.simulated_time import run
 
 NODES = 200
 [BUSY] = (scene for scene in SCENES if scene.cpu_share)
+[JOINERS] = (scene for scene in SCENES if scene.joiners_at)
 
 
 @pytest.mark.parametrize("seed", first_in_ci(1, [1, 5]))
@@ -30,6 +32,13 @@ def test_agents_that_are_short_of_cpu_take_one_copy(pieces: bool) -> None:
     assert outcome.never == 0
     assert outcome.slowest <= BUSY.slowest_max
     assert outcome.upstream <= BUSY.copies_max
+
+
+def test_the_contest_keeps_a_node_without_bytes_from_taking_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    options = Options(nodes=8, registry=1.0, downlink=1.0, seed=1)
+    assert run(play(JOINERS, options)).upstream < 1.05
+    monkeypatch.setattr(leases, "_contend", lambda *_, **__: None)
+    assert run(play(JOINERS, options)).upstream > 1.2
 
 
 @pytest.mark.parametrize("nodes", [24, pytest.param(300, marks=pytest.mark.release)])
