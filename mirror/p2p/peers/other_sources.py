@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from cachetools import TTLCache
 
     from mirror.core.content.source import Request, Source
+    from mirror.core.oci import Repository
     from mirror.upstream.source import Upstream
 
 TOKEN_S_MAX: Final = 3.0
@@ -55,6 +56,11 @@ class NoFallback:
     async def is_dead_end(self, request: Request, error: SourceError) -> bool:
         """Return True."""
         return True
+
+
+async def never_falls_back(_repository: Repository, _error: UnavailableError) -> bool:
+    """`Rescue.can_fall_back` for objects that no registry has."""
+    return False
 
 
 @dataclass(frozen=True, slots=True)
