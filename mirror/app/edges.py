@@ -65,6 +65,8 @@ def create_upstream(agent: Agent, link: PeerLink, create: Callable[..., Upstream
         find_registry_login=_find_login(agent, "registry_auth_file"),
         ranges_rule=lambda registry: agent.policy().of(registry).parallel_ranges,
         keeps_refused=lambda registry: agent.policy().of(registry).refused is Refused.KEEP,
+        # Any pod can be a job agent's client.
+        forbids_recent_logins=lambda name: bool(agent.settings.job_registries) or agent.policy().forbids_logins(name),
         # Docker pulls by itself, without its containerd's policy.
         has_destination_policy=lambda: agent.store.has_destination_policy and not agent.settings.docker_socket,
     )

@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from mirror.core.content.source import Body, Request
     from mirror.core.oci import Descriptor, Digest
     from mirror.p2p.transfers.single_flight import Transfers
-    from mirror.pull.access.check import Admitted, AdmittedSource
+
+    type Open = Callable[[], Awaitable[Content]]
+    type Describe = Callable[[], Awaitable[Descriptor]]
 
 TURN_S: Final = 1.0
 """How long a request waits before it may fall back. That is enough for a burst of small blobs to pass."""
@@ -47,7 +49,7 @@ NO_MEMORY: Final = "this agent has no memory for another download"
 
 
 class WithinBudget:
-    """An `AdmittedSource` in front of `source`.
+    """Lets downloads start in turn.
 
     - `is_stored` returns whether this node has a blob, and `is_held` whether any node has it.
     - `has_fallback` returns whether the client could get the blob from the registry.
@@ -55,7 +57,6 @@ class WithinBudget:
 
     def __init__(
         self,
-        source: AdmittedSource,
         budget: Budget,
         transfers: Transfers,
         *,
@@ -63,61 +64,54 @@ class WithinBudget:
         is_held: Callable[[Digest], bool],
         has_fallback: Callable[[Request], Awaitable[bool]],
     ) -> None:
-        self._source = source
         self._budget = budget
         self._transfers = transfers
         self._is_stored = is_stored
         self._is_held = is_held
         self._has_fallback = has_fallback
 
-    async def resolve(self, admitted: Admitted) -> Descriptor:
-        """Describe an object."""
-        return await self._source.resolve(admitted)
-
-    async def open(self, admitted: Admitted) -> Content:
-        """Open an object, by the module's table."""
-        request = admitted.request
+    async def open(self, request: Request, open_: Open, describe: Describe) -> Content:
+        """Call `open_`, by the module's table. `describe` supplies the headers of a response that has to wait."""
         if request.kind is not Kind.BLOB or self._is_stored(request.digest):
-            return await self._source.open(admitted)
+            return await open_()
         if self._transfers.descriptor(request) is None:
             share = self._budget.request_download(from_peer=self._is_held(request.digest))
         else:
             share = self._budget.take(0)
         try:
-            content = await self._wait(admitted, share) or await self._source.open(admitted)
+            content = await self._wait(request, share, open_, describe) or await open_()
         except BaseException:
             share.release()
             raise
         content.body = _CountedBody(content.body, share)
         return content
 
-    async def _wait(self, admitted: Admitted, share: Share) -> Content | None:
+    async def _wait(self, request: Request, share: Share, open_: Open, describe: Describe) -> Content | None:
         """Return None once the share is granted, or else content whose body goes on waiting."""
         if await share.wait(TURN_S):
             return None
-        has_fallback = await self._has_fallback(admitted.request)
+        has_fallback = await self._has_fallback(request)
         if share.is_granted:
             return None
         if has_fallback:
             raise UnavailableError(NO_MEMORY)
         with suppress(UnavailableError):  # a node may be downloading a blob that no source can describe
-            if content := await self._describe(admitted, share):
+            if content := await self._open_later(request, share, open_, describe):
                 return content
         if not await share.wait(WAIT_S_MAX):
             raise UnavailableError(NO_MEMORY)
         return None
 
-    async def _describe(self, admitted: Admitted, share: Share) -> Content | None:
+    async def _open_later(self, request: Request, share: Share, open_: Open, describe: Describe) -> Content | None:
         """Return content that opens its source later, or None unless the response is known to have a body."""
-        request = admitted.request
-        descriptor = await self._source.resolve(admitted)
+        descriptor = await describe()
         size = descriptor.size or 0
         positions = request.range.resolve(size) if request.range else range(size)
         if not positions:
             return None
 
         async def open_in_turn() -> Body:
-            opened = await self._source.open(admitted)
+            opened = await open_()
             if opened.positions != positions:
                 await opened.body.aclose()
                 raise UnavailableError(f"a source sent {opened.positions} instead of {positions}")

@@ -48,6 +48,9 @@ class MemoryStore:
     async def open(self, request: Request) -> Content:
         return Content(await self.resolve(request), *part_in_memory(self.objects[request.digest], request), "store")
 
+    def expect(self, _digest):
+        return None
+
     async def origins(self, digest: Digest) -> frozenset[Repository]:
         return frozenset(self.came_from.get(digest, ()))
 

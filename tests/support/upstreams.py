@@ -17,6 +17,7 @@ def upstream_of(registries: Registries, **changes) -> Upstream:
         "find_login": None,
         "find_registry_login": None,
         "keeps_refused": lambda _registry: False,
+        "forbids_recent_logins": lambda _registry: False,
         "has_destination_policy": lambda: False,
     }
     return Upstream(registries, **arguments | changes)

@@ -38,10 +38,10 @@ def test_each_section_names_its_modules() -> None:
     assert [section.partition("\n")[0] for section in sections if "\nModules:" not in section] == []
 
 
-def test_each_source_and_step_of_a_pull_names_one_file() -> None:
+def test_each_stage_of_a_pull_names_one_file() -> None:
     section = GUIDE.read_text().partition("\n## The life of a pull\n")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| (?!source |step ).*", section, re.MULTILINE)
-    assert len(rows) > 20
+    rows = re.findall(r"^\| (?!stage ).*", section, re.MULTILINE)
+    assert sum(row.startswith("| **") for row in rows) == 7
     assert [row for row in rows if not (ROOT / row.split("`")[-2]).is_file()] == []
 
 

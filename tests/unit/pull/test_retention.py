@@ -16,6 +16,7 @@ from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.pull.policy import RegistryPolicy
 from mirror.pull.retention import KEYS_MAX, REPORT_S_MAX, WAITING_MAX, PullReports
+from mirror.upstream.recent_logins import RecentLogins
 from tests.support.simulated_time import run
 from tests.unit.prefetch.shared_cluster import SharedCluster
 
@@ -36,6 +37,11 @@ class Scene:
             PullReports(self.cluster.add(str(number)), self, lambda: policy, random.Random(number), refused=self.note)
             for number in range(20)
         ]
+
+    @property
+    def recent_logins(self):
+        """Each agent has its own."""
+        return RecentLogins(lambda _: False)
 
     def note(self, request, refusal):
         self.refused.append((request.digest, refusal.status))

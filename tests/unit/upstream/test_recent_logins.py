@@ -10,9 +10,10 @@ from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Repository
 from mirror.upstream.challenge import basic_header
 from mirror.upstream.prefetch_logins import USERNAME
-from mirror.upstream.recent_logins import KEEP_S, RecentLogins, WithRecentLogin
+from mirror.upstream.recent_logins import KEEP_S, RecentLogins
 from tests.support.fakes import BLOB, FakeRegistry
 from tests.support.simulated_time import run
+from tests.support.stages import with_recent_login
 
 PASSWORD = basic_header("alice", "secret")
 MOVING = replace(BLOB, replaces_peer=True)
@@ -20,8 +21,8 @@ MOVING = replace(BLOB, replaces_peer=True)
 
 async def sent(request=MOVING, login=PASSWORD, after_s=0, is_protected=False, failure=None, pulls=1, layers=1):
     """The Authorization headers that reach the registry."""
-    logins, registry = RecentLogins(), FakeRegistry(failure=failure)
-    source = WithRecentLogin(registry, logins, lambda _: is_protected)
+    logins, registry = RecentLogins(lambda _: is_protected), FakeRegistry(failure=failure)
+    source = with_recent_login(registry, logins)
     for _ in range(pulls):
         logins.record(replace(BLOB, authorization=login))
         await asyncio.sleep(after_s)
@@ -65,9 +66,9 @@ def test_a_refused_login_is_not_sent_again(failure, times):
 
 def test_a_new_login_replaces_a_refused_one():
     async def scene():
-        logins = RecentLogins()
+        logins = RecentLogins(lambda _: False)
         registry = FakeRegistry(failure=RefusedError(401))
-        source = WithRecentLogin(registry, logins, lambda _: False)
+        source = with_recent_login(registry, logins)
         for login in ("Bearer expired", "Bearer new"):
             logins.record(replace(BLOB, authorization=login))
             with pytest.raises(RefusedError):
@@ -79,7 +80,7 @@ def test_a_new_login_replaces_a_refused_one():
 
 def test_a_login_is_not_found_after_the_age_that_the_caller_allows():
     async def scene():
-        logins = RecentLogins()
+        logins = RecentLogins(lambda _: False)
         logins.record(replace(BLOB, authorization=PASSWORD))
         await asyncio.sleep(10)
         assert logins.find(BLOB.repository, 11).header == PASSWORD
@@ -90,7 +91,7 @@ def test_a_login_is_not_found_after_the_age_that_the_caller_allows():
 
 @pytest.mark.simulated_time
 async def test_the_age_of_a_login_counts_from_its_last_lookup():
-    logins = RecentLogins()
+    logins = RecentLogins(lambda _: False)
     await asyncio.sleep(KEEP_S)
     logins.record(replace(BLOB, authorization=PASSWORD))
     assert logins.find(BLOB.repository, age_s_max=1)
@@ -98,8 +99,8 @@ async def test_the_age_of_a_login_counts_from_its_last_lookup():
 
 @pytest.mark.simulated_time
 async def test_in_each_pull_one_layer_tries_the_login_before_the_others_use_it_together():
-    logins = RecentLogins()
-    source = WithRecentLogin(SimpleNamespace(open=lambda _: asyncio.sleep(1)), logins, lambda _: False)
+    logins = RecentLogins(lambda _: False)
+    source = with_recent_login(SimpleNamespace(open=lambda _: asyncio.sleep(1)), logins)
     clock = asyncio.get_running_loop().time
     took_s = []
     for is_new_pull in (True, False, True):
