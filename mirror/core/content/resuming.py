@@ -82,9 +82,8 @@ def resuming(source: Source, request: Request, content: Content, start: int | No
     """
     if content.positions and not isinstance(content.body, MemoryBody):
         positions = content.positions if start is None else range(start, content.positions.stop)
-        content.body = ResumingBody(source, request, content, positions)
+        content.body = content.control = ResumingBody(source, request, content, positions)
         content.positions = positions
-        content.successor = None
         content.resumes = True
     return content
 
@@ -141,7 +140,7 @@ class ResumingBody:
                         if self._has_only_skipped:
                             self._silence = (self._position, 0.0)
                             continue
-                        if current.successor is not None and (rest := await self._successor()):
+                        if current.control is not None and (rest := await self._better_source()):
                             break
                         self._note_origins()
                         self._piece = chunk
@@ -173,6 +172,13 @@ class ResumingBody:
         self._piece = None
         self._continue_with(await self._open_rest())
 
+    async def successor(self, position: int) -> None:
+        """Offer none, because this loop changes sources by itself."""
+
+    def unshare(self) -> None:
+        """Release the leases of the current source."""
+        self._current.unshare()
+
     async def aclose(self) -> None:
         """Release the sources."""
         self._stop_checking()
@@ -186,7 +192,6 @@ class ResumingBody:
         self._silence = (self._position, 0.0)
         self._has_only_skipped = False
         self._content.lineage = rest.lineage
-        self._content.unshared = rest.unshared
         self._note_origins()
 
     def _fits(self, rest: Content) -> bool:
@@ -195,9 +200,8 @@ class ResumingBody:
         positions = rest.positions or range(0)
         return self._position <= positions.start <= latest and positions.stop == self._stop
 
-    async def _successor(self) -> Content | None:
-        successor = self._current.successor
-        return await successor(self._position) if successor and self._position < self._stop else None
+    async def _better_source(self) -> Content | None:
+        return await self._current.successor(self._position) if self._position < self._stop else None
 
     async def _recover(self, error: UnavailableError) -> Content:
         """Find the source that continues after the current one has ended early. Raises `NoSourceLeftError`.
@@ -216,7 +220,7 @@ class ResumingBody:
             await rest.body.aclose()
         if not isinstance(error, LeftBehindError):
             try:
-                if rest := await self._successor():  # the source was ended on purpose
+                if rest := await self._better_source():  # the source was ended on purpose
                     return rest
             except LeftBehindError as reason:
                 error = reason
@@ -310,7 +314,7 @@ class ResumingBody:
         connection, which makes `pieces` call `_recover`.
         """
         log.warning("%s stalls at byte %d: the registry is silent", self._request.digest, self._position)
-        self._current.unshared()  # Release the lease, so that a node that still reaches the registry can lead.
+        self._current.unshare()  # Release the lease, so that a node that still reaches the registry can lead.
         try:
             self._replacement = await self._reopen_patiently()
         except UnavailableError as error:

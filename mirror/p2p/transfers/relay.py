@@ -93,6 +93,9 @@ class Relay:
         self._transfer = transfer
         self._relayed.stream.leave()
 
+    def unshare(self) -> None:
+        """Do nothing, because a relay has released its leases at its start."""
+
     async def successor(self, position: int) -> Content | None:
         """Return the content from `position` on, after the holder's response has ended early.
 
@@ -108,7 +111,7 @@ class Relay:
         if self._file is not None and gaps is not None:
             gaps.pieces.skip(position)  # the bytes before `position` were relayed, so this node has no copy of them
         if self._transfer is None:
-            other = await self._relayed.successor(position) if self._relayed.successor else None
+            other = await self._relayed.successor(position)
             if other is None or self._file is None or gaps is None or not gaps.wanted:
                 return other  # none, or a faster source that is relayed as well
             self._file.skip(position)

@@ -19,7 +19,7 @@ from mirror.core.oci import Digest
 from mirror.p2p.transfers import single_flight, spool, transfer
 from mirror.p2p.transfers.single_flight import InFlight
 from mirror.p2p.transfers.spool import Spool
-from tests.support.fakes import BLOB, DATA, DIGEST, FakeRegistry
+from tests.support.fakes import BLOB, DATA, DIGEST, Control, FakeRegistry
 from tests.support.simulated_time import SimulatedLoop, run
 from tests.support.transfers import spool_in
 from tests.unit.p2p.transfers.place import Place, place
@@ -66,7 +66,7 @@ class Leading(FakeRegistry):
 
     async def open(self, request: Request) -> Content:
         content = await super().open(request)
-        content.unshared = lambda: setattr(self, "released", True)
+        content.control = Control(lambda: setattr(self, "released", True))
         return content
 
 
