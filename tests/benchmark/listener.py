@@ -36,7 +36,7 @@ async def main(port: int, layout: Path, *peers_urls: str) -> None:
             store = MemoryStore(answering_since=None) if peers_urls else OciLayout(layout, 10**12, guard=DiskGuard())
             node = await cluster.add(store=store, policy=OPEN, real_link=True, spool_bytes_max=0)
             context = KeyPair.generate(["127.0.0.1"]).server_context()
-            schemes = Schemes(lambda: context, lambda: True)
+            schemes = Schemes(lambda: context, accepts_plain=True)
             server = HttpServer(
                 node.client_app, "127.0.0.1", port, 1, observer=None, schemes=schemes, budget=node.agent.budget
             )

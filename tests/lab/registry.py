@@ -101,7 +101,7 @@ class Registry:
             *(f"oci:{layout}:{tag}", f"docker://{self.push_address}/{repository_and_tag}"),
         )
         if repository_and_tag in self._pushed:
-            await asyncio.sleep(TAG_MOMENT_S)  # until then, agents of 0.15.0 may share the previous answer
+            await asyncio.sleep(TAG_MOMENT_S)  # until then, agents may share the previous answer
         self._pushed.add(repository_and_tag)
 
     @property

@@ -16,7 +16,7 @@ from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, S
 from gossip.state.or_set import Epoch
 from gossip.wire.codec import decode, encode
 from tests.lab.cache import run
-from tests.lifecycle.versions import V0_15
+from tests.lifecycle.versions import V0_16
 
 if TYPE_CHECKING:
     import random
@@ -33,7 +33,7 @@ MODULES: Final = ("wire.codec", "config", "counters", "protocol.replica")
 def unpack(directory: Path) -> None:
     """Extract the released package into an empty directory. Raises `FetchError` if this clone lacks the commit."""
     archive = directory / "gossip.tar"
-    run("git", "archive", f"--output={archive}", V0_15, "gossip", directory=ROOT)
+    run("git", "archive", f"--output={archive}", V0_16, "gossip", directory=ROOT)
     shutil.unpack_archive(archive, directory)
 
 

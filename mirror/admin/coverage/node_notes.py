@@ -16,7 +16,7 @@ _TEXTS: Final = {
     ),
     "unchecked_nodes": (
         "These nodes could not be checked",
-        "Their peer port or runtime does not answer, or their agent is older. Run `skvaller doctor` there.",
+        "Their peer port or runtime does not answer. Run `skvaller doctor` there.",
     ),
 }
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SPARE_KEYS: Final = 1024
-"""The number of keys that are reserved for protection rules, the kill switch, flags, rollouts, pull reports and pushed
+"""The number of keys that are reserved for the kill switch, flags, rollouts, pull reports and pushed
 images. Only pushed images can need more, and a node whose keys no longer fit stops accepting copies of them
 (`mirror.push.reports`).
 """

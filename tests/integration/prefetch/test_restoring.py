@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined, all_see
 from tests.integration.impatient import IMPATIENT
-from tests.integration.ordinary import CHECKOUT, LAST_RELEASE, ordinary_cluster
+from tests.integration.ordinary import CHECKOUT, ordinary_cluster
 from tests.lab.hosted_registry import LOGIN
 from tests.lab.pods import create_container, pod, publish_pause
 from tests.lab.process import CommandError
@@ -23,7 +23,7 @@ PINS = "SKVALLER_CONTAINERD_PIN_BYTES_MAX"
 @pytest.mark.both_containerds
 @pytest.mark.timeout(300)
 async def test_a_prefetch_restores_the_layers_of_a_running_image_or_says_why_it_cannot(lab):
-    async with ordinary_cluster(lab, nodes=1, values="eks.yaml", disk_percent=82, side=LAST_RELEASE) as cluster:
+    async with ordinary_cluster(lab, nodes=1, values="eks.yaml", disk_percent=82) as cluster:
         await cluster.add_nodes(side=CHECKOUT, values="", discard_unpacked_layers=True)
         registry, (fresh, agent) = cluster.registry, cluster.agents
         node = agent.node
@@ -69,7 +69,7 @@ async def test_a_prefetch_restores_the_layers_of_a_running_image_or_says_why_it_
             assert shop.objects() <= node.content()
             await all_see(cluster.agents, shop.layers(), node.name)
             async with registry.front.failing(503):
-                await fresh.node.pull(shop.pinned)
+                await fresh.node.pull(shop.pinned, auth=LOGIN)
 
 
 @pytest.mark.timeout(300)

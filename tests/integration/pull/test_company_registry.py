@@ -34,6 +34,7 @@ from tests.integration.prefetch.progress import reasons
 from tests.lab.credential_provider import CredentialProvider
 from tests.lab.failing_server import FailingServer
 from tests.lab.hosted_registry import LOGIN, HostedRegistry
+from tests.lifecycle.versions import V0_15
 from tests.waiting import until
 
 TABLE = [
@@ -226,7 +227,7 @@ async def start_pod(node, seed, provider: CredentialProvider) -> ordinary.ChartA
     within = ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs none {node.directory}/etc && exec "$@"', "sh")
     agent = ordinary.ChartAgent(node, environment, (), ROOT, within)
     await agent.start()
-    released = {"PYTHONPATH": str(ordinary.code_of(ordinary.LAST_RELEASE)), "PYTHONSAFEPATH": "1"}
+    released = {"PYTHONPATH": str(ordinary.code_of(V0_15)), "PYTHONSAFEPATH": "1"}
     await node.run(*COMMAND, "configure", "--certs-dir", node.certs_d, environment=released)
     await agent.configure_containerd()
     return agent

@@ -13,7 +13,7 @@ from tests.integration.pull.rollouts import copies, pull_everywhere, registry_ov
 from tests.lab import Lab, Node
 from tests.lab.node import PullError
 from tests.lab.process import run
-from tests.lifecycle.versions import V0_15, change, eager, source
+from tests.lifecycle.versions import V0_16, change, eager, source
 from tests.waiting import until
 
 MEGABYTE = 1_000_000
@@ -92,7 +92,7 @@ async def test_no_pull_fails_or_uses_the_registry_while_agents_are_updated_to_us
 ) -> None:
     registry = await lab.add_registry()
     nodes = await lab.add_nodes(4)
-    older, today = source(V0_15, tmp_path), eager(tmp_path / "today")
+    older, today = source(V0_16, tmp_path), eager(tmp_path / "today")
     agents = await start_agents(nodes, registry, code=older)
     await slow_down(nodes)
     image = await registry.publish("lib/app:v1", [140 * MEGABYTE])

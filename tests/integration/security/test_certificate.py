@@ -246,12 +246,6 @@ async def test_an_update_a_rollback_and_the_setting_cost_no_pull_and_cleanup_lea
 
     await scene.restart()
     await scene.configure()
-    scene.code = old
-    await scene.run("cleanup")
-    assert {path.name for path, text in scene.files().items() if b"CERTIFICATE" in text} == {"skvaller.crt"}
-    assert await scene.pull() == []
-    scene.code = ROOT
-    await scene.configure()
     await scene.run("cleanup")
     assert scene.files() == before
 

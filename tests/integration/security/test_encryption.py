@@ -11,7 +11,7 @@ import pytest
 from tests.integration.agents import PEER_PORT, ROOT, Agent, all_met, all_see_image, start_agents
 from tests.lab import Lab
 from tests.lab.recorder import Recorder, shows
-from tests.lifecycle.versions import V0_15, source
+from tests.lifecycle.versions import V0_16, source
 
 LAYER_BYTES = 9_000_000
 NAME = b"payroll/ledger"
@@ -83,25 +83,15 @@ async def test_a_node_with_encryption_off_exposes_only_what_it_serves(lab: Lab) 
 
 
 @pytest.mark.release
-async def test_nodes_share_layers_during_an_update_and_a_rollback(lab: Lab, tmp_path) -> None:
-    old, registry = source(V0_15, tmp_path), await lab.add_registry()
+async def test_nodes_share_layers_encrypted_during_an_update_and_a_rollback(lab: Lab, tmp_path) -> None:
+    old, registry = source(V0_16, tmp_path), await lab.add_registry()
     one, two = agents = await start_agents(await lab.add_nodes(2), registry, code=old)
 
     async def restart(agent: Agent, code) -> None:
         await agent.update(code)
         await all_met(agents)
 
-    await restart(one, ROOT)
-    assert f"need plain requests: {two.node.name}." in await one.command("status")
-    assert (await Transfer().run(registry, two, one)).is_readable()
-    recorded = await Transfer().run(registry, one, two)
-    assert recorded.is_readable()
-
-    await restart(two, ROOT)
-    assert not (await Transfer().run(registry, one, two)).is_readable()
-    assert not await recorded.can_be_repeated()
-    assert "plain requests" not in await one.command("status")
-
-    await restart(two, old)
-    for holder, other in ((one, two), (two, one)):
-        assert (await Transfer().run(registry, holder, other)).is_readable()
+    for agent, code in ((one, ROOT), (two, ROOT), (two, old)):
+        await restart(agent, code)
+        for holder, other in ((one, two), (two, one)):
+            assert not (await Transfer().run(registry, holder, other)).is_readable()

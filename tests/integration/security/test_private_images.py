@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncGenerator
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -14,7 +12,6 @@ from tests.integration.agents import Agent, add_job_agent, all_met, all_see
 from tests.integration.security.protected import RULE, flags, start
 from tests.integration.security.requests import ask, registry_that_says_yes
 from tests.lab import Image, Lab, Login, Node, Registry
-from tests.lifecycle.versions import V0_15, source
 from tests.waiting import until
 
 ALICE = Login("alice", "correct horse", scheme="basic")
@@ -66,7 +63,6 @@ class Careless(NamedTuple):
     agents: list[Agent]
     pod: Node
     """The machine of a job agent, which lacks the rule too."""
-    has_last_release: bool
 
 
 @stores
@@ -110,10 +106,9 @@ async def test_a_private_image_is_shared_although_containerd_leaves_its_registry
 
 
 @pytest.fixture
-async def careless(lab: Lab, request: pytest.FixtureRequest, tmp_path: Path) -> AsyncGenerator[Careless]:
-    """Three nodes. The second lacks the rule that protects the registry, and may run the last release."""
-    store, released = request.param
-    code = source(V0_15, tmp_path) if released else None
+async def careless(lab: Lab, request: pytest.FixtureRequest) -> AsyncGenerator[Careless]:
+    """Three nodes. The second lacks the rule that protects the registry."""
+    store = request.param
     registry, image = await private(lab)
     place, evil = f"{registry.name}={registry.url}", f"evil.test=http://{lab.gateway}:7000"
     nodes = await add_nodes(lab, store, 3)
@@ -121,24 +116,17 @@ async def careless(lab: Lab, request: pytest.FixtureRequest, tmp_path: Path) -> 
     for node in nodes:
         rule = "" if node is nodes[1] else ",authorize=upstream"
         seed = nodes[0] if agents else None
-        agents.append(
-            await start(node, flags(node, store, places=[place + rule, evil]), seed, code if not rule else None)
-        )
+        agents.append(await start(node, flags(node, store, places=[place + rule, evil]), seed))
     await all_met(agents)
     if store == "containerd":
         for agent in agents:
             await agent.configure_containerd()
     jobs = await add_job_agent(lab, agents[::2], f"{place} {evil}")
     async with registry_that_says_yes(lab.gateway, 7000, {}):
-        yield Careless(store, image, nodes, agents, jobs.node, released)
+        yield Careless(store, image, nodes, agents, jobs.node)
 
 
-@pytest.mark.parametrize(
-    "careless",
-    [*((store, False) for store in STORES), ("containerd", True)],
-    ids=[*STORES, "last release"],
-    indirect=True,
-)
+@pytest.mark.parametrize("careless", STORES, indirect=True)
 async def test_a_rule_that_one_node_lacks_is_kept_by_all(careless: Careless) -> None:
     for holder in careless.nodes[:2]:
         await pull(holder, careless.store, careless.image)
@@ -146,9 +134,6 @@ async def test_a_rule_that_one_node_lacks_is_kept_by_all(careless: Careless) -> 
             place = f"{holder.name} has it, {node.name} is asked"
             assert await got(node, careless.image, "private.test") == set(), place
             assert await got(node, careless.image, "evil.test", "x/y") == set(), place
-    log = (careless.nodes[1].directory / "agent.log").read_text()
-    has_adopted = re.search(r"private\.test: protected here because the rules of n[13](, n[13])? say so", log)
-    assert bool(has_adopted) is careless.has_last_release, "0.15.0 needs the rule, and learns it from the others"
 
 
 async def test_a_careless_start_logs_what_is_exposed_without_revealing_secrets(lab: Lab) -> None:

@@ -10,7 +10,7 @@ from tests.k8s.image import build_image, export_image
 from tests.k8s.tools import CHART
 from tests.lab.registry import Login
 from tests.lab.steady_pulls import steady_pulls
-from tests.lifecycle.versions import V0_15, source
+from tests.lifecycle.versions import V0_16, source
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 async def test_no_pull_fails_in_an_update_and_a_rollback_and_uninstalling_leaves_no_certificate(
     lab, start_cluster, tmp_path
 ):
-    await asyncio.to_thread(lambda: export_image(tmp_path / "image", build_image("slim", V0_15)))
+    await asyncio.to_thread(lambda: export_image(tmp_path / "image", build_image("slim", V0_16)))
     private = await lab.add_registry("private.test", Login("me", "secret"))
     cluster = await start_cluster(2, as_installed=False)
     public = cluster.registry
@@ -27,7 +27,7 @@ async def test_no_pull_fails_in_an_update_and_a_rollback_and_uninstalling_leaves
     nodes = [each.node for each in cluster.nodes]
     before = cluster.certs()
     values = {"image.tag": "old", "seeding.service": False, "seeding.lease": True}
-    await cluster.install(source(V0_15, tmp_path) / "k8s" / "chart", **values)
+    await cluster.install(source(V0_16, tmp_path) / "k8s" / "chart", **values)
     await cluster.rolled_out()
 
     async def keys():
@@ -40,7 +40,7 @@ async def test_no_pull_fails_in_an_update_and_a_rollback_and_uninstalling_leaves
             await cluster.rolled_out()
         for node in nodes:
             hosts = (node.certs_d / "_default" / "hosts.toml").read_text()
-            assert ("BEGIN CERTIFICATE" in hosts) is (command == upgrade)
+            assert "BEGIN CERTIFICATE" in hosts
         image = await public.publish(f"lib/app:v{number}", [MEGABYTE])
         await asyncio.gather(*(node.pull(image.name) for node in nodes))
         assert sum(map(public.bytes_sent, image.layers())) == image.size()
