@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from gossip.protocol.outputs import Output
+    from gossip.state.epoch import Addition, Epoch
     from gossip.state.membership import Member
-    from gossip.state.or_set import Addition, Epoch
     from gossip.wire.messages import Message
 
 __all__ = ["Faults", "Port", "Simulation", "Snapshot"]

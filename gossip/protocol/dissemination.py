@@ -38,8 +38,9 @@ from gossip.wire.payload import content_bytes
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from gossip.state.epoch import Epoch
     from gossip.state.membership import Claim
-    from gossip.state.or_set import Delta, Epoch, Head, ORSet
+    from gossip.state.or_set import Delta, Head, ORSet
 
 PUBLISHED_BYTES_MAX: Final = 8 * 1024
 """The largest delta published for one owner. Every neighbour forwards it, so each byte is received about ten times."""

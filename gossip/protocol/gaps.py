@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Container
 
-    from gossip.state.or_set import Epoch, ORSet
+    from gossip.state.epoch import Epoch
+    from gossip.state.or_set import ORSet
     from gossip.wire.messages import Standing
 
 PULL_DELAY_S: Final = 0.02

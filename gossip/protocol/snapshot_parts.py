@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from gossip.state.cell import Cell
+    from gossip.state.epoch import Epoch
     from gossip.state.membership import Claim
-    from gossip.state.or_set import Delta, Epoch, ORSet
+    from gossip.state.or_set import Delta, ORSet
     from gossip.wire.messages import Standing
 
 PART_WORK_MAX: Final = 128

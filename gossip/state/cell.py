@@ -24,8 +24,8 @@ from gossip.state.index import audit_of
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator, Sequence
 
+    from gossip.state.epoch import Addition, Epoch
     from gossip.state.index import Index
-    from gossip.state.or_set import Addition, Epoch
 
 BASE_HASH_BYTES: Final = 16
 KEY_BYTES_MAX: Final = 1024

@@ -46,6 +46,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from gossip.state.cell import CHANGED_MAX, KEY_BYTES_MAX, NUMBERED_KEYS, Cell, base_hash
+from gossip.state.epoch import Addition, Epoch
 from gossip.state.index import Index
 
 if TYPE_CHECKING:
@@ -67,17 +68,6 @@ RETIRED_MAX: Final = 16
 """The maximum number of dropped cells whose elements wait to be removed from the index. A further dropped cell is
 removed immediately, however long that takes.
 """
-
-Addition = tuple[int, bytes]
-"""An element of a cell: the sequence number of its dot, and its key."""
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class Epoch:
-    """One run of an owner. The counter grows with each restart, and the nonce separates runs with the same counter."""
-
-    counter: int
-    nonce: int
 
 
 BOTTOM: Final = Epoch(0, 0)

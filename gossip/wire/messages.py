@@ -38,8 +38,9 @@ from typing import TYPE_CHECKING, Final
 from gossip.state.membership import PROTOCOL, Status
 
 if TYPE_CHECKING:
+    from gossip.state.epoch import Epoch
     from gossip.state.membership import Claim, Member
-    from gossip.state.or_set import Delta, Epoch, Head
+    from gossip.state.or_set import Delta, Head
 
 FINGERPRINT_BYTES: Final = 16
 BUCKETS: Final = 256

@@ -31,7 +31,8 @@ from gossip.wire.messages import PAIRS_PER_PART_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from gossip.state.or_set import Addition, Delta
+    from gossip.state.epoch import Addition
+    from gossip.state.or_set import Delta
 
 VARINT_BYTES_MAX: Final = 5
 

@@ -7,8 +7,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from mirror.app.agent import last_known_digest
-from mirror.app.prefetch import create_job_logins
+from mirror.prefetch.credential_provider import CredentialProvider
 from mirror.prefetch.credentials import examples
+from mirror.prefetch.job_logins import JobLogins
 from mirror.pull.access.anonymous import AnonymousRequests
 from mirror.pull.access.node_credentials import NodeCredentials
 from mirror.pull.access.open_here import OpenHere
@@ -45,3 +46,10 @@ def create_checks(
     )
     stack.push_async_callback(public.aclose)
     return open_here, public, StoredRepositories(upstream, agent.links, open_here, public, rng)
+
+
+def create_job_logins(agent: Agent, upstream: Upstream) -> JobLogins:
+    """Create `JobLogins`, with the credential provider if there is one."""
+    command = agent.settings.prefetch_provider
+    provider = CredentialProvider(command, agent.settings.prefetch_provider_images) if command else None
+    return JobLogins(upstream, agent.live.registries, provider)

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from mirror.core.content.response_record import Observer
     from mirror.core.content.source import Source
-    from mirror.core.content.trace import Observer
     from mirror.core.http_server.request_limits import RefusalObserver
     from mirror.push.service import PushService
     from mirror.push.token import PushTokens

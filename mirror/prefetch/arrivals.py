@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from mirror.core.content.source import Source
-    from mirror.core.observability.journal import Entry
+    from mirror.core.observability.entry import Entry
     from mirror.core.oci import Digest, Reference, Repository
 
 

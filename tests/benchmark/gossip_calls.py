@@ -23,8 +23,9 @@ from gossip.protocol.outputs import Reply
 from gossip.protocol.replica import Replica
 from gossip.protocol.snapshot_parts import Outgoing
 from gossip.state import overlay
+from gossip.state.epoch import Epoch
 from gossip.state.membership import DROP_S, MEMBERS_MAX, Claim, Member, Status
-from gossip.state.or_set import BOTTOM, KEYS_PER_OWNER_MAX, Epoch, Interval, LiveSet, ORSet, Outcome, Snapshot
+from gossip.state.or_set import BOTTOM, KEYS_PER_OWNER_MAX, Interval, LiveSet, ORSet, Outcome, Snapshot
 from gossip.wire import codec
 from gossip.wire.messages import (
     BUCKETS,

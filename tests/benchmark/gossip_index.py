@@ -16,9 +16,10 @@ import time
 from typing import TYPE_CHECKING
 
 from gossip.config import Config
+from gossip.state.epoch import Epoch
 from gossip.state.lookup import Lookup
 from gossip.state.membership import Member, Membership
-from gossip.state.or_set import Epoch, Interval, ORSet, Outcome, Snapshot
+from gossip.state.or_set import Interval, ORSet, Outcome, Snapshot
 from mirror.p2p.cluster.keys import group_of
 from tests.benchmark.figures import figure, memory_bytes, quantile
 

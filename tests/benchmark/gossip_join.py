@@ -29,8 +29,9 @@ import uvloop
 
 from gossip import ClusterSecret, Config, Member, Node
 from gossip.planning.sizes import AGENT_SETTINGS
+from gossip.state.epoch import Epoch
 from gossip.state.membership import Claim
-from gossip.state.or_set import Epoch, Snapshot
+from gossip.state.or_set import Snapshot
 from gossip.wire.messages import Deltas, Members, Sender
 from mirror.p2p.cluster.keys import group_of
 from tests.benchmark.figures import figure, memory_bytes, quantile

@@ -40,9 +40,9 @@ import logging
 import random
 import sys
 import time
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from mirror.core.oci import Digest
 from mirror.p2p.coordination import leases
@@ -55,6 +55,9 @@ from tests.benchmark.herd_flows import Link, Sample
 from tests.benchmark.herd_pieces import PieceCluster
 from tests.benchmark.herd_plot import to_svg
 from tests.support.simulated_time import run
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 GBIT = 125_000_000.0
 STEPS = 128

@@ -27,8 +27,9 @@ with atheris.instrument_imports(include=["gossip"]):
     from gossip.counters import Counters
     from gossip.errors import DecodeError
     from gossip.protocol.replica import Replica
+    from gossip.state.epoch import Epoch
     from gossip.state.membership import Claim, Member, Status
-    from gossip.state.or_set import Epoch, Head, Interval, LiveSet, Snapshot
+    from gossip.state.or_set import Head, Interval, LiveSet, Snapshot
     from gossip.wire.codec import decode, encode
     from gossip.wire.messages import (
         Ack,

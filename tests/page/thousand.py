@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
 from gossip import Config, Member, Node, Status
-from gossip.state.or_set import Epoch, Snapshot
+from gossip.state.epoch import Epoch
+from gossip.state.or_set import Snapshot
 from mirror.admin.api.events import EventStream
 from mirror.admin.api.images import Images
 from mirror.admin.api.known_objects import KnownObjects

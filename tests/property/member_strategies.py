@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from gossip.state.epoch import Epoch
 from gossip.state.membership import Member, Status
-from gossip.state.or_set import Epoch
 
 u32 = st.integers(0, 2**32 - 1)
 u64 = st.integers(0, 2**64 - 1)

@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.errors import DecodeError
+from gossip.state.epoch import Epoch
 from gossip.state.membership import Claim, Status
-from gossip.state.or_set import Epoch, Head, Interval, LiveSet, Snapshot
+from gossip.state.or_set import Head, Interval, LiveSet, Snapshot
 from gossip.wire.codec import decode, encode
 from gossip.wire.messages import (
     Ack,

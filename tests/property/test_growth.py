@@ -19,8 +19,9 @@ from gossip.counters import Counters
 from gossip.errors import DecodeError
 from gossip.protocol.replica import Replica
 from gossip.state import or_set
+from gossip.state.epoch import Epoch
 from gossip.state.membership import Claim, Member, Status
-from gossip.state.or_set import BOTTOM, Epoch, Head, Interval, LiveSet, Snapshot
+from gossip.state.or_set import BOTTOM, Head, Interval, LiveSet, Snapshot
 from gossip.wire.codec import DELTAS_KEPT, _known_delta, decode, encode
 from gossip.wire.messages import (
     BUCKETS,

@@ -14,8 +14,8 @@ from gossip.config import Config
 from gossip.counters import Counters
 from gossip.protocol.outputs import Publish
 from gossip.protocol.replica import Replica
+from gossip.state.epoch import Epoch
 from gossip.state.membership import MASS_GRACE_S, REFUTATION_MAX, Claim, Member, Membership, Status, Visibility
-from gossip.state.or_set import Epoch
 from gossip.wire.messages import Heartbeat, Members, Sender
 
 if TYPE_CHECKING:

@@ -10,14 +10,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from gossip.state import or_set
-from gossip.state.or_set import BOTTOM, Epoch, ORSet, Outcome
+from gossip.state.epoch import Epoch
+from gossip.state.or_set import BOTTOM, ORSet, Outcome
 from tests.property.tombstone_or_set import TombstoneORSet
 from tests.support.steps import outcome
 
 if TYPE_CHECKING:
     from random import Random
 
-    from gossip.state.or_set import Addition, Delta, Head
+    from gossip.state.epoch import Addition
+    from gossip.state.or_set import Delta, Head
 
 OWNERS = ("ann", "bob")
 REPLICAS = ("left", "right")

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import gc
+from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.protocol.snapshot_parts import PART_WORK_MAX, Incoming, Outgoing
-from gossip.state.or_set import BOTTOM, Epoch, ORSet, Outcome, Snapshot
-from gossip.wire.messages import Part
+from gossip.state.epoch import Epoch
+from gossip.state.or_set import BOTTOM, ORSet, Outcome, Snapshot
+
+if TYPE_CHECKING:
+    from gossip.wire.messages import Part
 
 OWNERS = ("ann", "bob", "cyd")
 EPOCH = Epoch(1, 1)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from gossip.protocol.outputs import Conflict, Link, Publish, Reply, SaveEpoch, SaveKeys, Send, Unlink
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from gossip.wire.codec import decode, encode
 from tests.lab.cache import run
 from tests.lifecycle.versions import V0_16

@@ -11,8 +11,8 @@ import pytest
 
 from gossip.simulated_network import Port
 from gossip.simulation import Faults, Simulation
+from gossip.state.epoch import Epoch
 from gossip.state.membership import GRACE_S, MASS_GRACE_S, REFUTATIONS_MIN, Claim, Status, Visibility
-from gossip.state.or_set import Epoch
 from tests.support.repetitions import first_in_ci
 
 CRASH_S = 10.0

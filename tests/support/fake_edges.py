@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 from starlette.datastructures import Headers
-from starlette.types import ASGIApp
 
 from gossip import Config, Member, Node, UnansweredError
 from mirror.core.content.source import Content, Request, part_in_memory
@@ -19,6 +17,11 @@ from mirror.p2p.cluster.keys import group_of
 from mirror.p2p.peers.connection import LateError, UnreachableError
 from mirror.stores.origin_changes import OriginChanges
 from mirror.upstream.source import Upstream
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Mapping
+
+    from starlette.types import ASGIApp
 
 
 @dataclass

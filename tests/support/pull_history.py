@@ -2,8 +2,8 @@
 
 import time
 
+from mirror.core.content.response_record import ResponseRecord
 from mirror.core.content.source import Content, MemoryBody, Request
-from mirror.core.content.trace import ResponseRecord
 from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
 from mirror.core.observability.pulls import PullTracker

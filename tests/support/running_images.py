@@ -11,7 +11,8 @@ from typing import NamedTuple
 from starlette.datastructures import QueryParams
 
 from gossip import Config, Member, Node, Status
-from gossip.state.or_set import Epoch, Snapshot
+from gossip.state.epoch import Epoch
+from gossip.state.or_set import Snapshot
 from mirror.admin.coverage.assessment import Assessor
 from mirror.admin.coverage.missing_grants import MissingGrant
 from mirror.admin.coverage.node_checks import NodeChecks

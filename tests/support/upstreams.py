@@ -1,8 +1,12 @@
 """The real registry client, for tests that need none of the agent around it."""
 
+from typing import TYPE_CHECKING
+
 from mirror.upstream.destination_policy import DestinationPolicy
-from mirror.upstream.endpoints import Registries
 from mirror.upstream.source import Upstream
+
+if TYPE_CHECKING:
+    from mirror.upstream.endpoints import Registries
 
 NO_POLICY = DestinationPolicy(lambda: False)
 

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from gossip import Node
-    from mirror.core.observability.journal import Entry, Journal
+    from mirror.core.observability.entry import Entry
+    from mirror.core.observability.journal import Journal
     from mirror.p2p.transfers.single_flight import Transfers
 
 NAMED_MAX: Final = 3

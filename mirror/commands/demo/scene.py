@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from mirror.core.content.trace import ResponseRecord, Step
+    from mirror.core.content.response_record import ResponseRecord
+    from mirror.core.content.trace import Step
 
 REPOSITORY: Final = Repository.parse("registry.example", "demo/python")
 TAG: Final = Tag.parse("{}.{}".format(*sys.version_info[:2]))

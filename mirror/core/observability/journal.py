@@ -1,8 +1,8 @@
 """Records recent requests, so that the log, the status page and the commands can show what was pulled, from where, and
 why.
 
-The journal observes the HTTP listeners (`mirror.core.content.trace.Observer`) and forwards each event to the next
-observer. It makes an entry and a log line for each response to a request for an object. Entries contain neither
+The journal observes the HTTP listeners (`mirror.core.content.response_record.Observer`) and forwards each event to the
+next observer. It makes an entry and a log line for each response to a request for an object. Entries contain neither
 credentials nor content.
 
 Each response is recorded under the name of its listener: `client` or `peer`, or `piece` for a piece
@@ -21,22 +21,22 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from cachetools import FIFOCache
 
-from mirror.core.content.trace import Step, StepKind
+from mirror.core.observability.entry import Entry
 from mirror.core.observability.logs import ResponseLogRecord
-from mirror.core.observability.text import route_text, short_reference, size_text, steps_text
 from mirror.core.oci import Tag
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from mirror.core.content.response_record import Observer, ResponseRecord
     from mirror.core.content.source import Request
-    from mirror.core.content.trace import Observer, ResponseRecord
+    from mirror.core.content.trace import Step
     from mirror.core.observability.pulls import PullTracker
 
 log = logging.getLogger("mirror.journal")
@@ -47,68 +47,10 @@ about ten.
 """
 RECENT_MAX: Final = 512
 MESSAGE_CHARACTERS_MAX: Final = 500
-RATE_BYTES_MIN: Final = 1_000_000
-"""The minimum size of a response whose rate is logged. The rate of a smaller one would mostly reflect latency."""
-SLOW_START_S: Final = 1.0
-"""The log mentions a wait for the first byte only if it took this long."""
 PIECE: Final = "piece"
 """The value of `face` for pieces sent to peers. These responses are listed while in progress, but not kept
 afterwards.
 """
-_REST_FROM_REGISTRY: Final = str(Step(StepKind.RESUMED, "upstream"))
-
-
-@dataclass(slots=True)  # not frozen, which would make creating one three times as slow
-class Entry:
-    """One response. The field names are JSON keys of the log and of the local API.
-
-    | field | meaning |
-    |---|---|
-    | `at` | when the request arrived, in Unix time |
-    | `seconds`, `duration_s` | the time until the first byte, and until the last |
-    | `source_s` | the time spent waiting for the source after the first byte; the rest was spent on the client |
-    | `source`, `holder` | where the content came from, and the peer's name if it came from one |
-    | `message` | why there was no content; in the log, this key has the whole line instead |
-    | `id` | the request's ID, with which its log line ends |
-    | `number` | grows by one with each entry of `Journal.recent` |
-    | `face` | the listener: `client`, `peer`, or `piece` for a piece sent to a peer |
-    | `kind` | `manifests` or `blobs` |
-    | `reader` | the member that sent the request |
-    | `size`, `bytes` | the size of the object, and how many bytes were sent |
-    | `steps` | messages about the sources that were tried |
-    | `tag` | the requested tag, or the tag that was just resolved to this manifest |
-    | `resolved` | the digest that a HEAD request for a tag returned |
-    | `pull` | the ID of the client's pull (`mirror.core.observability.pulls`), or 0 |
-    """
-
-    at: float
-    method: str
-    status: int
-    seconds: float
-    source: str = ""
-    holder: str = ""
-    message: str = ""
-    number: int = 0
-    id: str = ""
-    face: str = "client"
-    reader: str = ""
-    repository: str = ""
-    kind: str = ""
-    reference: str = ""
-    digest: str = ""
-    size: int | None = None
-    bytes: int = 0
-    duration_s: float = 0.0
-    complete: bool = False
-    steps: tuple[str, ...] = ()
-    source_s: float = 0.0
-    tag: str = ""
-    resolved: str = ""
-    pull: int = 0
-
-    def __str__(self) -> str:
-        """The entry as a log line."""
-        return _line(self)
 
 
 class Journal:
@@ -258,29 +200,3 @@ def _level(entry: Entry) -> int:
     registry's own challenge are part of every pull, and are logged only for debugging.
     """
     return logging.INFO if entry.resolved or entry.source == "aside" else logging.DEBUG
-
-
-def _line(entry: Entry) -> str:
-    reader = None if entry.face == "client" else entry.reader
-    what = f"{entry.repository} {entry.kind.removesuffix('s')} {short_reference(entry.reference)}"
-    if entry.resolved:
-        line = f"{entry.repository}:{entry.tag} resolved to {entry.resolved} in {entry.seconds:.2f} s"
-    elif entry.digest:
-        route = route_text(entry.source, entry.holder, reader)
-        if entry.holder and _REST_FROM_REGISTRY in entry.steps:
-            route += " and the registry"
-        line = f"{what}: {size_text(entry.bytes)} {route} {_timing(entry)}"
-    else:
-        whom = "" if reader is None else f" to {reader or 'another node'}"
-        why = f": {entry.message}" if entry.message else ""
-        line = f"{what}: answered {entry.status}{whom} after {entry.seconds:.2f} s{why}"
-    return f"{line}{steps_text(entry.steps, entry.holder)} [{entry.id}]"
-
-
-def _timing(entry: Entry) -> str:
-    text = f"in {entry.duration_s:.2f} s"
-    if entry.bytes >= RATE_BYTES_MIN and entry.duration_s > 0:
-        text += f", {size_text(entry.bytes / entry.duration_s)}/s"
-    if entry.seconds >= SLOW_START_S:
-        text += f", first byte after {entry.seconds:.1f} s"
-    return text if entry.complete else f"{text}, interrupted"

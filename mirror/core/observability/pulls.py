@@ -41,8 +41,8 @@ from mirror.core.registry_state import State
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from mirror.core.content.trace import ResponseRecord
-    from mirror.core.observability.journal import Entry
+    from mirror.core.content.response_record import ResponseRecord
+    from mirror.core.observability.entry import Entry
     from mirror.core.registry_state import Status
 
 QUIET_S: Final = 30.0

@@ -14,7 +14,7 @@ from cachetools import FIFOCache
 from mirror.core.oci import Kind
 
 if TYPE_CHECKING:
-    from mirror.core.content.trace import ResponseRecord
+    from mirror.core.content.response_record import ResponseRecord
     from mirror.core.oci import Digest
 
 OWN_CLIENT: Final = "skvaller-prefetch"

@@ -6,8 +6,9 @@ from dataclasses import replace
 from itertools import count
 
 from gossip.protocol.outputs import Send
+from gossip.state.epoch import Epoch
 from gossip.state.membership import Claim, Status
-from gossip.state.or_set import Epoch, Snapshot
+from gossip.state.or_set import Snapshot
 from gossip.wire.messages import Deltas, Members
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.keys import TagFact, TagKey, content_key

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from gossip import BindError, ClusterSecret, Config, EpochFileError, Node, UnansweredError
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from gossip.wire.codec import encode
 from gossip.wire.messages import QUESTION_BYTES_MAX, More, Sender
 from tests.integration.gossip.nodes import SECRET, WAIT_S, cluster, configs, listens_to, names

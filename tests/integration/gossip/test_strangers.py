@@ -11,7 +11,7 @@ import zmq
 
 from gossip import Config, Node
 from gossip.network.transport import Knock
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from gossip.wire.codec import MESSAGE_BYTES_MAX, encode
 from gossip.wire.messages import Join, Pull, Sender
 from tests.integration.gossip.nodes import OTHER_SECRET, SECRET, cluster, configs, member_keys, names, stranger

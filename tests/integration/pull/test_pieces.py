@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import re
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_met, all_see, start_agents
 from tests.integration.pull.rollouts import copies, pull_everywhere, registry_overtook
-from tests.lab import Lab, Node
 from tests.lab.node import PullError
 from tests.lab.process import run
 from tests.lifecycle.versions import V0_16, change, eager, source
 from tests.waiting import until
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.lab import Lab, Node
 
 MEGABYTE = 1_000_000
 LIMIT = ("rate", "300mbit", "burst", "200kb", "latency", "20ms")

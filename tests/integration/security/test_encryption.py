@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from itertools import count
+from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.integration.agents import PEER_PORT, ROOT, Agent, all_met, all_see_image, start_agents
-from tests.lab import Lab
 from tests.lab.recorder import Recorder, shows
 from tests.lifecycle.versions import V0_16, source
+
+if TYPE_CHECKING:
+    from tests.lab import Lab
 
 LAYER_BYTES = 9_000_000
 NAME = b"payroll/ledger"

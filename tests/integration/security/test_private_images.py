@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-from mirror.core.oci import Digest
 from tests.integration.agents import Agent, add_job_agent, all_met, all_see
 from tests.integration.security.protected import RULE, flags, start
 from tests.integration.security.requests import ask, registry_that_says_yes
 from tests.lab import Image, Lab, Login, Node, Registry
 from tests.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from mirror.core.oci import Digest
 
 ALICE = Login("alice", "correct horse", scheme="basic")
 PASSWORD = (ALICE.username, ALICE.password)

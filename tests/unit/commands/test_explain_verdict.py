@@ -8,7 +8,7 @@ import pytest
 
 from mirror.admin.api.explain import Explanation, Part
 from mirror.commands.explain import explanation_lines
-from mirror.core.observability.journal import Entry
+from mirror.core.observability.entry import Entry
 
 LOOKUP = Entry(1000.0, "HEAD", 200, 0.5)
 QUICK = Entry(1000.5, "GET", 200, 0.1, "peer", "b", digest="d", bytes=100, duration_s=0.2, complete=True)

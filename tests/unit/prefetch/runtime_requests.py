@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from mirror.core.content.response_record import ResponseRecord
 from mirror.core.content.source import Content, MemoryBody, Request
-from mirror.core.content.trace import ResponseRecord
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind
 
 DIGEST = Digest.of(b"something")

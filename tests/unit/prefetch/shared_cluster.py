@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from gossip import Member
 from gossip.counters import Gauges
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.keys import group_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 
 @dataclass

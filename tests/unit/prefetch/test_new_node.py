@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip import Member
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.images_in_use import PLATFORM
 from mirror.p2p.cluster.keys import Use

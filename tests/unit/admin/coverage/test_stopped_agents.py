@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from gossip import Status
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from mirror.admin.coverage import stopped_agents
 from mirror.admin.coverage.alerting import REPORTS_MIN
 from mirror.admin.coverage.stopped_agents import KEEP_S, PROBE_INTERVAL_S, SILENT_S_MAX, machine_answers

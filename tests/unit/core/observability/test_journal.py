@@ -7,18 +7,17 @@ import json
 import logging
 import re
 import time
-from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
 
-from mirror.core.content.chunks import Chunk
-from mirror.core.content.source import Body
 from mirror.core.content.trace import Step, StepKind
 from mirror.core.observability import journal as journal_module
-from mirror.core.observability.journal import Entry, Journal
+from mirror.core.observability.entry import Entry
+from mirror.core.observability.journal import Journal
 from mirror.core.observability.logs import WARNINGS_MAX, WINDOW_S, JsonFormatter, RateLimit
 from mirror.core.observability.metrics import Metrics
 from mirror.core.observability.pulls import PullTracker
@@ -28,6 +27,12 @@ from tests.support.manual_clock import Clock
 from tests.support.peer_object import DATA, DIGEST, PeerSource
 from tests.support.serving import serving
 from tests.waiting import HANG_S
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from mirror.core.content.chunks import Chunk
+    from mirror.core.content.source import Body
 
 
 class PausedBody:

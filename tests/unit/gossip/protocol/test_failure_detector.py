@@ -11,8 +11,8 @@ import pytest
 
 from gossip.config import Config
 from gossip.protocol.failure_detector import DRAWN_MAX, HEALTH_WORST, RELAYS_MAX, TICK_S_MIN, FailureDetector
+from gossip.state.epoch import Epoch
 from gossip.state.membership import Claim, Member, Membership, Status
-from gossip.state.or_set import Epoch
 from gossip.wire.messages import Ack, Nack, Ping, PingRequest
 
 if TYPE_CHECKING:

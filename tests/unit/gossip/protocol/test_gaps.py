@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 
 from gossip.protocol.gaps import Gaps
-from gossip.state.or_set import BOTTOM, Epoch, ORSet, Snapshot
+from gossip.state.epoch import Epoch
+from gossip.state.or_set import BOTTOM, ORSet, Snapshot
 
 EPOCH = Epoch(1, 1)
 

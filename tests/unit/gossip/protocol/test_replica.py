@@ -20,8 +20,9 @@ from gossip.protocol.replica import Replica
 from gossip.protocol.snapshot_parts import PIECE_PAIRS_MAX
 from gossip.state import membership, or_set
 from gossip.state.cell import SORTED_KEYS
+from gossip.state.epoch import Epoch
 from gossip.state.membership import DROP_S, Claim, Member, Status, Visibility
-from gossip.state.or_set import BOTTOM, Epoch, Head, Interval, LiveSet, ORSet, Snapshot
+from gossip.state.or_set import BOTTOM, Head, Interval, LiveSet, ORSet, Snapshot
 from gossip.state.overlay import AT_ONCE_MAX as IN_ONE_STEP_MAX
 from gossip.state.overlay import neighbours
 from gossip.wire.codec import decode, encode

@@ -7,8 +7,9 @@ import tracemalloc
 
 import pytest
 
+from gossip.state.epoch import Epoch
 from gossip.state.index import Index
-from gossip.state.or_set import Epoch, ORSet, Snapshot
+from gossip.state.or_set import ORSet, Snapshot
 
 
 def group_of(key: bytes) -> bytes | None:

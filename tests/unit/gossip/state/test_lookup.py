@@ -6,9 +6,10 @@ import random
 from dataclasses import dataclass, field, replace
 
 from gossip.config import Config
+from gossip.state.epoch import Epoch
 from gossip.state.lookup import Lookup
 from gossip.state.membership import Member, Membership, Status
-from gossip.state.or_set import Epoch, ORSet, Snapshot
+from gossip.state.or_set import ORSet, Snapshot
 
 EPOCH = Epoch(1, 1)
 KEY = b"key"

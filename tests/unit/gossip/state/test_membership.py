@@ -9,8 +9,8 @@ import pytest
 
 from gossip.config import Config
 from gossip.state import membership
+from gossip.state.epoch import Epoch
 from gossip.state.membership import DROP_S, GRACE_S, MASS_GRACE_S, Member, Membership, Status, Visibility
-from gossip.state.or_set import Epoch
 
 EPOCH = Epoch(1, 1)
 BEN = Member("ben", EPOCH, "192.0.2.2", 1, 2)

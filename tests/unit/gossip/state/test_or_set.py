@@ -9,7 +9,8 @@ import pytest
 
 from gossip.state import cell, or_set
 from gossip.state.cell import KEY_BYTES_MAX
-from gossip.state.or_set import BOTTOM, Delta, Epoch, Interval, LiveSet, ORSet, Outcome, Snapshot
+from gossip.state.epoch import Epoch
+from gossip.state.or_set import BOTTOM, Delta, Interval, LiveSet, ORSet, Outcome, Snapshot
 from tests.support.steps import outcome
 
 FIRST, SECOND = Epoch(1, 1), Epoch(2, 1)

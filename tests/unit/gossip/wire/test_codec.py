@@ -11,8 +11,9 @@ import pytest
 
 from gossip.errors import DecodeError
 from gossip.state.cell import KEY_BYTES_MAX
+from gossip.state.epoch import Epoch
 from gossip.state.membership import Claim, Member, Status
-from gossip.state.or_set import Epoch, Head, Interval, LiveSet, Snapshot
+from gossip.state.or_set import Head, Interval, LiveSet, Snapshot
 from gossip.wire import codec
 from gossip.wire.codec import FRAMES_MAX, MESSAGE_BYTES_MAX, TOPICS, decode, encode
 from gossip.wire.messages import (

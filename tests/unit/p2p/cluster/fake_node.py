@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gossip import Member
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from mirror.p2p.cluster.keys import group_of
 from mirror.p2p.cluster.tags import ClusterTags
 

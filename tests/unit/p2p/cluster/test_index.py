@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
 
 from gossip import Member
 from gossip.counters import Counters
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, Repository, Tag
 from mirror.p2p.cluster.advertisement_limit import AdvertisedKeys
@@ -22,6 +22,9 @@ from mirror.p2p.coordination.leases import GRACE_S, RENEW_S
 from mirror.stores import ContentAdded, ContentRemoved, StoreEvent, TagRemoved, TagSet
 from tests.unit.p2p.cluster.fake_node import FakeNode
 from tests.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 REPOSITORY = Repository("registry.test:5000", "lib/app")
 TAG = Tag("v1")

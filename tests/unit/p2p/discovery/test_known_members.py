@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
 from gossip import Member
-from gossip.state.or_set import Epoch
+from gossip.state.epoch import Epoch
 from mirror.p2p.discovery.known_members import ASKED_MAX, KEPT_MAX, KnownMembers
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 def members(*numbers: int) -> list[Member]:

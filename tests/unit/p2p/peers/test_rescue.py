@@ -7,10 +7,10 @@ import gc
 import logging
 import random
 import weakref
-from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from types import SimpleNamespace
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -24,12 +24,16 @@ from mirror.p2p.coordination.messages import Closed, Given, Lead, Small, write
 from mirror.p2p.peers import rescue
 from mirror.p2p.peers.health import FAILURES_IN_A_ROW, TIMING, Health, Timing
 from mirror.p2p.peers.ranking import PeerRanking
-from mirror.p2p.peers.source import Peers
 from tests.support.fakes import FakeRegistry, herd_of
 from tests.support.herds import ME, Listed, pace_of, paths_of, peers_of, rescue_of
 from tests.support.ports import free_port
 from tests.support.serving import answering, scripted
 from tests.waiting import HANG_S, until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from mirror.p2p.peers.source import Peers
 
 DATA = b"0123456789" * 10
 REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -24,6 +23,10 @@ from tests.support.simulated_time import SimulatedLoop, run
 from tests.support.transfers import spool_in
 from tests.unit.p2p.transfers.place import Place, place
 from tests.waiting import HANG_S, until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable
+    from pathlib import Path
 
 SIZED = replace(BLOB, size=len(DATA))
 

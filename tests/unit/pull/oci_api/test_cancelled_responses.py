@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from mirror.core.content.response_record import ResponseRecord
 from mirror.core.content.source import Content, MemoryBody
-from mirror.core.content.trace import ResponseRecord
 from mirror.core.errors import UnavailableError
 from mirror.core.http_server.asgi_extensions import ClientGoneError
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
