@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class ReplicaState:
     """The data of one replica.
 
     - `membership` has the records of the members, and `set` has the keys of all owners.

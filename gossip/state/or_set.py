@@ -137,7 +137,7 @@ class Head:
 Delta = Interval | LiveSet | Snapshot
 
 
-class Outcome(Enum):
+class MergeOutcome(Enum):
     """The result of merging a delta."""
 
     APPLIED = "applied"
@@ -325,31 +325,31 @@ class ORSet:
         cell = self.cells.get(owner)
         return Snapshot(owner, cell.epoch, cell.version, cell.elements()) if cell else None
 
-    def apply(self, delta: Delta) -> Outcome:
+    def apply(self, delta: Delta) -> MergeOutcome:
         """Join a delta into another owner's cell. It never raises for a delta that `gossip.wire.codec` accepts."""
         assert delta.owner != self.me
         epoch, version = self.at(delta.owner)
         if (delta.epoch, delta.version) <= (epoch, version):
-            return Outcome.STALE
+            return MergeOutcome.STALE
         if isinstance(delta, Snapshot):
             consistent = self._replace(delta)
         elif delta.epoch != epoch or delta.after > version:
-            return Outcome.GAP
+            return MergeOutcome.GAP
         elif isinstance(delta, Interval):
             cell = self.cells[delta.owner]
             if len(delta.removals) > CHANGED_MAX:
-                return Outcome.LONG
+                return MergeOutcome.LONG
             cell.delete(cell.find(delta.removals))
             consistent = self._extend(cell, delta.adds)
         elif self.cells[delta.owner].displaced(delta.after, len(delta.live)) > CHANGED_MAX:
-            return Outcome.LONG
+            return MergeOutcome.LONG
         else:
             consistent = self._apply_live_set(self.cells[delta.owner], delta)
         if consistent:
             self.cells[delta.owner].version = delta.version
-            return Outcome.APPLIED
+            return MergeOutcome.APPLIED
         self.forget(delta.owner)
-        return Outcome.CORRUPT
+        return MergeOutcome.CORRUPT
 
     def rebase(self, head: Head) -> Generator[None, None, bool] | None:
         """Move a cell to its owner's new epoch without a transfer, if the new base equals the cell's keys.
@@ -384,14 +384,14 @@ class ORSet:
         self._staged.append(cell)
         return cell
 
-    def install(self, owner: str, cell: Cell) -> Outcome:
+    def install(self, owner: str, cell: Cell) -> MergeOutcome:
         """Replace an owner's cell with a complete staged cell. If the staged cell is not newer, drop it instead."""
         if (cell.epoch, cell.version) <= self.at(owner):
             self.abandon(cell)
-            return Outcome.STALE
+            return MergeOutcome.STALE
         self._staged.remove(cell)
         self._put(owner, cell)
-        return Outcome.APPLIED
+        return MergeOutcome.APPLIED
 
     def abandon(self, cell: Cell) -> None:
         """Drop a staged cell."""

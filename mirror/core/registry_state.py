@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 
-class State(Enum):
+class RegistryState(Enum):
     """Whether this node can pull from a registry. `mirror.pull.outages` decides that."""
 
     UP = "up"
@@ -18,6 +18,6 @@ class State(Enum):
 class Status:
     """A registry's `state`, for how many seconds it has lasted, and the latest failure ("" while it is up)."""
 
-    state: State
+    state: RegistryState
     lasted_s: float
     reason: str

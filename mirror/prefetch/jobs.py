@@ -71,7 +71,7 @@ class CopyLogins(Enum):
     """All logins, because the settings list the image."""
 
 
-class State(Enum):
+class JobState(Enum):
     """The state of a prefetch job."""
 
     WAITING = "waiting"
@@ -103,7 +103,7 @@ class Status:
 
     image: str
     sources: frozenset[Source]
-    state: State = State.WAITING
+    state: JobState = JobState.WAITING
     wanted_at: float = 0.0
     """When the job was added to the queue."""
     since: float = 0.0
@@ -133,7 +133,7 @@ class Status:
     @property
     def ended(self) -> bool:
         """Whether the job is neither waiting nor running."""
-        return self.state not in {State.WAITING, State.PULLING}
+        return self.state not in {JobState.WAITING, JobState.PULLING}
 
     @property
     def with_credentials(self) -> bool:
@@ -157,7 +157,7 @@ class JobQueue:
     def is_making_copy(self) -> bool:
         """Whether the prefetcher works only for spare copies or restores. Without a job, it looks up a listed image."""
         unfinished = [each for each in self._all.values() if not each.ended]
-        running = [each for each in unfinished if each.state is State.PULLING]
+        running = [each for each in unfinished if each.state is JobState.PULLING]
         return all(each.sources <= {Source.COPIES, Source.RESTORE} for each in running or unfinished)
 
     def add(self, wish: JobRequest) -> bool:
@@ -178,11 +178,11 @@ class JobQueue:
         if old and old.ended:
             earlier_sources -= COMMANDS
         sources = earlier_sources | {wish.source}
-        joins_old = old and (not old.ended or (old.state is State.FAILED and wish.source not in COMMANDS))
+        joins_old = old and (not old.ended or (old.state is JobState.FAILED and wish.source not in COMMANDS))
         if old and joins_old:
             again_at = old.again_at
             # Only a command had requested the failed job, so it has no retry time yet.
-            if old.state is State.FAILED and again_at is None:
+            if old.state is JobState.FAILED and again_at is None:
                 again_at = old.since + RETRIES_S[0]
             self._all[wish.image] = replace(old, sources=sources, again_at=again_at, digest=wish.digest or old.digest)
         else:
@@ -201,7 +201,7 @@ class JobQueue:
         if old is None or wish.source not in old.sources:
             return
         sources = old.sources - {wish.source}
-        if sources or old.state is State.PULLING:
+        if sources or old.state is JobState.PULLING:
             self._all[wish.image] = replace(old, sources=sources)
         else:
             del self._all[wish.image]
@@ -209,7 +209,7 @@ class JobQueue:
     def retry(self, is_cured: IsCured) -> None:
         """Start these failed jobs again. A command's job is forgotten, so that no later request inherits its pause."""
         for each in self.all():
-            if each.state is State.FAILED and is_cured(each.image, each.obstacle):
+            if each.state is JobState.FAILED and is_cured(each.image, each.obstacle):
                 self._all[each.image] = replace(each, sources=each.sources - COMMANDS, failures=0)
                 self.waits(each.image, "")
         self.woken()
@@ -228,7 +228,7 @@ class JobQueue:
 
     def failed(self, source: Source) -> list[Status]:
         """Return the jobs of this source that are in the failed state."""
-        return [each for each in self._all.values() if source in each.sources and each.state is State.FAILED]
+        return [each for each in self._all.values() if source in each.sources and each.state is JobState.FAILED]
 
     def is_settled(self, source: Source) -> bool:
         """Whether all jobs of this source have ended."""
@@ -258,17 +258,17 @@ class JobQueue:
         """
         if (old := self._all.get(image)) and not old.sources:
             del self._all[image]
-        self._change(image, State.WAITING, reason=reason, again_at=again_s and self._clock() + again_s)
+        self._change(image, JobState.WAITING, reason=reason, again_at=again_s and self._clock() + again_s)
 
     def yields(self, image: str) -> None:
         """Move a slow job behind the jobs that have been moved back less often."""
         if old := self._all.get(image):
-            self._change(image, State.WAITING, turns=old.turns + 1)
+            self._change(image, JobState.WAITING, turns=old.turns + 1)
             self.waits(image, "it is slow, so other images go first")
 
     def pulls(self, image: str) -> None:
         """Record that the pull has started."""
-        self._change(image, State.PULLING)
+        self._change(image, JobState.PULLING)
 
     def progress(self, image: str, bytes_done: int, bytes_total: int) -> None:
         """Record how many bytes of the image have arrived."""
@@ -282,7 +282,7 @@ class JobQueue:
 
         With a `reason`, pods can start, but `obstacle` keeps this node from serving the layers.
         """
-        state = State.PRESENT if seconds is None else State.DONE
+        state = JobState.PRESENT if seconds is None else JobState.DONE
         self._change(image, state, seconds=seconds or 0.0, failures=0, reason=reason, obstacle=obstacle)
 
     def fails(
@@ -299,9 +299,9 @@ class JobQueue:
         again_at = None
         if old.sources - COMMANDS:
             again_at = self._clock() + (again_s or RETRIES_S[min(failures, len(RETRIES_S)) - 1])
-        self._change(image, State.FAILED, reason=reason, failures=failures, again_at=again_at, obstacle=obstacle)
+        self._change(image, JobState.FAILED, reason=reason, failures=failures, again_at=again_at, obstacle=obstacle)
 
-    def _change(self, image: str, state: State, **changes: float | str | Obstacle | None) -> None:
+    def _change(self, image: str, state: JobState, **changes: float | str | Obstacle | None) -> None:
         if old := self._all.get(image):
             changes = {"reason": "", "again_at": None, **changes}
             self._all[image] = replace(old, state=state, since=self._clock(), **changes)  # type: ignore[arg-type]
@@ -323,7 +323,7 @@ class JobQueue:
 
 def _is_due(each: Status, now: float) -> bool:
     """Whether a job may run now. If it has a retry time, that decides. Otherwise it may run if it is waiting."""
-    return each.state is State.WAITING if each.again_at is None else each.again_at <= now
+    return each.state is JobState.WAITING if each.again_at is None else each.again_at <= now
 
 
 def _rank(each: Status) -> tuple[int, int, int, float]:

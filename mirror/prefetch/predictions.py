@@ -46,7 +46,7 @@ PULLING_S: Final = 600.0
 """How long a pull, on this node or another one, is assumed to be running after it began."""
 
 
-class Outcome(Enum):
+class PredictionOutcome(Enum):
     """The outcome of a prediction."""
 
     OPEN = "open"
@@ -66,7 +66,7 @@ class Prediction:
     old: Digest
     made_at: float
     heard_at: float
-    outcome: Outcome = Outcome.OPEN
+    outcome: PredictionOutcome = PredictionOutcome.OPEN
 
     @property
     def image(self) -> str:
@@ -91,7 +91,7 @@ class Predictions:
         digest = update.new.digest
         in_repository = [each for each in self._all if each.repository == repository]
         same_image = [each for each in in_repository if each.digest == digest]
-        if same_image and same_image[-1].outcome is Outcome.OPEN:
+        if same_image and same_image[-1].outcome is PredictionOutcome.OPEN:
             same_image[-1].heard_at = now
             return []
         # The image's prediction has just ended, for example because it was replaced. This is probably still the same
@@ -100,30 +100,32 @@ class Predictions:
             return []
         if (repository, update.old) not in self._in_use or (repository, digest) in self._in_use:
             return []
-        ended = [each.outcome for each in in_repository if each.outcome is not Outcome.OPEN]
-        needs_confirmation = bool(same_image) or ended[-MISSES_MAX:] == [Outcome.MISS] * MISSES_MAX
+        ended = [each.outcome for each in in_repository if each.outcome is not PredictionOutcome.OPEN]
+        needs_confirmation = bool(same_image) or ended[-MISSES_MAX:] == [PredictionOutcome.MISS] * MISSES_MAX
         too_many = (
             len(same_image) >= TRIES_MAX or sum(each.made_at > now - 3600 for each in in_repository) >= HOURLY_MAX
         )
         if too_many or (needs_confirmation and not update.confirmed) or digest in self._pulled_at:
             return []
-        replaced = self._end([each for each in in_repository if each.old == update.old], Outcome.MISS)
+        replaced = self._end([each for each in in_repository if each.old == update.old], PredictionOutcome.MISS)
         self._all.append(Prediction(repository, digest, update.old, now, now))
         return [*replaced, self._all[-1]]
 
     def pulls(self, digest: Digest, now: float) -> list[Prediction]:
         """Record that this node's runtime is pulling an image, which makes its prediction a hit."""
         self._pulled_at[digest] = now
-        return self._end([each for each in self._all if each.digest == digest], Outcome.HIT)
+        return self._end([each for each in self._all if each.digest == digest], PredictionOutcome.HIT)
 
     def used(self, uses: frozenset[Use]) -> list[Prediction]:
         """Record the images that are in use here now, which makes their predictions hits."""
         self._in_use = {(parse_image_name(each.image)[0], each.digest) for each in uses}
-        return self._end([each for each in self._all if (each.repository, each.digest) in self._in_use], Outcome.HIT)
+        return self._end(
+            [each for each in self._all if (each.repository, each.digest) in self._in_use], PredictionOutcome.HIT
+        )
 
     def tick(self, now: float) -> list[Prediction]:
         """End overdue predictions as misses, and forget old ones."""
-        missed = self._end([each for each in self._all if each.heard_at <= now - EXPECTED_S], Outcome.MISS)
+        missed = self._end([each for each in self._all if each.heard_at <= now - EXPECTED_S], PredictionOutcome.MISS)
         self._all = [each for each in self._all if each.heard_at > now - REMEMBERED_S]
         self._pulled_at = {digest: at for digest, at in self._pulled_at.items() if at > now - PULLING_S}
         return missed
@@ -138,12 +140,14 @@ class Predictions:
         If so, the node that announced the update may still be downloading the image, and it is worth waiting for that
         node. Hits count too, because their prefetch job continues while the pod waits for a layer.
         """
-        predictions = [each for each in self._all if each.repository == repository and each.outcome is not Outcome.MISS]
+        predictions = [
+            each for each in self._all if each.repository == repository and each.outcome is not PredictionOutcome.MISS
+        ]
         return any(each.made_at > now - PULLING_S for each in predictions)
 
     @staticmethod
-    def _end(predictions: list[Prediction], outcome: Outcome) -> list[Prediction]:
-        ended = [each for each in predictions if each.outcome is Outcome.OPEN]
+    def _end(predictions: list[Prediction], outcome: PredictionOutcome) -> list[Prediction]:
+        ended = [each for each in predictions if each.outcome is PredictionOutcome.OPEN]
         for each in ended:
             each.outcome = outcome
         return ended

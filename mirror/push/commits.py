@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.core.errors import UnavailableError
 from mirror.core.oci import Digest, Tag
 from mirror.p2p.cluster.tag_precedence import Fact, Origin
-from mirror.push.catalog import Name, Record, Report, State
+from mirror.push.catalog import Name, Record, Report, ReportKind
 from mirror.push.files import NoSpaceError
 from mirror.push.lifetimes import subject_of
 from mirror.push.timing import Timing, monotonic
@@ -210,7 +210,7 @@ class Commits:
     def _publish(self, name: Name) -> None:
         """Gossip this node's current offers for a name, and forget the name if there are none."""
         offers = self._offers[name] or self._offers.pop(name)
-        self._reports.publish(name, "offers", [Report(State.OFFERS, self._reports.me, each) for each in offers])
+        self._reports.publish(name, "offers", [Report(ReportKind.OFFERS, self._reports.me, each) for each in offers])
 
     async def _confirmation(self, record: Record, outcome: str) -> list[str]:
         """Wait until a record or an offer is confirmed or superseded, and return its holders that keep copies.

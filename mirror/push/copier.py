@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.errors import SourceError
-from mirror.push.catalog import Name, Record, Report, State
+from mirror.push.catalog import Name, Record, Report, ReportKind
 from mirror.push.expiry import clock_problem
 from mirror.push.files import NoSpaceError
 from mirror.push.manifests import InvalidManifestError
@@ -106,7 +106,7 @@ class Copier:
 
     def _publish(self, name: Name) -> None:
         reports = [
-            Report(State.READY if copy.is_ready else State.DECLINES, self._reports.me, record, copy.declined)
+            Report(ReportKind.READY if copy.is_ready else ReportKind.DECLINES, self._reports.me, record, copy.declined)
             for record, copy in self._copies.get(name, {}).items()
             if copy.is_ready or copy.declined
         ]

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from mirror.core.disk import DiskGuard
     from mirror.core.oci import Digest, Kind
-    from mirror.push.catalog import Name, Record, State, Usage
+    from mirror.push.catalog import Name, Record, ReportKind, Usage
     from mirror.push.files import Files
 
 log = logging.getLogger(__name__)
@@ -230,7 +230,7 @@ class Directory:
                 self.discard(record)
         self.blobs.sweep()
 
-    async def save_names(self, records: list[Record], marks: list[tuple[State, Record]]) -> None:
+    async def save_names(self, records: list[Record], marks: list[tuple[ReportKind, Record]]) -> None:
         """Write the newest record of every name to disk for the next start. Raises `NoSpaceError`.
 
         The `marks` are written too: facts that every node remembers while an image exists (`mirror.push.catalog`).

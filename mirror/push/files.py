@@ -36,7 +36,7 @@ from mirror.core.errors import SourceError
 from mirror.core.oci import Digest
 from mirror.core.paths import exists, is_dir
 from mirror.core.threads import begin_in_thread
-from mirror.push.catalog import MARKS, Record, State
+from mirror.push.catalog import MARKS, Record, ReportKind
 from mirror.stores.blob_files import names_in
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Contents:
     replaced: list[Stored] = field(default_factory=list)
     extra: list[Stored] = field(default_factory=list)
     known: list[Record] = field(default_factory=list)
-    marks: list[tuple[State, Record]] = field(default_factory=list)
+    marks: list[tuple[ReportKind, Record]] = field(default_factory=list)
     is_draining: bool = False
 
 
@@ -178,7 +178,7 @@ class Files:
         document = {"record": record.to_json(), "objects": objects, "manifests": sorted(map(str, manifests))}
         _seal(document, _unverifiable, self.temporary(), file)
 
-    def write_names(self, records: list[Record], marks: list[tuple[State, Record]]) -> None:
+    def write_names(self, records: list[Record], marks: list[tuple[ReportKind, Record]]) -> None:
         """Write what the node remembers of the whole cluster."""
         document = {
             "records": [each.to_json() for each in records],
@@ -238,7 +238,7 @@ class Files:
                     found.known.append(stored.record)
                     if not has_checksum:
                         # Only 0.2.0 wrote records without a checksum, and `SHARED` marks that release's images.
-                        found.marks.append((State.SHARED, stored.record))
+                        found.marks.append((ReportKind.SHARED, stored.record))
         return found
 
 

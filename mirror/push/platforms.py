@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from mirror.push.catalog import REASON_CHARACTERS_MAX, Name, Report, State
+from mirror.push.catalog import REASON_CHARACTERS_MAX, Name, Report, ReportKind
 from mirror.push.variants import platforms, variants
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class PlatformReports:
                 with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
                     text = await self._directory.files.run(self._read, record.digest, self._directory.objects(record))
                     if text.isascii() and text.isprintable() and len(text) <= REASON_CHARACTERS_MAX:
-                        reports.append(Report(State.PLATFORMS, "", record, text))
+                        reports.append(Report(ReportKind.PLATFORMS, "", record, text))
             self._reports.publish(name, "platforms", reports)
 
     def _read(self, root: Digest, objects: Collection[Digest]) -> str:

@@ -27,7 +27,7 @@ from cachetools import FIFOCache
 from mirror.core.content.source import FirstOf, Request, read_all
 from mirror.core.errors import NotFoundError, SourceError
 from mirror.core.oci import DOCKER_HUB, MANIFEST_BYTES_MAX, Digest, Kind, Repository
-from mirror.push.catalog import Name, State
+from mirror.push.catalog import Name, ReportKind
 from mirror.push.manifests import InvalidManifestError, Manifest
 
 if TYPE_CHECKING:
@@ -88,8 +88,8 @@ class Repositories:
         """Like `has`, but replaced images and those of 0.2.0 count too."""
         if await self.has(repository, digest, replaced_too=True):
             return True
-        # `State.SHARED` marks the images that 0.2.0 stored.
-        shared = (record.digest for mark, record in self._reports.catalog.marks() if mark is State.SHARED)
+        # `ReportKind.SHARED` marks the images that 0.2.0 stored.
+        shared = (record.digest for mark, record in self._reports.catalog.marks() if mark is ReportKind.SHARED)
         return await self._is_below_any(repository, [each for each in shared if each], digest)
 
     async def manifests(self, repository: Repository) -> list[tuple[Record, Collection[Digest]]]:

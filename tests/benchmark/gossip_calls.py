@@ -25,7 +25,7 @@ from gossip.protocol.snapshot_parts import Outgoing
 from gossip.state import overlay
 from gossip.state.epoch import Epoch
 from gossip.state.membership import DROP_S, MEMBERS_MAX, Claim, Member, Status
-from gossip.state.or_set import BOTTOM, KEYS_PER_OWNER_MAX, Interval, LiveSet, ORSet, Outcome, Snapshot
+from gossip.state.or_set import BOTTOM, KEYS_PER_OWNER_MAX, Interval, LiveSet, MergeOutcome, ORSet, Snapshot
 from gossip.wire import codec
 from gossip.wire.messages import (
     BUCKETS,
@@ -187,7 +187,7 @@ def filled(adds: tuple[tuple[int, bytes], ...]) -> ORSet:
 def applied(what: str, adds: tuple[tuple[int, bytes], ...], delta: Delta) -> None:
     """Print how long it takes to apply a delta to the set `adds`, or to find that it would take too long."""
     held = iter([filled(adds) for _ in range(ROUNDS)])
-    shown(what, lambda: next(held).apply(delta), lambda result: result in {Outcome.APPLIED, Outcome.LONG})
+    shown(what, lambda: next(held).apply(delta), lambda result: result in {MergeOutcome.APPLIED, MergeOutcome.LONG})
 
 
 def cluster(count: int) -> tuple[Replica, list[Member]]:

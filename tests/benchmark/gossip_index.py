@@ -19,7 +19,7 @@ from gossip.config import Config
 from gossip.state.epoch import Epoch
 from gossip.state.lookup import Lookup
 from gossip.state.membership import Member, Membership
-from gossip.state.or_set import Interval, ORSet, Outcome, Snapshot
+from gossip.state.or_set import Interval, MergeOutcome, ORSet, Snapshot
 from mirror.p2p.cluster.keys import group_of
 from tests.benchmark.figures import figure, memory_bytes, quantile
 
@@ -122,7 +122,7 @@ def name_of(number: int) -> str:
 
 def assert_applied(held: ORSet, delta: Snapshot | Interval) -> None:
     outcome = held.apply(delta)
-    assert outcome is Outcome.APPLIED
+    assert outcome is MergeOutcome.APPLIED
 
 
 def timed[T](call: Callable[[T], object], arguments: Iterable[T]) -> list[float]:

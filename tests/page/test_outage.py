@@ -1,6 +1,6 @@
 """The live page during an outage."""
 
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from tests.page.browser import visiting
 from tests.page.thousand import simulated_agent
 from tests.support.pull_history import History
@@ -17,11 +17,11 @@ WARNINGS = """async () => {
 
 
 async def test_the_first_view_shows_failed_pulls_coverage_and_grouped_warnings(tmp_path, screenshots):
-    node, scene = History(State.UP), Scene()
+    node, scene = History(RegistryState.UP), Scene()
     node.start("early", "private")
     node.blob("private", 401)
     node.now += 100
-    node.report(State.DOWN)
+    node.report(RegistryState.DOWN)
     for tag, status in (("old", 503), ("new", 200), ("old", 503)):
         node.start(tag, f"layer of {tag}")
         node.blob(f"layer of {tag}", status)

@@ -3,7 +3,7 @@
 import re
 import time
 
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from tests.page.browser import visiting
 from tests.page.thousand import simulated_agent
 from tests.support.pull_history import SIZE, History
@@ -11,13 +11,13 @@ from tests.support.serving import serving
 
 
 async def test_a_lookup_a_running_pull_and_an_aborted_one_say_so(tmp_path, screenshots):
-    node = History(State.UP)
+    node = History(RegistryState.UP)
     node.start("aborted", "one")
     node.blob_part("one", range(SIZE), SIZE // 2)
     node.start("running", "two")
     node.unfinished = ends = []
     node.blob("two")
-    node.report(State.DOWN)
+    node.report(RegistryState.DOWN)
     node.tag("lookup")
     async with serving(simulated_agent(tmp_path, 3, journal=node.journal)) as url, visiting(url) as visit:
         await visit.shows("#latest-pulls", "Nothing was downloaded")

@@ -10,7 +10,7 @@ from gossip import Status
 from mirror.commands.demo.image_builder import build_image
 from mirror.commands.demo.scene import LOADED, TAG, load, running_agents
 from mirror.core.oci import Digest
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.p2p.cluster.keys import incomplete_key
 from tests.page import thousand as simulation
 from tests.page.browser import visiting
@@ -175,13 +175,13 @@ async def test_the_objects_follow_a_tag_that_moves(tmp_path):
 
 
 async def test_the_filter_of_pulls_matches_the_words_on_screen(tmp_path):
-    node = History(State.UP)
+    node = History(RegistryState.UP)
     node.source = "store"
     node.start("Kept", "one")
     node.blob("one")
     node.now += 100
     node.source = "peer"
-    node.report(State.DOWN)
+    node.report(RegistryState.DOWN)
     node.start("lost", "two")
     node.blob("two", 503)
     async with serving(simulated_agent(tmp_path, 3, journal=node.journal)) as url, visiting(url, "pulls") as visit:

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from gossip.state import or_set
 from gossip.state.epoch import Epoch
-from gossip.state.or_set import BOTTOM, ORSet, Outcome
+from gossip.state.or_set import BOTTOM, MergeOutcome, ORSet
 from tests.property.tombstone_or_set import TombstoneORSet
 from tests.support.steps import outcome
 
@@ -131,7 +131,7 @@ class Histories(RuleBasedStateMachine):
         if late:
             self.flying.append(delta)
         else:
-            assert self.apply(reader, delta) is Outcome.APPLIED
+            assert self.apply(reader, delta) is MergeOutcome.APPLIED
 
     @rule(reader=replicas, owner=owners)
     def rebase(self, reader: str, owner: str) -> None:
@@ -147,13 +147,13 @@ class Histories(RuleBasedStateMachine):
         self.readers[reader].forget(owner)
         self.reader_textbooks[reader, owner] = TombstoneORSet()
 
-    def apply(self, reader: str, delta: Delta) -> Outcome:
+    def apply(self, reader: str, delta: Delta) -> MergeOutcome:
         before = self.readers[reader].at(delta.owner)
         outcome = self.readers[reader].apply(delta)
         after = self.readers[reader].at(delta.owner)
-        assert outcome is not Outcome.CORRUPT
+        assert outcome is not MergeOutcome.CORRUPT
         assert after >= before, "P8: what is held of an owner never falls back, so an older epoch takes nothing away"
-        if outcome is not Outcome.GAP:
+        if outcome is not MergeOutcome.GAP:
             told = self.history[delta.owner, delta.epoch, delta.version]
             self.reader_textbooks[reader, delta.owner].merge(told.textbook)
         return outcome
@@ -175,7 +175,7 @@ class Histories(RuleBasedStateMachine):
         for reader in self.readers.values():
             for owner, writer in self.writers.items():
                 delta = writer.diff(owner, *reader.at(owner))
-                assert delta is None or reader.apply(delta) is Outcome.APPLIED
+                assert delta is None or reader.apply(delta) is MergeOutcome.APPLIED
                 assert reader.elements(owner) == writer.elements(owner)
             reader.check()
 
@@ -226,9 +226,9 @@ def test_a_delta_applies_at_every_version_of_its_interval(
         (replay.add if adding or number == 0 else replay.remove)(key)
     prefix = replay.diff("ann", BOTTOM, 0)
     if at and prefix is not None:
-        assert reader.apply(prefix) is Outcome.APPLIED
+        assert reader.apply(prefix) is MergeOutcome.APPLIED
     if delta is not None:
-        assert reader.apply(delta) is (Outcome.STALE if at == version else Outcome.APPLIED)
+        assert reader.apply(delta) is (MergeOutcome.STALE if at == version else MergeOutcome.APPLIED)
         assert reader.elements("ann") == writer.elements("ann")
 
 

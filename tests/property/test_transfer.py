@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from gossip.protocol.snapshot_parts import PART_WORK_MAX, Incoming, Outgoing
 from gossip.state.epoch import Epoch
-from gossip.state.or_set import BOTTOM, ORSet, Outcome, Snapshot
+from gossip.state.or_set import BOTTOM, MergeOutcome, ORSet, Snapshot
 
 if TYPE_CHECKING:
     from gossip.wire.messages import Part
@@ -48,7 +48,7 @@ def test_sets_of_any_size_arrive_in_small_parts(sizes: list[int], overlap: int) 
         assert part.last == (part is parts[-1])
         assert sum(len(piece.sequences) for piece in part.pieces) <= PART_WORK_MAX
         for owner, cell in incoming.take(part) or ():
-            assert target.install(owner, cell) is Outcome.APPLIED
+            assert target.install(owner, cell) is MergeOutcome.APPLIED
         target.check()
     for owner in OWNERS:
         assert target.at(owner) == source.at(owner)
@@ -69,7 +69,7 @@ def test_changes_during_a_transfer_do_not_affect_its_snapshot() -> None:
     incoming = Incoming("me", target, 0.0)
     for part in (first, *iter(outgoing.next, None)):
         for owner, cell in incoming.take(part) or ():
-            assert target.install(owner, cell) is Outcome.APPLIED
+            assert target.install(owner, cell) is MergeOutcome.APPLIED
     assert (target.at("ann"), target.elements("ann")) == (there, elements)
     source.sweep()
     size = len(source.index._keys)

@@ -8,7 +8,7 @@ from mirror.core.observability.journal import Journal
 from mirror.core.observability.metrics import Metrics
 from mirror.core.observability.pulls import PullTracker
 from mirror.core.oci import OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest, Kind, Repository, Tag
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.prefetch.jobs import JobQueue
 from mirror.prefetch.pods import PodPulls
 from mirror.upstream.health import RegistryHealth
@@ -40,7 +40,7 @@ class History:
         self.report(state)
 
     def report(self, state):
-        self.health.report(REPOSITORY.registry, state, "it answered <b>503</b>" * (state is not State.UP))
+        self.health.report(REPOSITORY.registry, state, "it answered <b>503</b>" * (state is not RegistryState.UP))
 
     def start(self, tag, *blobs):
         self.tag(tag)

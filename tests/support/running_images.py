@@ -16,7 +16,7 @@ from gossip.state.or_set import Snapshot
 from mirror.admin.coverage.assessment import Assessor
 from mirror.admin.coverage.missing_grants import MissingGrant
 from mirror.admin.coverage.node_checks import NodeChecks
-from mirror.admin.coverage.pull_tests import Outcome
+from mirror.admin.coverage.pull_tests import PullTestOutcome
 from mirror.admin.coverage.pushed_copies import PushedCopies
 from mirror.admin.coverage.report import CoverageReport
 from mirror.admin.coverage.space import Allowance
@@ -169,7 +169,7 @@ class Scene:
     async def _test(self, name, registries):
         """`outcomes` has the nodes that do not pass. One with None does not answer."""
         self.tested.append(name)
-        outcome = self.outcomes.get(name, Outcome.PASSED)
+        outcome = self.outcomes.get(name, PullTestOutcome.PASSED)
         return dict.fromkeys(registries, outcome) if outcome else {}
 
     async def _ask_member(self, name, path):

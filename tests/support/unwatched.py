@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Unwatched:
-    """A `mirror.commands.demo.client.Progress` that ignores all updates."""
+    """A `mirror.commands.demo.client.ProgressObserver` that ignores all updates."""
 
     def begin(self, name: str, size: int) -> None:
         """Do nothing."""

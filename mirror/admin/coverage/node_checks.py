@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
-from mirror.admin.coverage.pull_tests import Outcome
+from mirror.admin.coverage.pull_tests import PullTestOutcome
 from mirror.admin.coverage.risks import Risk
 from mirror.admin.coverage.spare_copies import runtime_members
 from mirror.admin.coverage.totals import some_names
@@ -34,7 +34,7 @@ REGISTRIES_PER_REQUEST: Final = 24
 """With this many of the longest names, a request stays below the 8 kB that an agent accepts."""
 USUAL_AGE_S_MAX: Final = 600.0
 """How long other reports than the outage check reuse a passed test. Each test leaves an error in the runtime's log."""
-_BYPASSES: Final = frozenset({Outcome.BYPASSED, Outcome.STARTING})
+_BYPASSES: Final = frozenset({PullTestOutcome.BYPASSED, PullTestOutcome.STARTING})
 
 
 @dataclass(slots=True)
@@ -105,7 +105,7 @@ class NodeChecks:
         async def check_some() -> None:
             for name in remaining:
                 outcomes = await self._outcomes(name, sorted(registries), age_s_max)
-                while waits and Outcome.RUNNING in outcomes.values():  # each answer has waited for a second
+                while waits and PullTestOutcome.RUNNING in outcomes.values():  # each answer has waited for a second
                     outcomes = await self._outcomes(name, sorted(registries), age_s_max)
                 self._record(found, name, outcomes)
 
@@ -120,13 +120,13 @@ class NodeChecks:
             found.bypassing[registry].add(name)
         if bypassed:
             self._bypassing.add(name)
-        elif Outcome.RUNNING not in outcomes.values():
+        elif PullTestOutcome.RUNNING not in outcomes.values():
             self._bypassing.discard(name)
-        if Outcome.STARTING in outcomes.values():
+        if PullTestOutcome.STARTING in outcomes.values():
             found.starting.add(name)
-        if Outcome.NO_RUNTIME in outcomes.values():
+        if PullTestOutcome.NO_RUNTIME in outcomes.values():
             found.untested.add(name)
-        if all(each in {Outcome.PASSED, Outcome.NO_RUNTIME, *_BYPASSES} for each in outcomes.values()):
+        if all(each in {PullTestOutcome.PASSED, PullTestOutcome.NO_RUNTIME, *_BYPASSES} for each in outcomes.values()):
             found.unchecked.discard(name)
 
     async def _outcomes(self, name: str, registries: Sequence[str], age_s_max: float) -> Mapping[str, object]:

@@ -55,7 +55,7 @@ class Fetched:
         return f"{self.source} {self.holder}".strip()
 
 
-class Progress(Protocol):
+class ProgressObserver(Protocol):
     """Receives the progress of a pull."""
 
     def begin(self, name: str, size: int) -> None:
@@ -71,7 +71,7 @@ class Progress(Protocol):
         ...
 
 
-async def pull(agent_url: str, repository: Repository, tag: Tag, progress: Progress) -> list[Fetched]:
+async def pull(agent_url: str, repository: Repository, tag: Tag, progress: ProgressObserver) -> list[Fetched]:
     """Pull an image through the agent at `agent_url`, and return its manifest, configuration and layers.
 
     Raises `PullError` if a request fails. A wrong digest or size raises no `PullError`, so check each `Fetched.right`.
@@ -87,7 +87,7 @@ async def pull(agent_url: str, repository: Repository, tag: Tag, progress: Progr
 
 
 class _Pull:
-    def __init__(self, session: aiohttp.ClientSession, repository: Repository, progress: Progress) -> None:
+    def __init__(self, session: aiohttp.ClientSession, repository: Repository, progress: ProgressObserver) -> None:
         self._session = session
         self._repository = repository
         self._progress = progress

@@ -55,7 +55,7 @@ class View:
         self._console.print(escape(text))
 
     @contextmanager
-    def pulling(self) -> Iterator[client.Progress]:
+    def pulling(self) -> Iterator[client.ProgressObserver]:
         """Yield an object that displays the progress of one pull."""
         if not self._console.is_terminal:
             yield _Lines(self)

@@ -36,7 +36,7 @@ from mirror.core.observability.registry_metrics import is_test_pull
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.observability.text import short_reference
 from mirror.core.oci import DOCKER_LIST, OCI_INDEX, Kind
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -66,11 +66,11 @@ IMAGE_OBJECTS_MAX: Final = 256
 
 INDEXES: Final = {OCI_INDEX, DOCKER_LIST}
 _REFUSALS: Final = frozenset({401, 403})
-_OUTAGES: Final = frozenset({State.DOWN, State.RATE_LIMITED})
+_OUTAGES: Final = frozenset({RegistryState.DOWN, RegistryState.RATE_LIMITED})
 _DOCTORS_REPOSITORY: Final = "docker.io/library/skvaller-doctor-"
 
 
-class Outcome(StrEnum):
+class PullOutcome(StrEnum):
     """How a pull has gone so far, by its name in JSON."""
 
     SERVED = "served"
@@ -79,7 +79,7 @@ class Outcome(StrEnum):
     FAILED = "failed"
 
 
-class Progress(StrEnum):
+class PullProgress(StrEnum):
     """How far the downloads of a pull have come, by its name in JSON."""
 
     LOOKUP = "lookup"
@@ -137,11 +137,11 @@ class PullRecord:
         if self.name:
             image += f"@{self.name}" if ":" in self.name else f":{self.name}"
         if self.failure:
-            outcome = Outcome.FAILED
+            outcome = PullOutcome.FAILED
         elif miss:
-            outcome = Outcome.FALLBACK
+            outcome = PullOutcome.FALLBACK
         else:
-            outcome = Outcome.SERVED
+            outcome = PullOutcome.SERVED
         return {
             "id": self.id,
             "image": image,
@@ -155,12 +155,12 @@ class PullRecord:
             "reason": _reason(miss) if miss else "",
         }
 
-    def _progress(self) -> Progress:
+    def _progress(self) -> PullProgress:
         if self.running:
-            return Progress.RUNNING
+            return PullProgress.RUNNING
         if any(self.unsent[each] > 0 for each in self.interrupted):
-            return Progress.ABORTED
-        return Progress.FINISHED if self.bytes else Progress.LOOKUP
+            return PullProgress.ABORTED
+        return PullProgress.FINISHED if self.bytes else PullProgress.LOOKUP
 
 
 class PullTracker:
@@ -334,7 +334,7 @@ class PullTracker:
     def _miss(self, pull: PullRecord, miss: Entry) -> None:
         pull.misses[miss.reference] = miss
         status = self._status(pull)
-        if miss.status == 503 and not miss.tag and not (status and status.state is State.CUT_OFF):
+        if miss.status == 503 and not miss.tag and not (status and status.state is RegistryState.CUT_OFF):
             earlier = self._missed_by.get(key := (pull.repository, miss.reference, pull.is_prefetch), pull)
             self._missed_by[key] = pull
             if miss.reference in earlier.misses and 0 < pull.began_at - earlier.ended_at < RETRY_S_MAX:
@@ -356,7 +356,7 @@ class PullTracker:
         status = self._status(pull)
         state = status.state if status and self._clock() - status.lasted_s <= pull.ended_at + QUIET_S else None
         for miss in pull.misses.values():
-            is_certain = pull.is_last_known or (state is State.DOWN and miss.status not in _REFUSALS)
+            is_certain = pull.is_last_known or (state is RegistryState.DOWN and miss.status not in _REFUSALS)
             if is_certain or (not pull.is_open and state in _OUTAGES):
                 self._fail(pull, miss)
 

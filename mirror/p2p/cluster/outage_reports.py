@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.core.ticks import to_tick
 from mirror.p2p.cluster.images_in_use import MEMBERS_MAX
 from mirror.p2p.cluster.keys import OUTAGE_GROUP
@@ -30,7 +30,7 @@ FAILED_PULL_S: Final = 600.0
 _FAILED_PULLS: Final = OUTAGE_GROUP + b"failed_pulls"
 _SWITCHED_OFF: Final = OUTAGE_GROUP + b"switched_off"
 _RUNTIME_DOWN: Final = OUTAGE_GROUP + b"runtime_down"
-_REPORTED: Final = frozenset({State.DOWN.value, State.RATE_LIMITED.value})
+_REPORTED: Final = frozenset({RegistryState.DOWN.value, RegistryState.RATE_LIMITED.value})
 
 
 async def publish_outages(

@@ -7,7 +7,7 @@ import time
 
 from mirror.prefetch import configured
 from mirror.prefetch.configured import follow_configuration
-from mirror.prefetch.jobs import JobQueue, State
+from mirror.prefetch.jobs import JobQueue, JobState
 from tests.support.simulated_time import run
 from tests.waiting import HANG_S, until
 
@@ -20,7 +20,7 @@ async def test_jobs_follow_the_configured_list_and_are_added_again_periodically(
 
     async def waiting(*wanted):
         async def right():
-            return [each.image for each in wishes.all() if each.state is State.WAITING] == list(wanted)
+            return [each.image for each in wishes.all() if each.state is JobState.WAITING] == list(wanted)
 
         await until(right, HANG_S)
 
@@ -47,4 +47,4 @@ def test_changes_to_the_list_do_not_postpone_the_check_of_the_other_images():
         following.cancel()
         return wishes.get("stays").state
 
-    assert run(scene()) is State.WAITING
+    assert run(scene()) is JobState.WAITING

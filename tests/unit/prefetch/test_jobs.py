@@ -12,8 +12,8 @@ from mirror.prefetch.jobs import (
     RETRIES_S,
     JobQueue,
     JobRequest,
+    JobState,
     Source,
-    State,
 )
 
 
@@ -48,7 +48,7 @@ def test_requests_for_one_image_share_one_job(wishes):
     wishes.pulls("a")
     assert wishes.add(JobRequest("a", Source.COMMAND))
     assert wishes.next() is None
-    assert [(each.state, each.sources) for each in wishes.all()] == [(State.PULLING, {Source.JOIN, Source.COMMAND})]
+    assert [(each.state, each.sources) for each in wishes.all()] == [(JobState.PULLING, {Source.JOIN, Source.COMMAND})]
     assert len(woken) == 2
 
 

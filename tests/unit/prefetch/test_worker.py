@@ -14,7 +14,7 @@ from mirror.core.errors import UnavailableError
 from mirror.core.oci import Kind, parse_image_name
 from mirror.prefetch import worker as worker_module
 from mirror.prefetch.arrivals import Arrived
-from mirror.prefetch.jobs import JobRequest, Source, State
+from mirror.prefetch.jobs import JobRequest, JobState, Source
 from mirror.prefetch.pullers import PullFailedError
 from tests.unit.prefetch.runtime_requests import answer
 from tests.unit.prefetch.worker_scene import DIGEST, IMAGE, PINNED, Scene
@@ -31,9 +31,9 @@ def scene(tmp_path, monkeypatch):
 async def test_a_missing_image_is_pulled_and_a_present_one_is_not(scene):
     async with scene.working():
         scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
-        assert (await scene.ended()).state is State.DONE
+        assert (await scene.ended()).state is JobState.DONE
         scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
-        assert (await scene.ended()).state is State.PRESENT
+        assert (await scene.ended()).state is JobState.PRESENT
         await until(lambda: scene.images.dropped)
     assert len(scene.images.begun) == 1
     assert scene.counted.results == ["pulled", "present"]
@@ -50,10 +50,10 @@ async def test_a_pull_yields_to_a_pod_and_resumes_after_the_quiet_period(scene):
         await until(lambda: scene.images.cancelled)
         scene.images.gate.set()
         await asyncio.sleep(0.4)
-        assert scene.wishes.get(IMAGE).state is State.WAITING, "the pod's pull goes on"
+        assert scene.wishes.get(IMAGE).state is JobState.WAITING, "the pod's pull goes on"
         assert "pod" in scene.wishes.get(IMAGE).reason
         scene.pods.ended(layer)
-        assert (await scene.ended()).state is State.DONE
+        assert (await scene.ended()).state is JobState.DONE
     assert scene.counted.pauses == 1
     assert set(scene.ended_unread) == {"registry.test"}, "the agent stops as well"
 
@@ -63,7 +63,7 @@ async def test_a_full_disk_fails_the_job_before_the_pull_starts(scene):
     async with scene.working():
         scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         status = await scene.ended()
-    assert status.state is State.FAILED
+    assert status.state is JobState.FAILED
     assert "prefetch_disk_percent_max is 0" in status.reason
     assert not scene.images.begun
     assert scene.counted.results == ["disk"]
@@ -84,7 +84,7 @@ async def test_a_refused_image_fails_with_the_reason_and_the_next_job_runs(scene
     async with scene.working():
         scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         scene.wishes.add(JobRequest("registry.test/b:1", Source.CONFIGURED))
-        assert (await scene.ended("registry.test/b:1")).state is State.DONE
+        assert (await scene.ended("registry.test/b:1")).state is JobState.DONE
         assert scene.wishes.get(IMAGE).reason == "the registry refuses it"
 
 
@@ -92,7 +92,7 @@ async def test_an_unavailable_runtime_is_retried_a_limited_number_of_times(scene
     scene.images.failing = [UnavailableError("it is away")] * 3
     async with scene.working():
         scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
-        assert (await scene.ended()).state is State.DONE
+        assert (await scene.ended()).state is JobState.DONE
         scene.images.there.clear()
         scene.images.failing = [UnavailableError("it is away")] * 100
         scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
@@ -104,7 +104,7 @@ async def test_an_unexpected_exception_fails_one_job_and_not_the_agent(scene, ca
     async with scene.working():
         scene.wishes.add(JobRequest(IMAGE, Source.CONFIGURED))
         scene.wishes.add(JobRequest("registry.test/b:1", Source.CONFIGURED))
-        assert (await scene.ended("registry.test/b:1")).state is State.DONE
+        assert (await scene.ended("registry.test/b:1")).state is JobState.DONE
     assert "KeyError" in scene.wishes.get(IMAGE).reason
     assert "oddity" in caplog.text
 
@@ -116,7 +116,7 @@ async def test_nothing_is_pulled_while_mirroring_is_off(scene):
         await until(lambda: scene.wishes.get(IMAGE).reason)
         assert not scene.images.begun
         scene.mirroring = True
-        assert (await scene.ended()).state is State.DONE
+        assert (await scene.ended()).state is JobState.DONE
 
 
 async def test_a_deleted_image_is_fetched_again_only_for_a_command(scene):
@@ -129,7 +129,7 @@ async def test_a_deleted_image_is_fetched_again_only_for_a_command(scene):
         assert "deleted" in status.reason
         assert scene.wishes.next_in_s() > worker_module.DELETED_S - 60
         scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
-        assert (await scene.ended()).state is State.DONE
+        assert (await scene.ended()).state is JobState.DONE
 
 
 @pytest.mark.parametrize("source", [Source.JOIN, Source.COPIES])
@@ -189,7 +189,7 @@ async def test_predicted_and_private_images_are_staged_without_credentials(scene
     scene.limits.prefetch_auth_file.write_text('{"auths": {"registry.test": {"username": "a", "password": "b"}}}')
     async with scene.working():
         scene.wishes.add(wish)
-        assert (await scene.ended(wish.image)).state is State.DONE
+        assert (await scene.ended(wish.image)).state is JobState.DONE
     assert (scene.staged.begun, scene.images.begun) == (([(PINNED, None)], []) if staged else ([], [(IMAGE, None)]))
 
 
@@ -261,7 +261,7 @@ async def test_a_very_slow_download_lets_other_jobs_go_first(scene, monkeypatch,
         await (scene.ended(PINNED) if crawls else asyncio.sleep(0.15))
         assert bool(scene.staged.there) == crawls
         scene.images.gate.set()
-        assert (await scene.ended()).state is State.DONE
+        assert (await scene.ended()).state is JobState.DONE
 
 
 async def test_an_image_that_no_source_has_now_does_not_hold_up_the_next(scene, monkeypatch):
@@ -270,8 +270,8 @@ async def test_an_image_that_no_source_has_now_does_not_hold_up_the_next(scene, 
     async with scene.working():
         scene.wishes.add(JobRequest(IMAGE, Source.COMMAND))
         scene.wishes.add(JobRequest("registry.test/b:1", Source.CONFIGURED))
-        assert (await scene.ended("registry.test/b:1")).state is State.DONE
-        assert scene.wishes.get(IMAGE).state is State.WAITING
+        assert (await scene.ended("registry.test/b:1")).state is JobState.DONE
+        assert scene.wishes.get(IMAGE).state is JobState.WAITING
 
 
 @pytest.mark.parametrize(("source", "pulls"), [(Source.COMMAND, 1), (Source.CONFIGURED, 0)])

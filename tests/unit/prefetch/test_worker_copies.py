@@ -11,7 +11,7 @@ from mirror.core.disk import DiskGuard, NoSpaceError
 from mirror.core.oci import Digest
 from mirror.p2p.cluster.copy_obstacles import Obstacle
 from mirror.prefetch.cover.pinned_copies import PinningCopier
-from mirror.prefetch.jobs import CopyLogins, JobRequest, Source, State
+from mirror.prefetch.jobs import CopyLogins, JobRequest, JobState, Source
 from mirror.prefetch.own_client import Manifest
 from mirror.prefetch.pullers import PullFailedError, obstacle_of
 from mirror.stores.spare_copies import Need
@@ -67,19 +67,19 @@ async def test_a_copy_is_only_pinned_and_gets_the_auth_file_unless_a_tenant_coul
     scene = CopyScene(tmp_path)
     scene.is_open = is_open
     scene.images.there = {PINNED} if is_present else set()
-    assert await scene.run(Source.COPIES, copy_logins=logins, need=Need.LISTED) is State.DONE
+    assert await scene.run(Source.COPIES, copy_logins=logins, need=Need.LISTED) is JobState.DONE
     assert (scene.copier.begun, scene.copier.need) == ([(PINNED, login)], Need.LISTED)
     assert scene.images.begun == scene.staged.begun == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [NoSpaceError("full"), PullFailedError("refused")])
-@pytest.mark.parametrize(("source", "state"), [(Source.RESTORE, State.DONE), (Source.COPIES, State.FAILED)])
+@pytest.mark.parametrize(("source", "state"), [(Source.RESTORE, JobState.DONE), (Source.COPIES, JobState.FAILED)])
 async def test_only_a_restore_pulls_an_image_that_cannot_be_pinned(tmp_path, error, source, state):
     scene = CopyScene(tmp_path)
     scene.copier.failing = [error]
     assert await scene.run(source) is state
-    assert bool(scene.images.there) == (state is State.DONE)
+    assert bool(scene.images.there) == (state is JobState.DONE)
 
 
 @pytest.mark.slow
@@ -105,7 +105,7 @@ async def test_a_restore_never_preloads_an_image_that_needs_a_pull_secret(tmp_pa
     scene.images.there = {PINNED} if harmless == "present" else set()
     scene.private = harmless != "public"
     state = await scene.run(Source.RESTORE)
-    assert (state is State.FAILED, scene.images.there) == ((False, {PINNED}) if harmless else (True, set()))
+    assert (state is JobState.FAILED, scene.images.there) == ((False, {PINNED}) if harmless else (True, set()))
     assert harmless or str(error or "Set prefetch_copies") in scene.wishes.get(PINNED).reason
 
 

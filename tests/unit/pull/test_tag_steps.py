@@ -11,7 +11,7 @@ import pytest
 
 from mirror.core.errors import OverQuotaError, RefusedError, SourceError
 from mirror.core.oci import Descriptor, Repository, Tag
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.p2p.cluster.keys import TagStatus
 from mirror.p2p.cluster.tag_precedence import Fact, Origin
 from mirror.pull.outages.detection import as_unanswered
@@ -68,7 +68,7 @@ class Node:
             return error
 
     def is_down_already(self):
-        self.condition.report(REGISTRY, State.DOWN)
+        self.condition.report(REGISTRY, RegistryState.DOWN)
         self.condition.lasted(REGISTRY, Server.REGISTRY, WAIT_S)
         return self
 
@@ -82,7 +82,7 @@ async def test_the_store_records_the_tag_of_a_registry_on_this_machine_but_the_c
 async def test_an_answer_ends_an_outage():
     node = Node().is_down_already()
     await node.pull()
-    assert node.condition.status(REGISTRY).state is State.UP
+    assert node.condition.status(REGISTRY).state is RegistryState.UP
 
 
 # The token server.

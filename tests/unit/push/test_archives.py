@@ -17,7 +17,7 @@ from mirror.core.oci import OCI_INDEX, Digest
 from mirror.push.archives import ArchiveError, read_archive
 from mirror.push.archives.compression import zstd
 from mirror.push.archives.images import REFERENCE, SUBJECT
-from mirror.push.catalog import Name, Record, Report, State
+from mirror.push.catalog import Name, Record, Report, ReportKind
 from mirror.push.manifests import InvalidManifestError, Manifest
 from mirror.push.variants import platforms
 from tests.unit.push.agents import descriptor, manifest
@@ -127,7 +127,9 @@ def test_the_parsers_raise_only_their_own_errors():
     chance = random.Random(0)
     entry = descriptor(manifest(BASE), platform={"os": "linux"})
     root = json.dumps({"mediaType": OCI_INDEX, "manifests": [entry], "subject": entry}).encode()
-    report = Report(State.HOLDS, "a", Record(cluster_name("app", ["skvaller.internal"]), Digest.of(b""), version=1))
+    report = Report(
+        ReportKind.HOLDS, "a", Record(cluster_name("app", ["skvaller.internal"]), Digest.of(b""), version=1)
+    )
     assert Report.parse(report.key) == report
     for _ in range(400):
         parsed = Report.parse(b"H" + mutated(chance, report.key[1:]))
@@ -146,7 +148,7 @@ def test_the_longest_report_fits_into_a_gossip_key():
     name = cluster_name(f"skvaller.internal/{'a' * 153}:{'t' * 128}", ["skvaller.internal"])
     record = Record(Name(name.repository, name.reference), digest, 10**13, digest, 10**10, 10**10, 10**13)
     assert len(str(name)) == 300
-    assert len(Report(State.DECLINES, "n" * 253, record, "r" * 1000).key) <= 1024
+    assert len(Report(ReportKind.DECLINES, "n" * 253, record, "r" * 1000).key) <= 1024
 
 
 @pytest.mark.slow

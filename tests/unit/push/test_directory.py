@@ -14,7 +14,7 @@ from mirror.core.disk import DiskGuard, Space
 from mirror.core.errors import NotFoundError
 from mirror.core.oci import Digest, Kind, Repository, Tag
 from mirror.push.blobs import UPLOADED_S
-from mirror.push.catalog import REPLACED_S, Name, Record, State
+from mirror.push.catalog import REPLACED_S, Name, Record, ReportKind
 from mirror.push.directory import Directory
 from mirror.push.files import Files, NoSpaceError
 
@@ -213,9 +213,9 @@ async def test_a_drained_node_stays_drained_until_that_is_undone(node):
 
 
 async def test_a_node_remembers_the_names_and_marks_of_images_that_it_does_not_hold(node):
-    await node.directory.save_names([NEW], [(State.ATTACHED, NEW)])
+    await node.directory.save_names([NEW], [(ReportKind.ATTACHED, NEW)])
     found = await node.restart()
-    assert (found.known, found.marks) == ([NEW], [(State.ATTACHED, NEW)])
+    assert (found.known, found.marks) == ([NEW], [(ReportKind.ATTACHED, NEW)])
 
 
 @pytest.mark.parametrize("kind", ["current", "replaced", "extra"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.upstream.health import IN_VAIN_S, LATELY_S, WAITED_S, RegistryHealth
 from tests.support.manual_clock import Clock
 
@@ -59,9 +59,9 @@ def test_a_limit_on_downloads_outlasts_resolved_tags() -> None:
     condition = RegistryHealth(Clock(1000.0))
     condition.download_limited("docker.io", "429")
     condition.resolved("docker.io")
-    assert condition.status("docker.io").state is State.RATE_LIMITED
+    assert condition.status("docker.io").state is RegistryState.RATE_LIMITED
     condition.downloaded("docker.io")
-    assert condition.status("docker.io").state is State.UP
+    assert condition.status("docker.io").state is RegistryState.UP
 
 
 def test_a_failure_after_an_expired_one_is_a_new_outage() -> None:
@@ -69,7 +69,7 @@ def test_a_failure_after_an_expired_one_is_a_new_outage() -> None:
     condition = RegistryHealth(clock)
     for passed_s, lasted_s in ((0, 0), (10, 10), (LATELY_S + 1, 0)):
         clock.now += passed_s
-        condition.report("docker.io", State.DOWN, "503")
+        condition.report("docker.io", RegistryState.DOWN, "503")
         assert condition.status("docker.io").lasted_s == lasted_s
 
 
@@ -79,6 +79,6 @@ def test_a_rate_limit_for_tags_is_remembered_after_the_next_pull_has_worked() ->
     condition.tag_limited("a", "429")
     condition.download_limited("b", "429")
     condition.resolved("a")
-    assert (condition.status("a").state, condition.limited_tags()) == (State.UP, ["a"])
+    assert (condition.status("a").state, condition.limited_tags()) == (RegistryState.UP, ["a"])
     clock.now += LATELY_S
     assert condition.limited_tags() == []

@@ -11,7 +11,7 @@ import pytest
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import Repository, Tag
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.upstream.bypasses import Bypasses, Cause
 from mirror.upstream.challenge import basic_header
 from mirror.upstream.connecting import ConnectTimeoutError, DialTimeoutError
@@ -279,7 +279,7 @@ def test_a_rate_limited_mirror_is_asked_again_only_if_the_runtime_uses_it(mirror
 def test_an_unreachable_registry_is_explained_only_by_an_error_response_of_the_runtimes_cache(mirror, error, is_named):
     hosts = Hosts(mirror, error)
     hosts.pull()
-    hosts.health.report(REGISTRY, State.CUT_OFF)
+    hosts.health.report(REGISTRY, RegistryState.CUT_OFF)
     assert (REGISTRY in hosts.health.failing_caches()) == is_named
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from mirror.core.errors import RefusedError
 from mirror.core.oci import Tag
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.upstream.error_responses import OutageError
 from tests.support.serving import answering, scripted
 from tests.unit.upstream.scripted_registry import DIGEST, NAMED, REGISTRY, REPOSITORY, TYPE, upstream_at, wanted
@@ -24,7 +24,7 @@ from tests.unit.upstream.scripted_registry import DIGEST, NAMED, REGISTRY, REPOS
 )
 async def test_an_agent_that_is_cut_off_sends_only_probes_until_one_is_answered(status, headers, is_answer) -> None:
     async with scripted(answering(status, headers)) as server, upstream_at(server.url) as upstream:
-        upstream.condition.report(REGISTRY, State.CUT_OFF, "the connection was refused")
+        upstream.condition.report(REGISTRY, RegistryState.CUT_OFF, "the connection was refused")
         with pytest.raises(OutageError, match="the connection was refused"):
             await upstream.resolve(wanted(Tag("v1")))
         assert (await upstream.prober.probe(REPOSITORY, Tag("none")) is None) is is_answer

@@ -10,7 +10,7 @@ import pytest
 from mirror.commands.explain import explanation_lines
 from mirror.core.errors import RefusedError
 from mirror.core.oci import Tag
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.p2p.cluster.tag_precedence import Origin
 from mirror.pull.policy import Deleted, Policy, Refused, RegistryPolicy, Tags
 from mirror.upstream.error_responses import LoginMissingError, OutageError
@@ -60,16 +60,21 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, i
 @pytest.mark.parametrize(
     ("state", "failure", "options", "words"),
     [
-        (State.UP, RefusedError(404), {"deleted": Deleted.KEEP}, "it is served"),
-        (State.UP, RefusedError(404), {"deleted": Deleted.KEEP, "shows": False}, "a pull without credentials fails"),
-        (State.UP, RefusedError(404), {"gone": True}, "the last known digest"),
-        (State.UP, RefusedError(401), {}, "even with a revoked password"),
-        (State.UP, None, {"tags": Tags.CLUSTER}, "reuses that answer"),
-        (State.DOWN, OutageError("down"), {}, "a pull that needs this object fails"),
-        (State.DOWN, OutageError("down"), {"tags": Tags.NEVER}, "does not get this digest"),
-        (State.DOWN, OutageError("down"), {"is_open": False}, "only clients that the registry accepted"),
-        (State.DOWN, OutageError("down"), {"recalled": True}, "this image was recalled"),
-        (State.CUT_OFF, OutageError("down"), {}, "asks it directly"),
+        (RegistryState.UP, RefusedError(404), {"deleted": Deleted.KEEP}, "it is served"),
+        (
+            RegistryState.UP,
+            RefusedError(404),
+            {"deleted": Deleted.KEEP, "shows": False},
+            "a pull without credentials fails",
+        ),
+        (RegistryState.UP, RefusedError(404), {"gone": True}, "the last known digest"),
+        (RegistryState.UP, RefusedError(401), {}, "even with a revoked password"),
+        (RegistryState.UP, None, {"tags": Tags.CLUSTER}, "reuses that answer"),
+        (RegistryState.DOWN, OutageError("down"), {}, "a pull that needs this object fails"),
+        (RegistryState.DOWN, OutageError("down"), {"tags": Tags.NEVER}, "does not get this digest"),
+        (RegistryState.DOWN, OutageError("down"), {"is_open": False}, "only clients that the registry accepted"),
+        (RegistryState.DOWN, OutageError("down"), {"recalled": True}, "this image was recalled"),
+        (RegistryState.CUT_OFF, OutageError("down"), {}, "asks it directly"),
     ],
 )
 async def test_the_text_follows_the_rules_of_a_pull(state, failure, options, words):
@@ -77,7 +82,7 @@ async def test_the_text_follows_the_rules_of_a_pull(state, failure, options, wor
 
 
 async def test_the_rule_for_a_refusal_has_its_own_line_and_a_link_to_its_costs():
-    _, meaning, rule, _, link, *_ = (await explain(History(State.UP), RefusedError(403))).splitlines()
+    _, meaning, rule, _, link, *_ = (await explain(History(RegistryState.UP), RefusedError(403))).splitlines()
     assert meaning.endswith("accepts the client's credentials)")
     assert rule.endswith(f'set refused = "keep" in [registries."{REPOSITORY.registry}"].')
     assert "docs/troubleshooting.md#if-the-registry-refuses-everyone" in link
@@ -85,13 +90,13 @@ async def test_the_rule_for_a_refusal_has_its_own_line_and_a_link_to_its_costs()
 
 @pytest.mark.parametrize("refused", Refused)
 async def test_a_cache_that_wants_a_login_gets_no_advice_on_the_rule_refused(refused):
-    text = " ".join((await explain(History(State.UP), LoginMissingError(401), refused=refused)).split())
+    text = " ".join((await explain(History(RegistryState.UP), LoginMissingError(401), refused=refused)).split())
     assert "cache_auth_file" in text
     assert 'refused = "keep"' not in text
 
 
 async def test_the_latest_pull_includes_neither_an_earlier_attempt_nor_another_image_with_the_same_layer():
-    node = History(State.DOWN)
+    node = History(RegistryState.DOWN)
     node.tag("v1", image=ROOT)
     node.manifest(ROOT, CONFIG, LAYER)
     node.blob(CONFIG)
@@ -129,18 +134,18 @@ async def explain_behind_a_cache(history, answers):
 
 @pytest.mark.parametrize("answer", [ROOT, 401, 403])
 async def test_a_cache_is_not_asked_for_a_tag_whose_last_known_image_may_exist(answer):
-    explanation, asked = await explain_behind_a_cache(History(State.UP), {ROOT: answer})
+    explanation, asked = await explain_behind_a_cache(History(RegistryState.UP), {ROOT: answer})
     assert (explanation.digest, asked) == (str(ROOT), [ROOT])
 
 
 async def test_a_cache_is_asked_for_a_tag_whose_last_known_image_is_gone():
-    explanation, _ = await explain_behind_a_cache(History(State.UP), {ROOT: 404, Tag("v1"): CONFIG})
+    explanation, _ = await explain_behind_a_cache(History(RegistryState.UP), {ROOT: 404, Tag("v1"): CONFIG})
     assert (explanation.digest, explanation.meaning) == (str(CONFIG), "the registry resolved it just now")
 
 
 @pytest.mark.parametrize("status", [403, 404, 412])
 async def test_a_cache_is_asked_for_a_tag_whose_last_pull_was_refused(status):
-    node = History(State.UP)
+    node = History(RegistryState.UP)
     node.tag("v1", status=status)
     explanation, asked = await explain_behind_a_cache(node, {ROOT: ROOT, Tag("v1"): status})
     assert asked == [Tag("v1")]

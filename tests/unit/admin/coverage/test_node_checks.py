@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from mirror.admin.coverage.pull_tests import PULL_S_MAX, RETRY_S_MIN, NoRuntimeError, Outcome, PullTests
+from mirror.admin.coverage.pull_tests import PULL_S_MAX, RETRY_S_MIN, NoRuntimeError, PullTestOutcome, PullTests
 from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.images_in_use import USES_MAX
 from mirror.p2p.cluster.keys import OUTAGE_GROUP
@@ -26,13 +26,13 @@ def cluster(scene):
     ("outcomes", "code", "covered", "said"),
     [
         ({}, 0, 1, "Never checked: signatures"),
-        ({"me": Outcome.BYPASSED}, 1, 0, "The runtime on me does not use the mirror for r.test."),
-        ({"other": Outcome.BYPASSED, "holder": None}, 1, 0, "The runtime on other does not use"),
-        ({"other": Outcome.STARTING}, 1, 0, "The runtime on other does not use the mirror for r.test."),
-        ({"other": Outcome.FAILED}, 3, 1, "These nodes could not be checked: other."),
+        ({"me": PullTestOutcome.BYPASSED}, 1, 0, "The runtime on me does not use the mirror for r.test."),
+        ({"other": PullTestOutcome.BYPASSED, "holder": None}, 1, 0, "The runtime on other does not use"),
+        ({"other": PullTestOutcome.STARTING}, 1, 0, "The runtime on other does not use the mirror for r.test."),
+        ({"other": PullTestOutcome.FAILED}, 3, 1, "These nodes could not be checked: other."),
         ({"other": None}, 3, 1, "; 1 node could not be checked."),
         ({"holder": None}, 3, 0, "The nodes that have the image could not be checked."),
-        ({"other": Outcome.NO_RUNTIME}, 0, 1, "takes no test pull: the runtime on other."),
+        ({"other": PullTestOutcome.NO_RUNTIME}, 0, 1, "takes no test pull: the runtime on other."),
     ],
 )
 async def test_the_check_passes_only_if_every_node_does(scene, names, outcomes, code, covered, said):
@@ -45,7 +45,7 @@ async def test_the_check_passes_only_if_every_node_does(scene, names, outcomes, 
 
 async def test_other_reports_ask_only_this_node_and_those_that_failed_the_last_check(scene):
     cluster(scene)
-    scene.outcomes["other"] = Outcome.BYPASSED
+    scene.outcomes["other"] = PullTestOutcome.BYPASSED
     assert ((await scene.report())["covered"], scene.tested) == (1, ["me"])
     await scene.run("images", "--at-risk")
     assert (await scene.report())["covered"] == 0
@@ -77,14 +77,14 @@ async def test_every_report_knows_of_a_node_whose_containerd_is_down(scene):
 
 
 @pytest.mark.parametrize("names", [(), (APP,)], ids=["running", "named"])
-@pytest.mark.parametrize(("old", "code"), [(Outcome.PASSED, 0), (Outcome.BYPASSED, 1)])
+@pytest.mark.parametrize(("old", "code"), [(PullTestOutcome.PASSED, 0), (PullTestOutcome.BYPASSED, 1)])
 @pytest.mark.parametrize("new", ["me", "other"])
 async def test_waiting_outlasts_only_a_new_node_without_its_files(scene, monkeypatch, names, old, code, new):
     monkeypatch.setattr("mirror.admin.coverage.report.JOINING_S", 0)
     monkeypatch.setattr("mirror.admin.coverage.report.CPU_SHARE_MAX", float("inf"))
     monkeypatch.setattr("mirror.commands.await_cover.INTERVAL_S", 0)
     cluster(scene)
-    scene.outcomes = {new: Outcome.STARTING, "holder": old}
+    scene.outcomes = {new: PullTestOutcome.STARTING, "holder": old}
     scene.bypassed.update(["r.test"] if new == "me" else [])
     queries = []
 
@@ -122,7 +122,7 @@ class Runtime:
         self.at_registry += 1
 
     async def outcome(self, age_s=0):
-        while (outcome := (await self.tests.outcomes(["r.test"], age_s))["r.test"]) is Outcome.RUNNING:
+        while (outcome := (await self.tests.outcomes(["r.test"], age_s))["r.test"]) is PullTestOutcome.RUNNING:
             pass
         return outcome
 
@@ -131,12 +131,12 @@ class Runtime:
 @pytest.mark.parametrize(
     ("how", "outcome", "at_registry"),
     [
-        ({}, Outcome.PASSED, 0),
-        ({"delay_s": PULL_S_MAX - 1}, Outcome.PASSED, 0),
-        ({"uses_mirror": False}, Outcome.BYPASSED, 1),
-        ({"delay_s": 3600}, Outcome.FAILED, 0),
-        ({"error": UnavailableError("down")}, Outcome.FAILED, 0),
-        ({"error": NoRuntimeError()}, Outcome.NO_RUNTIME, 0),
+        ({}, PullTestOutcome.PASSED, 0),
+        ({"delay_s": PULL_S_MAX - 1}, PullTestOutcome.PASSED, 0),
+        ({"uses_mirror": False}, PullTestOutcome.BYPASSED, 1),
+        ({"delay_s": 3600}, PullTestOutcome.FAILED, 0),
+        ({"error": UnavailableError("down")}, PullTestOutcome.FAILED, 0),
+        ({"error": NoRuntimeError()}, PullTestOutcome.NO_RUNTIME, 0),
     ],
 )
 async def test_a_test_passes_if_its_request_arrives_and_then_spares_the_registry(how, outcome, at_registry):
@@ -149,13 +149,13 @@ async def test_a_test_passes_if_its_request_arrives_and_then_spares_the_registry
 @pytest.mark.simulated_time
 async def test_a_failed_test_is_repeated_sooner_than_a_passed_one():
     runtime = Runtime(uses_mirror=False)
-    assert await runtime.outcome(10) is Outcome.BYPASSED
+    assert await runtime.outcome(10) is PullTestOutcome.BYPASSED
     runtime.uses_mirror = True
     await asyncio.sleep(RETRY_S_MIN + 1)
-    assert await runtime.outcome(10) is Outcome.PASSED
+    assert await runtime.outcome(10) is PullTestOutcome.PASSED
     runtime.uses_mirror = False
     await asyncio.sleep(RETRY_S_MIN + 1)
-    assert [await runtime.outcome(10), await runtime.outcome(0)] == [Outcome.PASSED, Outcome.BYPASSED]
+    assert [await runtime.outcome(10), await runtime.outcome(0)] == [PullTestOutcome.PASSED, PullTestOutcome.BYPASSED]
 
 
 async def test_a_registry_that_the_files_leave_out_needs_no_pull():
@@ -167,8 +167,8 @@ async def test_a_registry_that_the_files_leave_out_needs_no_pull():
 async def test_a_bypass_from_the_agents_start_never_counts_as_a_lasting_one():
     runtime = Runtime(uses_mirror=False)
     runtime.is_starting = True
-    assert set((await runtime.tests.outcomes(["r.test", "unlisted.test"], 600)).values()) == {Outcome.STARTING}
+    assert set((await runtime.tests.outcomes(["r.test", "unlisted.test"], 600)).values()) == {PullTestOutcome.STARTING}
     runtime.is_starting = False
-    assert await runtime.outcome(600) is Outcome.STARTING
+    assert await runtime.outcome(600) is PullTestOutcome.STARTING
     await asyncio.sleep(600)
-    assert await runtime.outcome(600) is Outcome.BYPASSED
+    assert await runtime.outcome(600) is PullTestOutcome.BYPASSED

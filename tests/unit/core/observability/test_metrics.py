@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
 from starlette.middleware import Middleware
 
 from mirror.admin.doctor.facts import PROBE_REGISTRY
-from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.content.trace import MISSES, STEPS_MAX, RequestTrace, Step, StepKind
 from mirror.core.disk import DiskGuard
@@ -21,7 +19,7 @@ from mirror.core.errors import NotFoundError, RefusedError, SourceError, Unavail
 from mirror.core.observability.metrics import REGISTRIES_MAX, Metrics
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import OCI_INDEX, OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.p2p.peers.headers import ID_HEADER
 from mirror.p2p.peers.upload_slots import Uploads, UploadSlots
 from mirror.pull.oci_api.endpoints import create_registry
@@ -29,6 +27,12 @@ from mirror.stores.oci_layout import OciLayout
 from mirror.upstream.health import RegistryHealth
 from tests.support.herds import slot_dependencies
 from tests.support.serving import serving
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+    from pathlib import Path
+
+    from mirror.core.content.chunks import Chunk
 
 DATA = random.Random(3).randbytes(2_000_000)
 DIGEST = Digest.of(DATA)
@@ -225,7 +229,7 @@ def test_the_states_of_many_registries_are_few_series_without_duplicates() -> No
     metrics, condition = Metrics(), RegistryHealth(lambda: 0)
     metrics.watch_registries(condition.states)
     for name in (PROBE_REGISTRY, *(f"r{number}.test" for number in range(REGISTRIES_MAX + 3))):
-        condition.report(name, State.DOWN, "no such host")
+        condition.report(name, RegistryState.DOWN, "no such host")
     assert metrics.render().count(b"\nskvaller_registry_state{") == REGISTRIES_MAX + 1
     assert PROBE_REGISTRY.encode() not in metrics.render()
 

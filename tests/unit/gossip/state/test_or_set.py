@@ -10,7 +10,7 @@ import pytest
 from gossip.state import cell, or_set
 from gossip.state.cell import KEY_BYTES_MAX
 from gossip.state.epoch import Epoch
-from gossip.state.or_set import BOTTOM, Delta, Interval, LiveSet, ORSet, Outcome, Snapshot
+from gossip.state.or_set import BOTTOM, Delta, Interval, LiveSet, MergeOutcome, ORSet, Snapshot
 from tests.support.steps import outcome
 
 FIRST, SECOND = Epoch(1, 1), Epoch(2, 1)
@@ -133,7 +133,7 @@ def test_an_element_added_and_removed_within_an_interval_is_removed_at_the_recei
     writer.remove(b"b")
     whole = writer.diff("owner", FIRST, 1)
     assert whole is not None
-    assert reader.apply(whole) is Outcome.APPLIED
+    assert reader.apply(whole) is MergeOutcome.APPLIED
     assert reader.elements("owner") == [(1, b"a")]
 
 
@@ -142,17 +142,17 @@ def test_a_live_set_applies_to_a_replica_that_is_past_its_start(*, lives: bool) 
     reader = fresh()
     reader.apply(Snapshot("owner", FIRST, 3, ((1, b"a"), (2, b"b"), (3, b"c"))))
     adds = ((3, b"c"), (5, b"d")) if lives else ((5, b"d"),)
-    assert reader.apply(LiveSet("owner", FIRST, 2, 5, adds, (2,))) is Outcome.APPLIED
+    assert reader.apply(LiveSet("owner", FIRST, 2, 5, adds, (2,))) is MergeOutcome.APPLIED
     assert reader.elements("owner") == [(2, b"b"), *adds]
 
 
 def test_a_delta_that_does_not_continue_the_prefix_is_a_gap_and_changes_nothing() -> None:
     reader = fresh()
-    assert reader.apply(Interval("owner", FIRST, 1, 2, ((2, b"b"),), ())) is Outcome.GAP
+    assert reader.apply(Interval("owner", FIRST, 1, 2, ((2, b"b"),), ())) is MergeOutcome.GAP
     assert reader.at("owner") == (BOTTOM, 0)
     reader.apply(Snapshot("owner", FIRST, 1, ((1, b"a"),)))
-    assert reader.apply(Interval("owner", FIRST, 2, 3, ((3, b"c"),), ())) is Outcome.GAP
-    assert reader.apply(Interval("owner", SECOND, 1, 2, ((2, b"c"),), ())) is Outcome.GAP
+    assert reader.apply(Interval("owner", FIRST, 2, 3, ((3, b"c"),), ())) is MergeOutcome.GAP
+    assert reader.apply(Interval("owner", SECOND, 1, 2, ((2, b"c"),), ())) is MergeOutcome.GAP
     assert reader.elements("owner") == [(1, b"a")]
 
 
@@ -168,7 +168,7 @@ def test_a_delta_that_does_not_continue_the_prefix_is_a_gap_and_changes_nothing(
 def test_a_delta_that_contradicts_the_cell_drops_it(lie: Interval | LiveSet) -> None:
     reader = fresh()
     reader.apply(Snapshot("owner", FIRST, 2, ((1, b"a"), (2, b"b"))))
-    assert reader.apply(lie) is Outcome.CORRUPT
+    assert reader.apply(lie) is MergeOutcome.CORRUPT
     assert reader.at("owner") == (BOTTOM, 0)
     assert reader.index.pairs == 0
     reader.check()
@@ -187,10 +187,10 @@ def test_more_keys_than_an_owner_may_have_drop_its_cell(excess: Delta, monkeypat
     monkeypatch.setattr(or_set, "KEYS_PER_OWNER_MAX", 2)
     reader = fresh()
     reader.apply(Snapshot("owner", FIRST, 2, ((1, b"a"), (2, b"b"))))
-    assert reader.apply(replace(excess, adds=excess.adds[:-1])) is Outcome.APPLIED, "there is room for this"
+    assert reader.apply(replace(excess, adds=excess.adds[:-1])) is MergeOutcome.APPLIED, "there is room for this"
     reader.forget("owner")
     reader.apply(Snapshot("owner", FIRST, 2, ((1, b"a"), (2, b"b"))))
-    assert reader.apply(excess) is Outcome.CORRUPT
+    assert reader.apply(excess) is MergeOutcome.CORRUPT
     assert (reader.at("owner"), reader.index.pairs) == ((BOTTOM, 0), 0)
 
 
@@ -205,7 +205,7 @@ def test_a_large_cell_that_is_mostly_removed_is_swept_in_steps(
     monkeypatch.setattr(or_set, "SWEEP_ELEMENTS", 10)
     reader = fresh()
     reader.apply(Snapshot("owner", FIRST, 100, tuple((number, b"%d" % number) for number in range(1, 101))))
-    assert reader.apply(change) is Outcome.APPLIED
+    assert reader.apply(change) is MergeOutcome.APPLIED
     assert [sequence for sequence, _ in reader.elements("owner")] == left
     assert reader.index.pairs == 100 + len(left), "nothing is done yet"
     reader.check()
@@ -293,7 +293,7 @@ def test_a_renewed_epoch_is_rebased_by_replicas_that_hold_its_base() -> None:
     writer.renew(Epoch(3, 1))
     assert rebased(reader, writer)
     assert reader.at("owner") == (Epoch(3, 1), 2)
-    assert reader.apply(known(writer.diff("owner", *reader.at("owner")))) is Outcome.APPLIED
+    assert reader.apply(known(writer.diff("owner", *reader.at("owner")))) is MergeOutcome.APPLIED
     assert reader.elements("owner") == writer.elements("owner") == [(1, b"a"), (2, b"b"), (3, b"c")]
 
 
@@ -373,11 +373,11 @@ def test_many_changes_at_once_are_left_to_a_pull_of_the_whole_set(kind: str, cou
     }
     delta = deltas[kind]
     if count > cell.CHANGED_MAX:
-        assert reader.apply(delta) is Outcome.LONG
+        assert reader.apply(delta) is MergeOutcome.LONG
         assert reader.elements("owner") == before
         assert reader.at("owner") == (FIRST, size)
     else:
-        assert reader.apply(delta) is Outcome.APPLIED
+        assert reader.apply(delta) is MergeOutcome.APPLIED
         stay = numbers[:count] if kind == "few stay" else numbers[count:]
         assert [sequence for sequence, _ in reader.elements("owner")] == list(stay)
     reader.check()
@@ -420,6 +420,6 @@ def test_a_snapshot_in_parts_that_arrives_too_late_leaves_nothing_behind() -> No
     reader = copy_of(holding(b"a", b"b"))
     staged = reader.stage(FIRST, 1)
     staged.extend((1,), (b"a",))
-    assert reader.install("owner", staged) is Outcome.STALE
+    assert reader.install("owner", staged) is MergeOutcome.STALE
     assert reader.index.pairs == 2
     assert not reader._staged

@@ -9,7 +9,7 @@ import pytest
 from mirror.core.errors import NotYetError
 from mirror.p2p.coordination.leases import DOUBTED_S, PATIENCE_S, RENEW_S, SEVERAL, Leases
 from mirror.p2p.coordination.messages import Follow, Lead
-from mirror.p2p.coordination.plan import TIMING, PeersAnswered, State, Tick, TimedOut
+from mirror.p2p.coordination.plan import TIMING, PeersAnswered, PlanState, Tick, TimedOut
 from mirror.p2p.coordination.referrals import FAN_OUT, REMEMBERED_MAX, Referrals
 from mirror.p2p.peers.ranking import Search
 from tests.unit.p2p.coordination.desk import Desk
@@ -109,7 +109,7 @@ def test_a_full_leader_is_waited_for_although_the_coordinator_knows_of_no_progre
 def test_a_dead_follower_is_reported_and_is_no_reason_to_ask_the_registry() -> None:
     node = Node(wanted=IN_PIECES, dead={"a-ann"}, unreachable={"a-ann"})
     node.after(*TO_CLAIMING, Follow("a-ann", referred=True))
-    assert node.plan.state is State.FOLLOWING
+    assert node.plan.state is PlanState.FOLLOWING
     (ask,) = node.after(NOTHING, Tick(), NOTHING)
     assert (ask.claim.lost, ask.claim.crowd) == (("a-ann",), True)
 
@@ -120,13 +120,13 @@ def test_a_node_that_gets_pieces_does_not_go_to_the_registry(event) -> None:
     node.after(*TO_CLAIMING, Follow("a-ann"), BARREN, *TO_CLAIMING)
     node.gets_pieces = True
     (ask,) = node.after(TIMING.hold_s, event)
-    assert (node.plan.state, ask.holders) == (State.FOLLOWING, [member("a-ann")])
+    assert (node.plan.state, ask.holders) == (PlanState.FOLLOWING, [member("a-ann")])
     assert ask.timeout_s > 0
 
 
 def test_a_referred_node_asks_its_source_again_before_it_claims_again() -> None:
     node = Node(wanted=IN_PIECES)
     node.after(*TO_CLAIMING, Follow("a-ann", referred=True), BARREN, Tick())
-    assert node.plan.state is State.FOLLOWING
+    assert node.plan.state is PlanState.FOLLOWING
     node.after(TIMING.referred_s_max, BARREN, *TO_CLAIMING)
-    assert node.plan.state is State.CLAIMING
+    assert node.plan.state is PlanState.CLAIMING

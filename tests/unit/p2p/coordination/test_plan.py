@@ -43,13 +43,13 @@ from mirror.p2p.coordination.plan import (
     Note,
     OpenRegistry,
     PeersAnswered,
+    PlanState,
     ProbeRegistry,
-    Progress,
     RateLimited,
     RegistryAnswered,
+    RegistryProgress,
     Serve,
     Sleep,
-    State,
     Tick,
     TimedOut,
 )
@@ -77,117 +77,120 @@ ZONED = {"zoned": True}
 ROWS = {
     # claim: (what the node knows, events, state, actions); a class stands for any action of that kind
     "holders are asked first": (
-        {"holders": ["a-ann"]}, [Tick()], State.SEEKING, [AskPeers([member("a-ann")], TIMING.hold_s)],
+        {"holders": ["a-ann"]}, [Tick()], PlanState.SEEKING, [AskPeers([member("a-ann")], TIMING.hold_s)],
     ),
     "only those of this zone at first": (
-        {**ZONED, "holders": ["b-bob"]}, [Tick()], State.SEEKING, [AskPeers([], TIMING.hold_s, "a")],
+        {**ZONED, "holders": ["b-bob"]}, [Tick()], PlanState.SEEKING, [AskPeers([], TIMING.hold_s, "a")],
     ),
     "one that just broke off is skipped": (
-        {"holders": ["a-ann"], "wanted": {"lost": {"a-ann"}}}, [Tick()], State.SEEKING, [AskPeers([], TIMING.hold_s)],
+        {"holders": ["a-ann"], "wanted": {"lost": {"a-ann"}}}, [Tick()],
+        PlanState.SEEKING, [AskPeers([], TIMING.hold_s)],
     ),
-    "a holder that serves ends the plan": ({}, [Tick(), OPENED], State.DONE, []),
-    "a full holder is waited for": ({}, [Tick(), FULL], State.WAITING, [Sleep]),
-    "but not for ever": ({}, [Tick(), TIMING.patience_s, FULL], State.CLAIMING, [AskCoordinator]),
+    "a holder that serves ends the plan": ({}, [Tick(), OPENED], PlanState.DONE, []),
+    "a full holder is waited for": ({}, [Tick(), FULL], PlanState.WAITING, [Sleep]),
+    "but not for ever": ({}, [Tick(), TIMING.patience_s, FULL], PlanState.CLAIMING, [AskCoordinator]),
     "a known rate limit is waited out without a claim": (
-        {"rate_limit_s": 2.0}, TO_CLAIMING, State.WAITING, [RateLimited(2.0), Sleep(2.0)],
+        {"rate_limit_s": 2.0}, TO_CLAIMING, PlanState.WAITING, [RateLimited(2.0), Sleep(2.0)],
     ),
-    "in the end the registry is asked anyway": ({}, [Tick(), FULL, TIMING.hold_s, Tick()], State.FALLBACK, ESCAPE),
+    "in the end the registry is asked anyway": ({}, [Tick(), FULL, TIMING.hold_s, Tick()], PlanState.FALLBACK, ESCAPE),
     "the leader holds the lease": (
-        {}, TO_LEADING, State.LEADING, [Hold(Scope.CLUSTER), Note(StepKind.LED, "upstream"), OpenRegistry()],
+        {}, TO_LEADING, PlanState.LEADING, [Hold(Scope.CLUSTER), Note(StepKind.LED, "upstream"), OpenRegistry()],
     ),
-    "an escape holds none": ({}, [*TO_CLAIMING, Lead(escape=True)], State.FALLBACK, ESCAPE),
-    "silent coordinators hold nothing up": ({}, [*TO_CLAIMING, TimedOut()], State.FALLBACK, ESCAPE),
+    "an escape holds none": ({}, [*TO_CLAIMING, Lead(escape=True)], PlanState.FALLBACK, ESCAPE),
+    "silent coordinators hold nothing up": ({}, [*TO_CLAIMING, TimedOut()], PlanState.FALLBACK, ESCAPE),
     "a leader that cannot serve this node is not waited for": (
-        {"dead": {"a-ann"}}, TO_FOLLOWING, State.FALLBACK, ESCAPE,
+        {"dead": {"a-ann"}}, TO_FOLLOWING, PlanState.FALLBACK, ESCAPE,
     ),
-    "a follower asks the leader": ({}, TO_FOLLOWING, State.FOLLOWING, [AskPeers([member("a-ann")], TIMING.hold_s)]),
-    "and follows": ({}, [*TO_FOLLOWING, OPENED], State.DONE, [Note(StepKind.FOLLOWED, "peer", "a-ann")]),
-    "or starts another round": ({}, [*TO_FOLLOWING, CRASHED], State.WAITING, [Sleep]),
+    "a follower asks the leader": ({}, TO_FOLLOWING, PlanState.FOLLOWING, [AskPeers([member("a-ann")], TIMING.hold_s)]),
+    "and follows": ({}, [*TO_FOLLOWING, OPENED], PlanState.DONE, [Note(StepKind.FOLLOWED, "peer", "a-ann")]),
+    "or starts another round": ({}, [*TO_FOLLOWING, CRASHED], PlanState.WAITING, [Sleep]),
     "a wait ends with the plan's time": (
-        {}, [*TO_CLAIMING, Wait(99.0)], State.WAITING, [Sleep(TIMING.hold_s)],
+        {}, [*TO_CLAIMING, Wait(99.0)], PlanState.WAITING, [Sleep(TIMING.hold_s)],
     ),
     "after a refusal of another client the registry is probed": (
-        {}, [*TO_CLAIMING, Probe()], State.PROBING, [ProbeRegistry()],
+        {}, [*TO_CLAIMING, Probe()], PlanState.PROBING, [ProbeRegistry()],
     ),
     "a failed probe fails the plan": (
-        {}, [*TO_CLAIMING, Probe(), RegistryAnswered(UnavailableError())], State.FAILED, [Fail],
+        {}, [*TO_CLAIMING, Probe(), RegistryAnswered(UnavailableError())], PlanState.FAILED, [Fail],
     ),
-    "a small object comes with the verdict": ({}, [*TO_CLAIMING, Given(SMALL)], State.DONE, [Serve(SMALL)]),
+    "a small object comes with the verdict": ({}, [*TO_CLAIMING, Given(SMALL)], PlanState.DONE, [Serve(SMALL)]),
     "unless its bytes are wrong": (
-        {}, [*TO_CLAIMING, Given(Small("x/y", b"[]"))], State.WAITING, [Note(StepKind.CORRUPT, "peer"), Sleep],
+        {}, [*TO_CLAIMING, Given(Small("x/y", b"[]"))], PlanState.WAITING, [Note(StepKind.CORRUPT, "peer"), Sleep],
     ),
-    "a short outage is waited out": ({}, [*TO_CLAIMING, Closed(5.0, False)], State.WAITING, [Sleep(5.0)]),
-    "a long one is not": ({}, [*TO_CLAIMING, Closed(7.0, False)], State.FAILED, [Fail]),
+    "a short outage is waited out": ({}, [*TO_CLAIMING, Closed(5.0, False)], PlanState.WAITING, [Sleep(5.0)]),
+    "a long one is not": ({}, [*TO_CLAIMING, Closed(7.0, False)], PlanState.FAILED, [Fail]),
     "a rate limit gets more patience": (
-        {}, [*TO_CLAIMING, Closed(7.0, True)], State.WAITING, [RateLimited(7.0), Sleep(7.0)],
+        {}, [*TO_CLAIMING, Closed(7.0, True)], PlanState.WAITING, [RateLimited(7.0), Sleep(7.0)],
     ),
-    "a verdict that does not fit fails the plan": ({}, [*TO_CLAIMING, Noted()], State.FAILED, [Fail]),
+    "a verdict that does not fit fails the plan": ({}, [*TO_CLAIMING, Noted()], PlanState.FAILED, [Fail]),
     "a refusal frees the lease for the next client": (
-        {}, [*TO_LEADING, RegistryAnswered(RefusedError(401))], State.FAILED, [release(End.REFUSED), Fail],
+        {}, [*TO_LEADING, RegistryAnswered(RefusedError(401))], PlanState.FAILED, [release(End.REFUSED), Fail],
     ),
     "a 429 is reported to the coordinator": (
         {},
         [*TO_LEADING, RegistryAnswered(OverQuotaError("", 3.0))],
-        State.WAITING,
+        PlanState.WAITING,
         [release(End.CLOSED, retry_s=3.0, registry=True), RateLimited(3.0), Sleep(3.0)],
     ),
     "so is a registry that does not answer": (
-        {}, [*TO_LEADING, RegistryAnswered(UnavailableError())], State.FAILED, [release(End.CLOSED), Fail],
+        {}, [*TO_LEADING, RegistryAnswered(UnavailableError())], PlanState.FAILED, [release(End.CLOSED), Fail],
     ),
     "after another error the next node leads": (
-        {}, [*TO_LEADING, RegistryAnswered(UnusableError())], State.FAILED, [release(End.LOST), Fail],
+        {}, [*TO_LEADING, RegistryAnswered(UnusableError())], PlanState.FAILED, [release(End.LOST), Fail],
     ),
     "a zone gets a leader": (
-        ZONED, TO_LEADING, State.WAITING, [Hold(Scope.ZONE), Note(StepKind.LED, "peer"), Sleep(0.0)],
+        ZONED, TO_LEADING, PlanState.WAITING, [Hold(Scope.ZONE), Note(StepKind.LED, "peer"), Sleep(0.0)],
     ),
     "which looks in other zones": (
-        {**ZONED, "holders": ["b-bob"]}, TO_LEADING_ZONE, State.SEEKING, [AskPeers([member("b-bob")], TIMING.hold_s)],
+        {**ZONED, "holders": ["b-bob"]}, TO_LEADING_ZONE,
+        PlanState.SEEKING, [AskPeers([member("b-bob")], TIMING.hold_s)],
     ),
     "as does a node that its zone lets go": (
         {**ZONED, "holders": ["b-bob"]},
         [*TO_CLAIMING, Lead(escape=True), Tick()],
-        State.SEEKING,
+        PlanState.SEEKING,
         [AskPeers([member("b-bob")], TIMING.hold_s)],
     ),
-    "a zone's leader checks that it still leads": (ZONED, TO_RENEWING, State.RENEWING, [AskCoordinator]),
-    "it continues while its successor is undecided": (ZONED, [*TO_RENEWING, Wait(1.0)], State.SEEKING, [AskPeers]),
+    "a zone's leader checks that it still leads": (ZONED, TO_RENEWING, PlanState.RENEWING, [AskCoordinator]),
+    "it continues while its successor is undecided": (ZONED, [*TO_RENEWING, Wait(1.0)], PlanState.SEEKING, [AskPeers]),
     "it steps down for its successor": (
         ZONED,
         [*TO_RENEWING, Follow("a-ann")],
-        State.SEEKING,
+        PlanState.SEEKING,
         [release(End.LOST, Scope.ZONE), AskPeers([], TIMING.hold_s - 1, "a")],
     ),
     "it continues alone without a coordinator": (
         ZONED,
         [*TO_RENEWING, Lead(escape=True)],
-        State.SEEKING,
+        PlanState.SEEKING,
         [release(End.LOST, Scope.ZONE), AskPeers([], TIMING.hold_s - 1, None, 1.0)],
     ),
-    "it asks before it accepts bytes": (ZONED, TO_CONFIRMING, State.CONFIRMING, [AskCoordinator]),
-    "and accepts them if it leads": (ZONED, [*TO_CONFIRMING, Lead()], State.DONE, []),
-    "or if time is over": (ZONED, [*TO_CONFIRMING, TimedOut()], State.DONE, []),
+    "it asks before it accepts bytes": (ZONED, TO_CONFIRMING, PlanState.CONFIRMING, [AskCoordinator]),
+    "and accepts them if it leads": (ZONED, [*TO_CONFIRMING, Lead()], PlanState.DONE, []),
+    "or if time is over": (ZONED, [*TO_CONFIRMING, TimedOut()], PlanState.DONE, []),
     "or without a coordinator": (
-        ZONED, [*TO_CONFIRMING, Lead(escape=True)], State.DONE, [release(End.LOST, Scope.ZONE)],
+        ZONED, [*TO_CONFIRMING, Lead(escape=True)], PlanState.DONE, [release(End.LOST, Scope.ZONE)],
     ),
     "but not if another leader was first": (
-        ZONED, [*TO_CONFIRMING, Follow("a-ann")], State.WAITING, [Discard(), release(End.LOST, Scope.ZONE), Sleep],
+        ZONED, [*TO_CONFIRMING, Follow("a-ann")], PlanState.WAITING, [Discard(), release(End.LOST, Scope.ZONE), Sleep],
     ),
-    "a leader keeps fetching": ({}, [*TO_FETCHING, Progress(MUCH)], State.FETCHING, []),
+    "a leader keeps fetching": ({}, [*TO_FETCHING, RegistryProgress(MUCH)], PlanState.FETCHING, []),
     "a second leader asks the first": (
-        {}, [*TO_FETCHING, Progress(MUCH, "a-ann")], State.SWITCHING, [AskPeers([member("a-ann")], TIMING.switch_s)],
+        {}, [*TO_FETCHING, RegistryProgress(MUCH, "a-ann")],
+        PlanState.SWITCHING, [AskPeers([member("a-ann")], TIMING.switch_s)],
     ),
     "and becomes its follower": (
         {},
-        [*TO_FETCHING, Progress(MUCH, "a-ann"), OPENED],
-        State.DONE,
+        [*TO_FETCHING, RegistryProgress(MUCH, "a-ann"), OPENED],
+        PlanState.DONE,
         [release(End.LOST), Note(StepKind.FOLLOWED, "peer", "a-ann")],
     ),
-    "not near the end": ({}, [*TO_FETCHING, Progress(SWITCH_BYTES_MIN, "a-ann")], State.FETCHING, []),
+    "not near the end": ({}, [*TO_FETCHING, RegistryProgress(SWITCH_BYTES_MIN, "a-ann")], PlanState.FETCHING, []),
     "not if the first is unreachable": (
-        {"unreachable": {"a-ann"}}, [*TO_FETCHING, Progress(MUCH, "a-ann")], State.FETCHING, [],
+        {"unreachable": {"a-ann"}}, [*TO_FETCHING, RegistryProgress(MUCH, "a-ann")], PlanState.FETCHING, [],
     ),
     "a holder that has failed already is not tried again": (
-        {"holders": ["a-ann"]}, [*TO_FETCHING, Progress(MUCH)], State.FETCHING, [],
+        {"holders": ["a-ann"]}, [*TO_FETCHING, RegistryProgress(MUCH)], PlanState.FETCHING, [],
     ),
 }  # fmt: skip
 
@@ -211,30 +214,32 @@ ERRORS = [RefusedError(401), NotFoundError(), UnusableError(), UnavailableError(
 FROM_REGISTRY = [RegistryAnswered(error) for error in (None, *ERRORS)]
 POSSIBLE = {
     # state: (the events that lead to it, those that the driver can send in it)
-    State.WAITING: ([], [Tick()]),
-    State.RENEWING: (TO_RENEWING, VERDICTS),
-    State.SEEKING: ([Tick()], FROM_PEERS),
-    State.CLAIMING: (TO_CLAIMING, VERDICTS),
-    State.FOLLOWING: (TO_FOLLOWING, FROM_PEERS),
-    State.STAYING: ([*TO_CLAIMING, Follow("a-ann", referred=True), BARREN], [Tick()]),
-    State.CONFIRMING: (TO_CONFIRMING, VERDICTS),
-    State.PROBING: ([*TO_CLAIMING, Probe()], FROM_REGISTRY),
-    State.LEADING: (TO_LEADING, FROM_REGISTRY),
-    State.FALLBACK: ([*TO_CLAIMING, TimedOut()], FROM_REGISTRY),
-    State.FETCHING: (TO_FETCHING, [Progress(left, rival) for left in (1, MUCH) for rival in ("", "a-ann")]),
-    State.SWITCHING: ([*TO_FETCHING, Progress(MUCH, "a-ann")], FROM_PEERS),
+    PlanState.WAITING: ([], [Tick()]),
+    PlanState.RENEWING: (TO_RENEWING, VERDICTS),
+    PlanState.SEEKING: ([Tick()], FROM_PEERS),
+    PlanState.CLAIMING: (TO_CLAIMING, VERDICTS),
+    PlanState.FOLLOWING: (TO_FOLLOWING, FROM_PEERS),
+    PlanState.STAYING: ([*TO_CLAIMING, Follow("a-ann", referred=True), BARREN], [Tick()]),
+    PlanState.CONFIRMING: (TO_CONFIRMING, VERDICTS),
+    PlanState.PROBING: ([*TO_CLAIMING, Probe()], FROM_REGISTRY),
+    PlanState.LEADING: (TO_LEADING, FROM_REGISTRY),
+    PlanState.FALLBACK: ([*TO_CLAIMING, TimedOut()], FROM_REGISTRY),
+    PlanState.FETCHING: (TO_FETCHING, [RegistryProgress(left, rival) for left in (1, MUCH) for rival in ("", "a-ann")]),
+    PlanState.SWITCHING: ([*TO_FETCHING, RegistryProgress(MUCH, "a-ann")], FROM_PEERS),
 }
 
 
-@pytest.mark.parametrize("state", [state for state in State if state not in {State.DONE, State.FAILED}], ids=str)
-def test_every_event_that_the_driver_can_send_has_a_row(state: State) -> None:
+@pytest.mark.parametrize(
+    "state", [state for state in PlanState if state not in {PlanState.DONE, PlanState.FAILED}], ids=str
+)
+def test_every_event_that_the_driver_can_send_has_a_row(state: PlanState) -> None:
     before, events = POSSIBLE[state]
     for event, late_s in itertools.product(events, (0.0, TIMING.hold_s)):
-        node = Node(zoned=state in {State.RENEWING, State.CONFIRMING})
+        node = Node(zoned=state in {PlanState.RENEWING, PlanState.CONFIRMING})
         node.after(*before)
         assert node.plan.state is state
         actions = node.after(late_s, event)
-        if node.plan.state not in {State.DONE, State.FETCHING}:
+        if node.plan.state not in {PlanState.DONE, PlanState.FETCHING}:
             assert isinstance(actions[-1], Sleep | AskPeers | AskCoordinator | OpenRegistry | ProbeRegistry | Fail)
 
 
@@ -285,7 +290,7 @@ def test_a_node_looks_beyond_its_zone_when_it_starves(events: list, zone: str | 
 
 
 def test_a_second_leader_starts_over_where_nodes_share_pieces() -> None:
-    (fail,) = Node(wanted={"in_pieces": True}).after(*TO_FETCHING, Progress(MUCH, "a-ann"))
+    (fail,) = Node(wanted={"in_pieces": True}).after(*TO_FETCHING, RegistryProgress(MUCH, "a-ann"))
     assert type(fail.error) is LeftBehindError
 
 
@@ -294,9 +299,11 @@ def test_a_new_holder_is_tried_a_few_times_with_pauses() -> None:
     node.after(*TO_FETCHING)
     node.holders = ["a-ann"]
     for _ in range(SWITCH_TRIES_MAX):
-        assert node.after(TIMING.switch_pause_s, Progress(MUCH)) == [AskPeers([member("a-ann")], TIMING.switch_s)]
-        assert node.after(FULL, Progress(MUCH)) == []
-    assert node.after(TIMING.switch_pause_s, Progress(MUCH)) == []
+        assert node.after(TIMING.switch_pause_s, RegistryProgress(MUCH)) == [
+            AskPeers([member("a-ann")], TIMING.switch_s)
+        ]
+        assert node.after(FULL, RegistryProgress(MUCH)) == []
+    assert node.after(TIMING.switch_pause_s, RegistryProgress(MUCH)) == []
 
 
 def answer(action, rng: random.Random):
@@ -326,7 +333,7 @@ def test_every_plan_ends_in_time_and_a_failed_one_holds_no_lease() -> None:
                 if isinstance(action, Hold | Release):
                     assert (action.scope in held) == isinstance(action, Release), seed
                     held ^= {action.scope}
-            if node.plan.state in {State.DONE, State.FETCHING, State.FAILED}:
+            if node.plan.state in {PlanState.DONE, PlanState.FETCHING, PlanState.FAILED}:
                 break
             last = actions[-1]
             node.now += (
@@ -334,6 +341,6 @@ def test_every_plan_ends_in_time_and_a_failed_one_holds_no_lease() -> None:
             )
             assert node.now <= TIMING.hold_s + 2 * TIMING.pause_s_max, seed
             event = answer(last, rng)
-        assert not (held and node.plan.state is State.FAILED), seed
+        assert not (held and node.plan.state is PlanState.FAILED), seed
         ends.add(node.plan.state)
     assert len(ends) == 3

@@ -11,7 +11,7 @@ import pytest
 
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError
 from mirror.core.oci import Tag
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.p2p.cluster.grant_clients import ANY_IDENTITY, ANYBODY
 from mirror.pull.access.admissions import PULL_S, SAME_OUTAGE_S
 from mirror.pull.access.answers import FRESH_TOKEN_S
@@ -188,10 +188,10 @@ async def test_a_pull_from_a_public_repository_admits_to_nothing_once_that_is_pr
     assert not await node.passes_unasked("token")
 
 
-@pytest.mark.parametrize(("request_", "state"), [(MANIFEST, State.UP), (BLOB, State.DOWN)])
+@pytest.mark.parametrize(("request_", "state"), [(MANIFEST, RegistryState.UP), (BLOB, RegistryState.DOWN)])
 async def test_only_a_manifest_ends_an_outage(request_, state):
     node = OneNode()
-    node.outages.condition.report(APP.registry, State.DOWN)
+    node.outages.condition.report(APP.registry, RegistryState.DOWN)
     await node.admit("ann", request_)
     assert node.outages.condition.status(APP.registry).state is state
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from mirror.core.errors import SourceError
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.pull.access.clients import Shown
 from mirror.pull.access.logins import PrivateLogins, StandInError
 from mirror.pull.outages.detection import as_unanswered
@@ -121,7 +121,9 @@ async def test_the_refusal_of_an_anonymous_token_ends_no_pull():
     assert await server.node.passes_unasked("unchallenged")
 
 
-@pytest.mark.parametrize(("status", "state"), [(DOWN, State.DOWN), (503, State.DOWN), (429, State.RATE_LIMITED)])
+@pytest.mark.parametrize(
+    ("status", "state"), [(DOWN, RegistryState.DOWN), (503, RegistryState.DOWN), (429, RegistryState.RATE_LIMITED)]
+)
 async def test_in_an_outage_the_client_gets_a_stand_in_that_need_not_wait_again(status, state):
     server = TokenServer(status=status)
     assert await server.fetch() == STAND_IN

@@ -15,7 +15,7 @@ import pytest
 from gossip import Config
 from mirror.core.errors import RefusedError, UnavailableError
 from mirror.core.oci import Digest, Repository, Tag
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.p2p.cluster.grant_clients import ANYBODY
 from mirror.p2p.cluster.grants import RENEWAL_S
 from mirror.p2p.cluster.keys import content_key
@@ -140,7 +140,7 @@ async def test_a_blocked_image_is_refused_with_the_registrys_reason_to_the_same_
 async def test_a_pull_is_not_checked_if(checks, why):
     node = checks(answer=BLOCKED, **KEEP if why == "the rule is keep" else {})
     if why == "the registry is down":
-        node.upstream.condition.report(APP.registry, State.DOWN)
+        node.upstream.condition.report(APP.registry, RegistryState.DOWN)
     assert await node.pull({"it is a blob": BLOB, "no node has it": NEW}.get(why, MANIFEST)) is None
     assert not node.asked
 

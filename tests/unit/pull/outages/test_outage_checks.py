@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from mirror.core.errors import OverQuotaError, RefusedError, UnavailableError
-from mirror.core.registry_state import State
+from mirror.core.registry_state import RegistryState
 from mirror.pull.outages import detection, waiting
 from mirror.pull.outages.detection import (
     CHECK_AFTER_S,
@@ -23,7 +23,7 @@ from mirror.pull.outages.detection import (
     Wait,
     classify,
 )
-from mirror.pull.outages.verdict import Evidence, Outcome, Result, Verdict, decide
+from mirror.pull.outages.verdict import Evidence, RequestOutcome, Result, Verdict, decide
 from mirror.pull.outages.waiting import loop_time
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.upstream.connecting import ConnectTimeoutError, HungError
@@ -123,7 +123,7 @@ class Scene:
         return await self.outages.is_outage(REPOSITORY, error)
 
     async def known_outage(self):
-        self.condition.report(REGISTRY, State.DOWN)
+        self.condition.report(REGISTRY, RegistryState.DOWN)
         self.condition.lasted(REGISTRY, Server.REGISTRY, WAIT_S)
         return self
 
@@ -146,21 +146,26 @@ def logged_errors(caplog):
 
 
 def test_the_error_of_an_unanswered_pull_has_the_failures_text_and_backoff():
-    error = UnansweredError(LIMIT, Evidence(Outcome.RATE_LIMIT))
+    error = UnansweredError(LIMIT, Evidence(RequestOutcome.RATE_LIMIT))
     assert (str(error), error.retry_s) == ("429", 60)
 
 
 def test_a_pull_fails_at_the_token_server_if_it_waits_for_one_or_its_error_names_one():
-    assert Wait(REPOSITORY, error=STATUS_503).symptom == (Outcome.SERVER_ERROR, False)
-    assert Wait(REPOSITORY, error=NO_TOKEN).symptom == (Outcome.SERVER_ERROR, True)
-    assert Wait(REPOSITORY, Server.TOKENS).symptom == (Outcome.TIMEOUT, True)
+    assert Wait(REPOSITORY, error=STATUS_503).symptom == (RequestOutcome.SERVER_ERROR, False)
+    assert Wait(REPOSITORY, error=NO_TOKEN).symptom == (RequestOutcome.SERVER_ERROR, True)
+    assert Wait(REPOSITORY, Server.TOKENS).symptom == (RequestOutcome.TIMEOUT, True)
 
 
 def test_a_server_that_speaks_plain_http_is_untrusted_like_one_with_an_unknown_ca():
     not_tls = caused_by(ssl.SSLError())
     not_tls.__cause__.reason = "WRONG_VERSION_NUMBER"
     outcomes = [classify(each).outcome for each in (not_tls, UNKNOWN_CA, RESET, None)]
-    assert outcomes == [Outcome.UNTRUSTED, Outcome.UNTRUSTED, Outcome.BROKEN, Outcome.ANSWERED]
+    assert outcomes == [
+        RequestOutcome.UNTRUSTED,
+        RequestOutcome.UNTRUSTED,
+        RequestOutcome.BROKEN,
+        RequestOutcome.ANSWERED,
+    ]
 
 
 # Requests that the agent does not repeat.
@@ -220,7 +225,7 @@ async def test_failures_share_a_check_only_until_the_registry_has_worked():
     await scene.is_outage()
     assert len(scene.runtime_probes) == 1
     scene.outages.resolved(REGISTRY)
-    assert scene.state is State.UP
+    assert scene.state is RegistryState.UP
     await scene.is_outage()
     assert len(scene.runtime_probes) == 2
 
@@ -302,14 +307,18 @@ async def test_a_request_that_outlasts_the_wait_wakes_its_pull_rarely(monkeypatc
 @pytest.mark.parametrize("error", [SLOW, REFUSAL], ids=["it is left to the runtime", "a kept refusal has not lasted"])
 async def test_a_pull_does_not_shorten_later_waits_if(error):
     scene = Scene()
-    scene.condition.report(REGISTRY, State.DOWN)
+    scene.condition.report(REGISTRY, RegistryState.DOWN)
     await scene.pull(error, kept=True)
     assert scene.condition.wait_s(REGISTRY) == WAIT_S
 
 
 @pytest.mark.parametrize(
     ("error", "agent", "last"),
-    [(UNSENT, SLOW, Outcome.SLOW), (UNSENT, DEAD, Outcome.UNREACHABLE), (BLOCKED, SLOW, Outcome.UNREACHABLE)],
+    [
+        (UNSENT, SLOW, RequestOutcome.SLOW),
+        (UNSENT, DEAD, RequestOutcome.UNREACHABLE),
+        (BLOCKED, SLOW, RequestOutcome.UNREACHABLE),
+    ],
 )
 async def test_a_slow_probe_stands_only_for_a_request_that_was_not_sent(error, agent, last):
     assert (await Scene(agent, agent_s=0.5).pull(error)).last is last
@@ -382,7 +391,8 @@ async def test_an_unreachable_token_server_is_down_only_if_it_has_answered_befor
 
 
 @pytest.mark.parametrize(
-    ("error", "state", "limited"), [(STATUS_503, State.DOWN, []), (LIMIT, State.RATE_LIMITED, [REGISTRY])]
+    ("error", "state", "limited"),
+    [(STATUS_503, RegistryState.DOWN, []), (LIMIT, RegistryState.RATE_LIMITED, [REGISTRY])],
 )
 async def test_an_outage_and_a_rate_limit_are_reported_as_what_they_are(error, state, limited):
     scene = Scene(error)
@@ -394,7 +404,7 @@ async def test_a_registry_that_resolves_another_tag_meanwhile_is_not_reported_as
     scene = Scene()
     asyncio.get_running_loop().call_later(1, scene.condition.resolved, REGISTRY)
     await scene.pull()
-    assert scene.state is State.UP
+    assert scene.state is RegistryState.UP
 
 
 async def test_pulls_that_share_a_check_cause_one_confirming_probe():
@@ -425,7 +435,7 @@ async def test_a_runtime_that_is_answered_after_the_verdict_still_shows_that_the
     scene = Scene(BLOCKED, Result.ANSWERED, runtime_s=2 * CHECK_S)
     await scene.is_outage(BLOCKED)
     await asyncio.sleep(2 * CHECK_S)
-    assert scene.state is State.CUT_OFF
+    assert scene.state is RegistryState.CUT_OFF
 
 
 @pytest.mark.parametrize(
@@ -434,7 +444,7 @@ async def test_a_runtime_that_is_answered_after_the_verdict_still_shows_that_the
 )
 async def test_a_cut_off_agent_sends_requests_again_if_it_reaches_a_server_that_fails_everyone(agent, runtime, ends):
     scene = Scene(agent, runtime)
-    scene.condition.report(REGISTRY, State.CUT_OFF)
+    scene.condition.report(REGISTRY, RegistryState.CUT_OFF)
     scene.condition.report = lambda *_: None  # the verdict would replace the state in any case
     await scene.pull(UNSENT)
     assert (not scene.condition.cut_off) == ends
@@ -448,10 +458,10 @@ async def test_a_failing_registry_is_probed_now_and_then_until_it_answers(runtim
     scene.agent_probes.clear()
     await asyncio.sleep(2 * RECHECK_S)
     assert len(scene.agent_probes) == 2
-    assert scene.state is not State.UP
+    assert scene.state is not RegistryState.UP
     scene.agent = None
     await asyncio.sleep(3 * RECHECK_S)
-    assert (len(scene.agent_probes), scene.state) == (3, State.UP)
+    assert (len(scene.agent_probes), scene.state) == (3, RegistryState.UP)
 
 
 @pytest.mark.parametrize("why", ["a pull has worked", "the probe was answered", "no outage was found"])

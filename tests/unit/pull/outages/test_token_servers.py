@@ -12,7 +12,7 @@ from mirror.core.errors import OverQuotaError, RefusedError
 from mirror.pull.outages.detection import CHECK_S, Outages
 from mirror.pull.outages.probes import Probes
 from mirror.pull.outages.token_servers import EARLY_PAUSE_S, TEST_INTERVAL_S, TESTS_BURST, TokenServers
-from mirror.pull.outages.verdict import Outcome, Verdict, decide
+from mirror.pull.outages.verdict import RequestOutcome, Verdict, decide
 from mirror.pull.outages.waiting import loop_time
 from mirror.pull.policy import TAG_MOMENT_S, Policy, Refused, RegistryPolicy
 from mirror.upstream.endpoints import RuntimeTls
@@ -196,7 +196,7 @@ async def test_all_pulls_that_begin_during_a_test_learn_of_the_outage():
 # What a test shows.
 
 
-@pytest.mark.parametrize(("keeps", "last"), [(False, Outcome.REFUSED), (True, Outcome.RATE_LIMIT)])
+@pytest.mark.parametrize(("keeps", "last"), [(False, RequestOutcome.REFUSED), (True, RequestOutcome.RATE_LIMIT)])
 async def test_a_rate_limit_for_anonymous_tokens_is_a_failure_only_by_the_rule(keeps, last):
     assert (await Registry(LIMITS, keeps=keeps).examine(request=PODMAN)).evidence.last is last
 
