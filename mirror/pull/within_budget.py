@@ -134,9 +134,9 @@ class _CountedBody:
         self._body = body
         self._share = share
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         """Yield the chunks unchanged."""
-        async with aclosing(self._body.pieces()) as chunks:
+        async with aclosing(self._body.chunks()) as chunks:
             async for chunk in chunks:
                 if chunk:  # an empty one only sends the headers
                     self._share.resize(_bytes_to_send(chunk))
@@ -163,7 +163,7 @@ class _WaitingBody:
         self._open = open_
         self._body: Body | None = None
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         """Yield an empty chunk, which sends the headers, and later the bytes."""
         yield b""
         if not await self._share.wait(WAIT_S_MAX):
@@ -176,7 +176,7 @@ class _WaitingBody:
         if not self._share.is_granted:
             await self._body.aclose()
             raise UnavailableError("the agent closed the response")
-        async with aclosing(self._body.pieces()) as chunks:
+        async with aclosing(self._body.chunks()) as chunks:
             async for chunk in chunks:
                 yield chunk
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, aclosing
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 from mirror.core.content.gaps import PieceMap
@@ -14,6 +14,9 @@ from mirror.p2p.transfers.relay import Relay
 from mirror.p2p.transfers.single_flight import Transfers
 from tests.faults.scene import LARGE_MANIFEST_BYTES, MANIFEST_BYTES, Agent, Scene, ask
 from tests.support.eager_ranges import EAGER_RANGES
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
 
 COPIED, HASHED, STREAMED = 20_000, 300_000, 8_400_000
 """Sizes of a blob that is sent with the headers, one that is hashed before its first byte, and one that is streamed."""
@@ -169,7 +172,7 @@ async def as_image_alone(scene: Scene, agent: Agent, path: str) -> None:
 
 async def followed(scene: Scene, agent: Agent, path: str) -> None:
     """Pull as the only reader until another node requests the blob, which moves the reader to a shared transfer."""
-    relay, pieces, asking = Transfers._relay, Relay.pieces, []
+    relay, chunks, asking = Transfers._relay, Relay.chunks, []
 
     async def follow(transfers, request):
         if content := await transfers.follow(request):
@@ -182,11 +185,11 @@ async def followed(scene: Scene, agent: Agent, path: str) -> None:
 
     async def after_that(body):
         await asyncio.gather(*asking)
-        async with aclosing(pieces(body)) as given:
+        async with aclosing(chunks(body)) as given:
             async for piece in given:
                 yield piece
 
-    with patch.object(Transfers, "_relay", asked_at_once), patch.object(Relay, "pieces", after_that):
+    with patch.object(Transfers, "_relay", asked_at_once), patch.object(Relay, "chunks", after_that):
         await as_image_alone(scene, agent, path)
 
 

@@ -228,11 +228,11 @@ class MemoryResponse:
     async def read(self) -> bytes:
         """Return the whole body, and close the response."""
         try:
-            return b"".join([chunk async for chunk in self.pieces()])
+            return b"".join([chunk async for chunk in self.chunks()])
         finally:
             await self.aclose()
 
-    async def pieces(self) -> AsyncGenerator[bytes]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         while self.came < self.length:
             message = None if self.over else await self._messages.get()
             if message is None:

@@ -104,14 +104,14 @@ class ResumingBody:
         self._stop = positions.stop
         self._resumes_left = RESUMES_MAX
         self._has_only_skipped = False  # the current source ignored Range, and has sent no wanted byte yet
-        self._piece: Chunk | None = None  # the chunk that the consumer is taking
+        self._chunk: Chunk | None = None  # the chunk that the consumer is taking
         self._silence = (self._position, 0.0)  # the last position seen, and the seconds without progress
         self._checking: asyncio.TimerHandle | None = None
         self._replacing: asyncio.Task[None] | None = None  # the background search while the registry is silent
         self._replacement: Content | None = None  # what that search has found
         self._no_replacement = ""  # why that search has failed
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         """Yield the bytes in order. Raises `NoSourceLeftError`, and `CorruptError` for bytes that are known to be
         wrong.
         """
@@ -130,7 +130,7 @@ class ResumingBody:
                 current.stream.leave_if_slow()
             self._start_checking()
             try:
-                async with aclosing(current.body.pieces()) as chunks:
+                async with aclosing(current.body.chunks()) as chunks:
                     async for chunk in chunks:
                         if self._replacing is not None:  # the silent source delivers again
                             await self._stop_replacing()
@@ -143,9 +143,9 @@ class ResumingBody:
                         if current.control is not None and (rest := await self._better_source()):
                             break
                         self._note_origins()
-                        self._piece = chunk
+                        self._chunk = chunk
                         yield chunk
-                        self._piece = None
+                        self._chunk = None
                         self._position += moved(chunk)
             except CorruptError, NoSourceLeftError:
                 raise
@@ -169,7 +169,7 @@ class ResumingBody:
         self._request = request
         self._resumes_left = RESUMES_MAX
         self._no_replacement = ""
-        self._piece = None
+        self._chunk = None
         self._continue_with(await self._open_rest())
 
     async def successor(self, position: int) -> None:
@@ -289,7 +289,7 @@ class ResumingBody:
 
     def _check_progress(self) -> None:
         """Every `CHECK_S`, update the time without progress, and start the search if the registry is silent."""
-        chunk = self._piece
+        chunk = self._chunk
         last_position, seconds = self._silence
         position = self._position + (0 if chunk is None else moved(chunk))
         # The first call (`_checking` is None) only records the position. A chunk of `bytes` has already arrived, so

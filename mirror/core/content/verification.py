@@ -149,7 +149,7 @@ class _PartlyReadBody:
         self._is_read = False
         self._body = body
 
-    async def pieces(self) -> AsyncGenerator[bytes]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         """Yield the chunks in order."""
         begun = bytes(self._begun)
         self._begun = bytearray()
@@ -176,7 +176,7 @@ class _HashedBody:
         self._digest = digest
         self._positions = positions
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         """Yield the bytes in order. If the digest is wrong, raises `CorruptError` instead of yielding the last
         chunk.
         """
@@ -185,7 +185,7 @@ class _HashedBody:
         held = b""
         start = self._positions.start
         stop = self._positions.stop
-        async with aclosing(self._body.pieces()) as chunks:
+        async with aclosing(self._body.chunks()) as chunks:
             async for chunk in chunks:
                 hasher.update(chunk)
                 part = chunk[max(0, start - position) : max(0, stop - position)]

@@ -122,10 +122,10 @@ class Relay:
         rest = range(position, self._size)
         return replace(self._transfer.content, positions=rest, body=self._transfer.take_over(rest))
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         """Yield the holder's bytes."""
         try:
-            async with aclosing(self._relayed.body.pieces()) as chunks:
+            async with aclosing(self._relayed.body.chunks()) as chunks:
                 async for chunk in chunks:
                     yield chunk
         except UnavailableError:

@@ -6,14 +6,13 @@ import asyncio
 import json
 import os
 import random
-from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
-from mirror.core.content.chunks import read_piece
+from mirror.core.content.chunks import read_chunk
 from mirror.core.content.resuming import RESUMES_MAX
 from mirror.core.content.source import Content, Request, read_all
 from mirror.core.content.trace import RequestTrace, StepKind
@@ -30,6 +29,10 @@ from mirror.stores.oci_layout import OciLayout
 from tests.support.fakes import FakeRegistry, FakeStore
 from tests.unit.pull.pulling_node import PullingNode, node_with
 from tests.waiting import HANG_S, until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+    from pathlib import Path
 
 REPOSITORY = Repository("registry.test", "lib/app")
 DATA = random.Random(7).randbytes(1000)
@@ -301,7 +304,7 @@ async def test_parallel_ranges_are_one_delivery_in_whatever_order_they_end(
     contents = [await relaying.pull.open(part) for part in parts]
     await read(contents.pop())
     for content in contents:  # the client hangs up when it has its part
-        async with aclosing(content.body.pieces()) as pieces:
+        async with aclosing(content.body.chunks()) as pieces:
             await anext(pieces)
         await content.body.aclose()
     assert relaying.quarantine.doubted(digest, from_start=True)
@@ -327,8 +330,8 @@ async def test_with_verify_always_no_client_gets_the_last_of_wrong_bytes(verifyi
     received = bytearray()
 
     async def receive() -> None:
-        async for piece in content.body.pieces():
-            async for chunk in read_piece(piece):
+        async for piece in content.body.chunks():
+            async for chunk in read_chunk(piece):
                 received.extend(chunk)
 
     with pytest.raises(CorruptError):

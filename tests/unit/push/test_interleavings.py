@@ -150,7 +150,7 @@ async def test_a_cancelled_copy_leaves_no_file(directory, tmp_path, monkeypatch,
     thread = hold_thread(monkeypatch, Upload, "_finish" if step == "committing" else "_write")
     broke_off = asyncio.Event()
 
-    async def pieces():
+    async def body_chunks():
         yield NEW
         if step != "committing":
             broke_off.set()
@@ -161,7 +161,7 @@ async def test_a_cancelled_copy_leaves_no_file(directory, tmp_path, monkeypatch,
             await asyncio.Event().wait()
 
     async def open_at_holder(_request):
-        body = SimpleNamespace(pieces=pieces, aclose=aclose)
+        body = SimpleNamespace(chunks=body_chunks, aclose=aclose)
         return SimpleNamespace(holder="n1", descriptor=SimpleNamespace(size=len(NEW)), body=body)
 
     fetcher = Fetcher(None, None, directory, SimpleNamespace(open=open_at_holder), None)

@@ -42,7 +42,7 @@ class Body:
     def __init__(self, size, rate):
         self._size, self._rate = size, rate
 
-    async def chunks(self):
+    async def byte_chunks(self):
         for start in range(0, self._size, MIB):
             chunk = zeros(min(MIB, self._size - start))
             await asyncio.sleep(len(chunk) / self._rate)
@@ -70,7 +70,7 @@ def pull(monkeypatch):
             nonlocal stored_at
             whole = range(2_000_000_000 // layers)
             async with aclosing(ParallelBody(downloads, store, await store.open_stream(whole), whole, int)) as body:
-                async for chunk in body.pieces():
+                async for chunk in body.chunks():
                     held.append(sum(downloads._reserved.values()))
                     stored_at = max(stored_at, clock()) + len(chunk) / disk_rate
                     await asyncio.sleep(stored_at - clock() - WINDOW_BYTES / disk_rate)

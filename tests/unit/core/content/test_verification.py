@@ -60,7 +60,7 @@ class SlowBody:
         self.sent = 0
         self.is_closed = False
 
-    async def pieces(self):
+    async def chunks(self):
         for byte in self.data:
             await asyncio.sleep(SIZED_S + 1)
             self.sent += 1
@@ -146,7 +146,7 @@ class WatchedBody(SlowBody):
     has_ended = False
     delay_s = 0
 
-    async def pieces(self):
+    async def chunks(self):
         try:
             await asyncio.sleep(self.delay_s)
             for byte in self.data:
@@ -174,7 +174,7 @@ class PartsBody:
         self.parts = parts
         self.sent = 0
 
-    async def pieces(self):
+    async def chunks(self):
         for part in self.parts:
             self.sent += 1
             yield part

@@ -44,7 +44,7 @@ class PausedBody:
     async def aclose(self) -> None:
         return
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         yield DATA[:1000]
         await self.may_end.wait()
         yield DATA[1000:]

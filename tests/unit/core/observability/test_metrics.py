@@ -162,7 +162,7 @@ class CheckingBody:
     async def aclose(self) -> None:
         return
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         assert samples(self.metrics, "skvaller_uploads") == {(): 1}
         yield DATA
 

@@ -130,7 +130,7 @@ async def test_a_connection_in_use_is_not_shared() -> None:
 async def test_a_response_that_is_closed_early_closes_its_connection() -> None:
     async with peer(GOOD[:-50], GOOD[-50:], pause_s=0.05) as server, client() as http:
         answer = await get(http, server)
-        async with aclosing(answer.pieces()) as pieces:
+        async with aclosing(answer.chunks()) as pieces:
             await anext(pieces)
         await answer.aclose()
         assert await read(await get(http, server)) == BODY

@@ -26,7 +26,7 @@ BOB = Holder(PLAIN, "http://bob.test:1", "")
 def client():
     def respond(*_, **__):
         body = MemoryBody(b"part")
-        return SimpleNamespace(status=200, headers={}, pieces=body.pieces, aclose=body.aclose)
+        return SimpleNamespace(status=200, headers={}, chunks=body.chunks, aclose=body.aclose)
 
     deadlines = Deadlines(Health(TIMING))
     return Mock(deadlines=deadlines, ask=AsyncMock(side_effect=respond), knock=AsyncMock(), aclose=AsyncMock())

@@ -29,7 +29,7 @@ class Stalling:
     error: UnavailableError
     closed: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def pieces(self):
+    async def chunks(self):
         yield bytes(1000)
         await self.closed.wait()
         raise self.error

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
 
-from mirror.core.content.chunks import Chunk
 from mirror.core.content.source import Content, Request
 from mirror.core.errors import UnavailableError
 from mirror.core.observability.metrics import Metrics
@@ -21,6 +20,11 @@ from tests.support.serving import answering, scripted, serving
 from tests.unit.pull.oci_api.mirror_client import mirror_of
 from tests.waiting import HANG_S
 
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from mirror.core.content.chunks import Chunk
+
 DIGEST = Digest.of(b"x")
 SIZE = 1_000_000
 
@@ -32,7 +36,7 @@ class Body:
         self.breaks = breaks
         self.closed = asyncio.Event()
 
-    async def pieces(self) -> AsyncGenerator[Chunk]:
+    async def chunks(self) -> AsyncGenerator[Chunk]:
         while True:
             yield b"x" * (SIZE // 2)
             if self.breaks:
