@@ -1,4 +1,4 @@
-"""Decides what a client gets at the agent's realm (`mirror.pull.token_relay`): a token, a redirect or an error.
+"""Decides what a client gets at the agent's realm (`mirror.pull.token_endpoint`): a token, a redirect or an error.
 
 The token server gets the client's method, fields and User-Agent, and the client gets that server's status. So the
 client decides by itself whether to repeat a POST as a GET.
@@ -185,7 +185,7 @@ class TokenAnswers:
         async with asyncio.timeout(REDIRECT_AFTER_S if can_redirect and not waits else None):
             if private:
                 return await self._logins.fetch(private, request, is_download=realm.is_download)
-            return await self._upstream.tokens.relay(registry, request)
+            return await self._upstream.tokens.pass_on(registry, request)
 
     async def _works_anonymously(self, registry: str, request: TokenRequest, refusal: int) -> bool:
         """Whether an anonymous `request` gets another answer than `refusal`, and the registry answers a probe."""
@@ -193,7 +193,7 @@ class TokenAnswers:
         with suppress(SourceError, TimeoutError, InvalidReferenceError):
             probe = Probe(parse_image_name(f"{registry}/{name}")[0])
             async with asyncio.timeout(PROBE_S_MAX):
-                status, _ = await self._upstream.tokens.relay(registry, request)
+                status, _ = await self._upstream.tokens.pass_on(registry, request)
                 if status not in {200, 401, 403} - {refusal}:
                     return False
                 # A cache that the operator has configured is not bypassed for a probe.

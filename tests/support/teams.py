@@ -1,6 +1,6 @@
 """Teams that share a registry, and whole agents between them and it. Scenes run in simulated time (`play`).
 
-The agents have their own wiring, token relay and registry client. Only the last step to the network is replaced, by
+The agents have their own wiring, token endpoint and registry client. Only the last step to the network is replaced, by
 `Registry.exchange`. A `Client` logs in and pulls as containerd does, but never falls back to the registry.
 """
 

@@ -92,7 +92,7 @@ class ResumingBody:
     """Yields the bytes of `content`, and after a failure those of the sources that replace it.
 
     `content` stays the description of the whole response. For each replacement, the sources from which its bytes
-    originate are added to `content.givers`, and the peers that only pass them on to `content.relays`.
+    originate are added to `content.givers`, and the peers that only pass them on to `content.forwarders`.
     """
 
     def __init__(self, source: Source, request: Request, content: Content, positions: range) -> None:
@@ -337,7 +337,7 @@ class ResumingBody:
             await unused.body.aclose()
 
     def _note_origins(self) -> None:
-        """Add to `content` where the current source's bytes originate (`givers`) and who forwards them (`relays`).
+        """Add to `content` where the current source's bytes originate (`givers`) and who forwards them (`forwarders`).
 
         If the hash turns out wrong, any of them may be the cause.
         """
@@ -345,4 +345,4 @@ class ResumingBody:
         current = self._current
         if current.givers is not content.givers:
             content.givers += [name for name in current.givers if name not in content.givers]
-            content.relays += [name for name in current.relays if name not in content.relays]
+            content.forwarders += [name for name in current.forwarders if name not in content.forwarders]

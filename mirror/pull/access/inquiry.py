@@ -88,7 +88,7 @@ class Inquiry:
             return False
         anonymous = self.token_request.anonymous()
         for request in anonymous, replace(anonymous, authorization=UNKNOWN_LOGIN):
-            if (await self.upstream.tokens.relay(self.request.repository.registry, request))[0] != 403:
+            if (await self.upstream.tokens.pass_on(self.request.repository.registry, request))[0] != 403:
                 return False
         return True
 
@@ -99,7 +99,7 @@ class Inquiry:
             anonymous = refused.anonymous()
             query = tuple(each for each in anonymous.query if each[0] != "scope")
             login = replace(anonymous, query=query, authorization=refused.login)
-            return (await self.upstream.tokens.relay(registry, login))[0]
+            return (await self.upstream.tokens.pass_on(registry, login))[0]
         hosts = self.upstream.route(self.request)
         if refused or not is_basic(self.request.authorization) or len(hosts) != 1:
             return None

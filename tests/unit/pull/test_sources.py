@@ -283,7 +283,7 @@ async def test_before_a_retry_the_relays_of_an_uncommitted_blob_are_asked_for_it
     relaying: PullingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine_module, "COMMIT_S", 0.0)
-    relaying.peers.relays, relaying.says = ["relay"], {"bob"}
+    relaying.peers.forwarders, relaying.says = ["relay"], {"bob"}
     request, digest = await deliver_wrong(relaying)
     assert relaying.asked == []
     bob, pull = Holder(Target("bob", "1.1"), "", ""), relaying.pull

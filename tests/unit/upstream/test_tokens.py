@@ -48,7 +48,7 @@ async def token_server(*, has_tls=False, has_policy=False):
 
 async def test_a_post_stays_a_post_with_its_form_its_user_agent_and_the_hosts_headers():
     async with token_server() as (tokens, url, heard):
-        status, _ = await tokens.relay(REGISTRY, TokenRequest(f"{url}/v2", (), FORM, None, CONTAINERD))
+        status, _ = await tokens.pass_on(REGISTRY, TokenRequest(f"{url}/v2", (), FORM, None, CONTAINERD))
     (post,) = heard
     assert (status, post.method, post.target, post.form) == (200, "POST", "/v2", FORM)
     assert [post.headers.get(name) for name in ("User-Agent", "X-Key", "Authorization")] == [CONTAINERD, "1", None]
@@ -59,14 +59,14 @@ async def test_a_post_stays_a_post_with_its_form_its_user_agent_and_the_hosts_he
 )
 async def test_a_post_follows_a_redirect_as_it_does_in_containerd(status, method, form):
     async with token_server() as (tokens, url, heard):
-        await tokens.relay(REGISTRY, TokenRequest(f"{url}/{status}", (), FORM))
+        await tokens.pass_on(REGISTRY, TokenRequest(f"{url}/{status}", (), FORM))
     assert (heard[1].method, heard[1].form, "Content-Type" in heard[1].headers) == (method, form, bool(form))
 
 
 @pytest.mark.parametrize("scope", ["repository:app:push,pull", "repository:a:push repository:b:pull"])
 async def test_the_hosts_headers_get_a_client_no_token_for_a_push(scope):
     async with token_server() as (tokens, url, heard):
-        await tokens.relay(REGISTRY, TokenRequest(url, (("scope", scope),)))
+        await tokens.pass_on(REGISTRY, TokenRequest(url, (("scope", scope),)))
     assert "X-Key" not in heard[0].headers
 
 
@@ -78,7 +78,7 @@ async def test_the_check_for_a_public_repository_names_its_client():
 
 async def test_a_token_server_without_tls_gets_a_clients_password_but_none_that_the_agent_holds():
     async with token_server(has_tls=True) as (tokens, url, heard):
-        await tokens.relay(REGISTRY, TokenRequest(url, authorization=LOGIN))
+        await tokens.pass_on(REGISTRY, TokenRequest(url, authorization=LOGIN))
         await tokens.fetch(REGISTRY, Challenge(url), None)
         with pytest.raises(UnavailableError, match="without TLS"):
             await tokens.fetch(REGISTRY, Challenge(url), None, header=LOGIN)
@@ -88,7 +88,7 @@ async def test_a_token_server_without_tls_gets_a_clients_password_but_none_that_
 async def test_the_destination_policy_keeps_containerds_password_from_a_token_server_without_tls():
     async with token_server(has_tls=True, has_policy=True) as (tokens, url, heard):
         with pytest.raises(UnavailableError, match="destination policy"):
-            await tokens.relay(REGISTRY, TokenRequest(url, (), FORM, None, CONTAINERD))
+            await tokens.pass_on(REGISTRY, TokenRequest(url, (), FORM, None, CONTAINERD))
     assert heard == []
 
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from mirror.core.oci import Digest
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.peers.quarantine import COMMIT_S, Quarantine
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mirror.core.oci import Digest
 
 ANN, BOB = (Holder(Target(name, "1.1"), f"http://{name}", "") for name in ("ann", "bob"))
 
@@ -26,8 +30,8 @@ class Scene(Quarantine):
     def blamed(self) -> None:
         self.counted.append("blamed")
 
-    def deliver(self, digest: Digest, *givers: str, relays: Sequence[str] = (), verified: bool = False) -> None:
-        self.gave(digest, ([*givers], [*relays]), to_end=True, verified=verified)
+    def deliver(self, digest: Digest, *givers: str, forwarders: Sequence[str] = (), verified: bool = False) -> None:
+        self.gave(digest, ([*givers], [*forwarders]), to_end=True, verified=verified)
 
     def retry(self, digest: Digest) -> bool:
         self.now += COMMIT_S + 1

@@ -32,7 +32,7 @@ class TokenServer:
         self.node = OneNode(state)
         self.logins = PrivateLogins(self.node.access, self, self.node.outages)
 
-    async def relay(self, _registry, _request):
+    async def pass_on(self, _registry, _request):
         self.requests += 1
         await asyncio.sleep(0.01)
         if isinstance(self.status, Exception):
@@ -40,7 +40,7 @@ class TokenServer:
         return self.status, {"token": f"token {self.requests}"} if self.status == 200 else {}
 
     async def try_token(self, registry, _challenge):
-        await self.relay(registry, None)
+        await self.pass_on(registry, None)
 
     async def fetch(self, login=ANN, *, form=None, is_download=False):
         """Return the token, `STAND_IN`, the status or the error."""

@@ -145,7 +145,7 @@ def test_a_slow_refusal_does_not_multiply_the_failed_logins_of_a_wrong_password(
             await world.pull(login=PASSWORD)
         else:
             request = TokenRequest("https://auth.test/", authorization=PASSWORD)
-            await asyncio.gather(world.tokens.relay(REGISTRY, request), return_exceptions=True)
+            await asyncio.gather(world.tokens.pass_on(REGISTRY, request), return_exceptions=True)
         await asyncio.sleep(2 * HANG_S)
         return sum(world.requests[kind] for kind in (STORAGE if server == "registry" else ["token"]))
 

@@ -67,8 +67,8 @@ _ERROR: Final = re.compile(rb'[\s,]error\s*=\s*"?([a-z_]+)')
 _NOT_QUOTABLE: Final = re.compile(r'["\\]')
 
 
-class TokenRelay:
-    """Middleware for the ports that relay the challenges of `upstream`."""
+class TokenEndpoint:
+    """Middleware for the ports that pass on the challenges of `upstream`."""
 
     def __init__(
         self, secret: ClusterSecret | None, upstream: Upstream, policy: Callable[[], Policy], logins: PrivateLogins
@@ -85,7 +85,7 @@ class TokenRelay:
         """
 
         async def answer(scope: Scope, receive: Receive, send: Send) -> None:
-            async def send_relayed(message: Message) -> None:
+            async def send_with_realm(message: Message) -> None:
                 if message["type"] == "http.response.start" and message["status"] >= 400:
                     message["headers"] = self._with_own_realm(list(message.get("headers", ())), scope, itself)
                 await send(message)
@@ -98,7 +98,7 @@ class TokenRelay:
                     (name, value.replace(_OWN_BEARER, b"Basic ", 1) if name == b"authorization" else value)
                     for name, value in scope["headers"]
                 ]
-                await app(scope, receive, send_relayed)
+                await app(scope, receive, send_with_realm)
 
         return answer
 
@@ -181,9 +181,9 @@ class TokenRelay:
             http.headers.get("authorization"),
             http.headers.get("user-agent"),
         )
-        return await self._relay(http, request, realm)
+        return await self._pass_on(http, request, realm)
 
-    async def _relay(self, http: Request, request: TokenRequest, realm: Realm) -> Response:
+    async def _pass_on(self, http: Request, request: TokenRequest, realm: Realm) -> Response:
         return await self._answers.answer(http.scope, request, realm)
 
 

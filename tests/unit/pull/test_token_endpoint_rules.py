@@ -16,7 +16,7 @@ from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.pull.access.clients import OWN_REALM
 from mirror.pull.policy import Policy, Refused, RegistryPolicy
 from mirror.pull.token_answers import REDIRECT_AFTER_S
-from mirror.pull.token_relay import TokenRelay
+from mirror.pull.token_endpoint import TokenEndpoint
 from mirror.upstream.challenge import NO_LOGIN, Challenge, basic_header
 from mirror.upstream.destination_policy import DestinationPolicy
 from mirror.upstream.prefetch_logins import USERNAME
@@ -68,7 +68,7 @@ class Agent:
         self.scheme = "http"
         upstream = SimpleNamespace(
             tokens=SimpleNamespace(
-                relay=self._issue, needs_tls_settings=lambda *_: has_ca, is_internal=lambda *_: self.is_internal
+                pass_on=self._issue, needs_tls_settings=lambda *_: has_ca, is_internal=lambda *_: self.is_internal
             ),
             prefetch_logins=SimpleNamespace(expects=lambda *_: prefetches),
             condition=SimpleNamespace(failing_s=lambda *_: self.failing_s),
@@ -80,7 +80,7 @@ class Agent:
         policy = Policy({"registry.test": RegistryPolicy(**rules)})
         self.private = Mock(guards=lambda _: self.is_private, has_cover=lambda _: self.has_cover, fetch=self._fetch)
         self.private.stand_in.return_value = STAND_IN
-        self._app = TokenRelay(secret, upstream, lambda: policy, self.private).in_front_of(self._refuse, itself)
+        self._app = TokenEndpoint(secret, upstream, lambda: policy, self.private).in_front_of(self._refuse, itself)
 
     @property
     def logins(self):

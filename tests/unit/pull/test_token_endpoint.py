@@ -65,7 +65,7 @@ async def test_a_client_is_redirected_to_a_token_server_that_fails_only_the_agen
         raise UnavailableError("the token server does not answer")
 
     monkeypatch.setattr(token_answers, "REDIRECT_AFTER_S", 0.01)
-    monkeypatch.setattr(Tokens, "relay", relay_token)
+    monkeypatch.setattr(Tokens, "pass_on", relay_token)
     async with relaying(tmp_path, rule=rule) as (agent, _, challenge):
         assert [(await ask(agent, challenge, "POST", "right"))[0] for _ in range(3)] == [200] * 3
 
