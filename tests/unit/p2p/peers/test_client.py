@@ -73,7 +73,7 @@ async def client(**timing: float) -> AsyncGenerator[PeerClient]:
 
 
 async def get(client: PeerClient, peer: Peer, method: str = "GET") -> PeerResponse:
-    return await client.ask(peer.url, method, "/v2/", {}, pin="")
+    return await client.ask(peer.url, method, "/v2/", {}, fingerprint="")
 
 
 async def read(answer: PeerResponse) -> bytes:
@@ -90,7 +90,7 @@ async def test_received_bytes_include_closed_connections_once() -> None:
 
 async def test_a_request_has_only_the_request_line_the_host_and_the_callers_headers() -> None:
     async with peer(GOOD) as server, client() as http:
-        await (await http.ask(server.url, "GET", "/v2/x?ns=y", {"Range": "bytes=0-"}, pin="")).aclose()
+        await (await http.ask(server.url, "GET", "/v2/x?ns=y", {"Range": "bytes=0-"}, fingerprint="")).aclose()
         host = server.url.removeprefix("http://")
         assert server.requests == [f"GET /v2/x?ns=y HTTP/1.1\r\nHost: {host}\r\nRange: bytes=0-\r\n\r\n".encode()]
 
@@ -228,11 +228,11 @@ async def test_a_body_fails_when_the_peer_stops_sending() -> None:
 async def test_a_refused_connection_fails_at_once() -> None:
     async with client() as http:
         with pytest.raises(UnavailableError, match="refused"):
-            await http.ask(f"http://{HOST}:{free_port()}", "GET", "/", {}, pin="", connect_s=30)
+            await http.ask(f"http://{HOST}:{free_port()}", "GET", "/", {}, fingerprint="", connect_s=30)
 
 
 @pytest.mark.parametrize("url", ["http://name:80", "http://10.0.0.1:99999", "http://[::1", "", "http://"])
 async def test_a_url_without_a_valid_address_and_port_is_rejected(url: str) -> None:
     async with client() as http:
         with pytest.raises(UnavailableError, match="reached"):
-            await http.ask(url, "GET", "/", {}, pin="")
+            await http.ask(url, "GET", "/", {}, fingerprint="")

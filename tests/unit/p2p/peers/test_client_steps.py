@@ -14,12 +14,12 @@ from mirror.p2p.peers.client import PeerClient
 from mirror.p2p.peers.connection import LateBodyError, LateError, UnreachableError
 from mirror.p2p.peers.deadlines import Deadlines
 from mirror.p2p.peers.health import TIMING, Health
-from mirror.p2p.peers.identity import pin_of
+from mirror.p2p.peers.identity import fingerprint_of
 
 pytestmark = pytest.mark.simulated_time
 
 URL = "https://192.0.2.1:1"
-PIN = pin_of(b"the certificate")
+FINGERPRINT = fingerprint_of(b"the certificate")
 
 
 @pytest.fixture
@@ -45,12 +45,14 @@ def client():
 
 async def test_a_peer_with_another_key_gets_no_request_and_its_connection_is_closed(peer):
     with pytest.raises(UnavailableError, match="not the one that it announced"):
-        await client().ask(URL, "GET", "/", {}, pin=pin_of(b"another"))
+        await client().ask(URL, "GET", "/", {}, fingerprint=fingerprint_of(b"another"))
     assert (peer.exchange.called, peer.connection.close.called) == (False, True)
 
 
 async def test_the_caller_limits_connecting_and_learns_of_it_before_the_handshake_and_after_it(peer):
-    await client().ask(URL, "GET", "/", {}, 77, pin=PIN, accepted=peer.accepted, connected=peer.connected)
+    await client().ask(
+        URL, "GET", "/", {}, 77, fingerprint=FINGERPRINT, accepted=peer.accepted, connected=peer.connected
+    )
     steps = ["accepted", "connection.start_tls", "connected", "exchange"]
     assert [name for name, _, _ in peer.mock_calls if name in steps] == steps
     assert peer.open_socket.call_args.args[1] == 77
@@ -70,7 +72,7 @@ async def test_the_error_says_whose_fault_it_is_and_how_far_the_request_came(pee
     steps = {"connect": peer.open_socket, "handshake": peer.connection.start_tls, "head": peer.exchange}
     steps.get(step, peer.response.wait_for_body).side_effect = error
     with pytest.raises(raised) as caught:
-        await client().ask(URL, "GET", "/", {}, pin=PIN)
+        await client().ask(URL, "GET", "/", {}, fingerprint=FINGERPRINT)
     assert type(caught.value) is raised
     assert message in str(caught.value)
 
@@ -81,12 +83,12 @@ async def test_a_body_has_begun_once_a_part_of_its_first_tls_record_has_arrived(
     peer.response.came = 1400
     peer.response.wait_for_body.side_effect = TimeoutError()
     with pytest.raises(LateBodyError) if is_plain else nullcontext():
-        assert await client().ask(URL, "GET", "/", {}, pin=PIN) is peer.response
+        assert await client().ask(URL, "GET", "/", {}, fingerprint=FINGERPRINT) is peer.response
 
 
 async def test_a_header_with_a_line_break_is_not_sent(peer):
     with pytest.raises(UnavailableError):
-        await client().ask(URL, "GET", "/", {"Range": "a\r\nb"}, pin=PIN)
+        await client().ask(URL, "GET", "/", {"Range": "a\r\nb"}, fingerprint=FINGERPRINT)
     assert not peer.open_socket.called
 
 

@@ -14,7 +14,7 @@ from mirror.core.errors import UnavailableError
 from mirror.p2p.cluster.members import Holder, Target
 from mirror.p2p.peers.deadlines import Deadlines
 from mirror.p2p.peers.health import TIMING, Health
-from mirror.p2p.peers.identity import pinning_context
+from mirror.p2p.peers.identity import fingerprint_context
 from mirror.p2p.peers.link import PeerLink
 from mirror.p2p.peers.mac import PeerMac
 
@@ -39,13 +39,13 @@ def link(client):
 
 def test_a_request_that_was_signed_for_plain_http_or_another_key_is_not_valid_inside_tls():
     mac = PeerMac(bytes(32))
-    pinned = replace(PLAIN, pin="one")
-    signed = [mac.sign(each, "GET", "/", "") for each in (PLAIN, replace(PLAIN, pin="two"), pinned)]
+    pinned = replace(PLAIN, fingerprint="one")
+    signed = [mac.sign(each, "GET", "/", "") for each in (PLAIN, replace(PLAIN, fingerprint="two"), pinned)]
     assert [mac.verify(each, pinned, "GET", "/", "") for each in signed] == [False, False, True]
 
 
 def test_a_client_offers_only_tls_1_3_in_a_hello_that_needs_no_full_size_packet():
-    context = pinning_context.__wrapped__()
+    context = fingerprint_context.__wrapped__()
     assert context.minimum_version is ssl.TLSVersion.TLSv1_3
     hello = ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
