@@ -41,7 +41,7 @@ class Inventory(NamedTuple):
       list, or cannot be read.
     - `complete` says whether the store has the image's config and every layer without external `urls`. It is false if
       the manifest cannot be read.
-    - `parts` are the objects that the image refers to, without those of its `attestations`.
+    - `parts` are the objects that the image refers to, without those of its attestations.
     - `decisive` are the parts of which one must be added or removed before the inventory can change. Of the layers of
       an incomplete image, that is only the largest missing one.
     """
@@ -50,7 +50,6 @@ class Inventory(NamedTuple):
     complete: bool
     parts: frozenset[Digest]
     decisive: frozenset[Digest] = frozenset()
-    attestations: frozenset[Digest] = frozenset()
 
 
 def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory:
@@ -65,24 +64,6 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
 
     Raises `OSError` only if the process temporarily lacks resources, such as file descriptors or memory.
     """
-
-    steps: dict[Digest, Step] = {}  # the manifests that could be read, each with the objects that it lists
-
-    def step(digest: Digest) -> Step | None:
-        if len(steps) <= ENTRIES_MAX:
-            with suppress(ValueError):
-                steps[digest] = Step(digest, b"", descriptors(read(digest)))
-        return steps.get(digest)
-
-    def read(digest: Digest) -> bytes:
-        try:
-            with file_of(digest).open("rb") as file:
-                return file.read(MANIFEST_BYTES_MAX)
-        except OSError as error:
-            if error.errno in SHORTAGES:
-                raise
-            return b""
-
     decisive: set[Digest] = set()
 
     def has_all(objects: list[Described]) -> bool:
@@ -93,7 +74,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         decisive.update(each.digest for each in objects)
         return True
 
-    entries = [entry for entry, _ in islice(walk_all_images(step, root), ENTRIES_MAX)]
+    entries, steps = _walk(root, file_of)
     if root not in steps:
         return Inventory((), complete=False, parts=frozenset())
     # `root` is a single manifest. The code after this block handles an image index.
@@ -102,7 +83,7 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         platform = ""
         with suppress(ValueError):
             if objects and objects[0].role == "config":
-                platform = platform_of(orjson.loads(check_json_size(read(objects[0].digest))))
+                platform = platform_of(orjson.loads(check_json_size(_read(file_of(objects[0].digest)))))
         is_complete = has_all(objects)
         decisive.update(each.digest for each in objects[:1])  # the config names the platform
         return Inventory(
@@ -110,7 +91,6 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         )
 
     attestations = [each for each in entries if _platform(each) == "unknown/unknown"]
-    attested = [part for each in attestations if each.digest in steps for part in steps[each.digest].objects]
     entries = [each for each in entries if each not in attestations] or entries
     # `images` has the config and layers of each entry whose manifest is in the store.
     images = {each.digest: steps[each.digest].objects for each in entries if each.digest in steps}
@@ -122,8 +102,40 @@ def take_inventory(root: Digest, file_of: Callable[[Digest], Path]) -> Inventory
         any(has_all(images[each.digest]) for each in best_first(present)[:1] or present),
         frozenset(each.digest for some in (entries, *images.values()) for each in some),
         frozenset(decisive.union(each.digest for each in entries)),
-        frozenset(each.digest for each in (*attestations, *attested)),
     )
+
+
+def objects_of(root: Digest, file_of: Callable[[Digest], Path]) -> list[Digest]:
+    """Return `root` and all objects that it refers to, with attestations. Blocks, and raises as `take_inventory` does.
+
+    The objects need not exist, and the list may repeat some.
+    """
+    entries, steps = _walk(root, file_of)
+    parts = (part for each in entries if each.digest in steps for part in steps[each.digest].objects)
+    return [root, *(each.digest for each in (*entries, *parts))]
+
+
+def _walk(root: Digest, file_of: Callable[[Digest], Path]) -> tuple[list[Described], dict[Digest, Step]]:
+    """Return the images below `root`, and the manifests that could be read, each with the objects that it lists."""
+    steps: dict[Digest, Step] = {}
+
+    def step(digest: Digest) -> Step | None:
+        if len(steps) <= ENTRIES_MAX:
+            with suppress(ValueError):
+                steps[digest] = Step(digest, b"", descriptors(_read(file_of(digest))))
+        return steps.get(digest)
+
+    return [entry for entry, _ in islice(walk_all_images(step, root), ENTRIES_MAX)], steps
+
+
+def _read(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return file.read(MANIFEST_BYTES_MAX)
+    except OSError as error:
+        if error.errno in SHORTAGES:
+            raise
+        return b""
 
 
 def _platform(entry: Described) -> str:

@@ -13,19 +13,21 @@ the request with which the runtime asked for the object. Without a request, it i
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
-from functools import partial
+from contextlib import aclosing
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
+from mirror.stores.containerd.connection import call_each
 from mirror.stores.containerd.names import SOURCE_LABEL
 from mirror.stores.origins import read_names, without_doubtful
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+    from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping
 
     from mirror.core.oci import Digest, Repository
+    from mirror.stores.containerd.api.content_pb2 import Info
     from mirror.stores.containerd.client import Containerd
 
 EXACT_LABEL: Final = "io.skvaller.origin."
@@ -37,6 +39,7 @@ NAMES_MAX: Final = 16
 LIST_FROM_OBJECTS: Final = 256
 """From this number of objects on, all labels are listed in one call."""
 
+_ORIGIN_LABELS: Final = (EXACT_LABEL, SOURCE_LABEL)
 _PORT: Final = re.compile(r":\d+$")
 
 
@@ -57,12 +60,16 @@ class DefaultPorts:
         if _PORT.search(repository.registry):
             self._hosts_with_ports.add(_host(repository))
 
-    def applies(self, guessed: Repository, arrived_at: float) -> bool:
-        """Whether an object that has arrived at this Unix time is from the repository that its only label spells."""
+    def is_old(self, info: Info) -> bool:
+        """Whether an object arrived before the start."""
+        return info.created_at.seconds + info.created_at.nanos / 1e9 < self._started_at
+
+    def applies(self, guessed: Repository, *, is_old: bool) -> bool:
+        """Whether an object is from the repository that its only label spells."""
         if _PORT.search(guessed.registry):  # the agent has written this label
             return True
         is_clear = self.has_all_images and guessed.registry not in self._hosts_with_ports
-        return is_clear and arrived_at < self._started_at
+        return is_clear and is_old
 
 
 async def label_origins(
@@ -71,26 +78,57 @@ async def label_origins(
     listed: Mapping[Digest, Collection[Repository]],
     requested: Mapping[Digest, Collection[Repository]],
     ports: DefaultPorts,
-) -> AsyncIterator[tuple[Digest, frozenset[Repository]]]:
-    """Add the `listed` origins to the objects in a namespace, and yield each object with all of its origins."""
-    everything = None
-    if len(listed) >= LIST_FROM_OBJECTS:
-        everything = {info.digest: info for info in await containerd.labelled_content(namespace, None)}
-    for digest, added in listed.items():
-        await asyncio.sleep(0)
-        info = await containerd.content_info(namespace, digest) if everything is None else everything.get(str(digest))
-        if info is None:
-            continue
-        names = requested.get(digest, ())
-        may_guess = partial(ports.applies, arrived_at=info.created_at.seconds + info.created_at.nanos / 1e9)
+) -> dict[Digest, frozenset[Repository]]:
+    """Add the `listed` origins to the objects in a namespace, and return all origins of each."""
+
+    # The objects of a repository are alike, so they share one decision and one result.
+    @cache
+    def decide(
+        labels: frozenset[tuple[str, str]], added: frozenset[Repository], names: frozenset[Repository], *, is_old: bool
+    ) -> tuple[frozenset[Repository], dict[str, str]]:
+        """Return an object's origins, and the labels that it needs."""
+        origins = read_origins(dict(labels), names, partial(ports.applies, is_old=is_old))
         # An origin needs no exact label only if it also holds after a restart, when the requests are forgotten.
-        after_restart = read_origins(info.labels, (), partial(ports.applies, arrived_at=0.0))
-        lasting = read_origins(info.labels, names, may_guess) & after_restart
-        if not lasting.issuperset(added):
-            kept = without_doubtful(lasting, added)
-            exact = {f"{EXACT_LABEL}{each}": "1" for each in kept.union(added)}
-            info = await containerd.set_content_labels(namespace, digest, exact) or info
-        yield digest, read_origins(info.labels, names, may_guess)
+        lasting = origins & read_origins(dict(labels), (), partial(ports.applies, is_old=True))
+        if lasting >= added:
+            return origins, {}
+        return origins, {f"{EXACT_LABEL}{each}": "1" for each in without_doubtful(lasting, added) | added}
+
+    def read(digest: Digest, info: Info) -> dict[str, str]:
+        labels = frozenset((name, info.labels[name]) for name in info.labels if name.startswith(_ORIGIN_LABELS))
+        names = frozenset(requested.get(digest, ()))
+        found[digest], needed = decide(labels, frozenset(listed[digest]), names, is_old=ports.is_old(info))
+        return needed
+
+    found: dict[Digest, frozenset[Repository]] = {}
+    unlabelled: dict[Digest, dict[str, str]] = {}
+    async with aclosing(_records(containerd, namespace, listed)) as records:
+        async for digest, info in records:
+            if needed := read(digest, info):
+                unlabelled[digest] = needed
+    # The labels are written only now, because the listing has a time limit.
+    writes = call_each(lambda each: containerd.set_content_labels(namespace, each, unlabelled[each]), unlabelled)
+    async for digest, labelled in writes:
+        if labelled:
+            read(digest, labelled)
+    return found
+
+
+async def _records(
+    containerd: Containerd, namespace: str, digests: Collection[Digest]
+) -> AsyncGenerator[tuple[Digest, Info]]:
+    """Yield those of the objects that the namespace has. All records at once would take much memory."""
+    if len(digests) < LIST_FROM_OBJECTS:
+        async for digest, info in call_each(partial(containerd.content_info, namespace), digests):
+            if info:
+                yield digest, info
+        return
+    by_hash = {digest.hex: digest for digest in digests}
+    async with aclosing(containerd.list_content(namespace)) as parts:
+        async for part in parts:
+            for info in part:
+                if wanted := by_hash.get(info.digest.partition(":")[2]):
+                    yield wanted, info
 
 
 def read_origins(

@@ -1,6 +1,5 @@
 """containerd's labels name an object's repositories without their ports, and no other registry takes their place."""
 
-import asyncio
 import json
 import time
 from types import SimpleNamespace
@@ -60,7 +59,7 @@ class Labelled:
         return await self.content_info(namespace, digest)
 
     async def record_origins(self, listed):
-        return {digest: origins async for digest, origins in label_origins(self, "k8s.io", listed, {}, self.ports)}
+        return await label_origins(self, "k8s.io", listed, {}, self.ports)
 
 
 @pytest.mark.parametrize("is_read_first", [False, True])
@@ -102,9 +101,31 @@ async def test_an_object_that_is_deleted_while_it_is_labelled_gets_no_further_or
     assert await store.record_origins({store.digest: [IPV6]}) == {store.digest: {PLAIN}}
 
 
-async def test_other_tasks_run_while_the_labels_of_many_objects_are_read(tmp_path):
+async def test_many_objects_are_listed_at_once_and_each_gets_the_origins_of_its_own_labels(tmp_path):
     store = Labelled(tmp_path / "manifest")
-    store.labelled_content = AsyncMock(return_value=[])
-    other_task = asyncio.create_task(AsyncMock()())
-    await store.record_origins({Digest.of(b"%d" % number): () for number in range(LIST_FROM_OBJECTS)})
-    assert other_task.done()
+    new = SimpleNamespace(seconds=int(time.time() + 60), nanos=0)
+    kinds = [
+        (PULLED, store.created_at, [], {PLAIN}),
+        (PULLED, new, [], set()),
+        (PULLED, store.created_at, [PORTED], {PORTED}),
+        ({f"{EXACT_LABEL}{TENANTS}": "1"}, store.created_at, [], {TENANTS}),
+    ]
+    objects = {Digest.of(b"%d" % number): kinds[number % len(kinds)] for number in range(LIST_FROM_OBJECTS + 1)}
+    records = {
+        digest: SimpleNamespace(digest=str(digest), labels=dict(labels), created_at=at)
+        for digest, (labels, at, _, _) in objects.items()
+    }
+
+    async def list_content(_namespace):
+        yield records.values()
+
+    async def set_content_labels(_namespace, digest, labels):
+        records[digest].labels |= labels
+        return records[digest]
+
+    store.list_content = list_content
+    store.set_content_labels = set_content_labels
+    objects.popitem()  # containerd also lists an object that nobody asked for
+    found = await store.record_origins({digest: added for digest, (_, _, added, _) in objects.items()})
+    assert found == {digest: origins for digest, (_, _, _, origins) in objects.items()}
+    assert len(set(map(id, found.values()))) == len(kinds), "objects that are alike share their origins"

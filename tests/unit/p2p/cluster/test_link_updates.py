@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from types import SimpleNamespace
+import tracemalloc
 from unittest.mock import Mock
 
 import pytest
@@ -44,7 +44,8 @@ class Holder:
 
 @pytest.fixture
 async def holder(monkeypatch):
-    monkeypatch.setattr(module, "in_thread", lambda *_: asyncio.sleep(0, SimpleNamespace(parts=(), attestations=())))
+    monkeypatch.setattr(module, "in_thread", lambda work, *arguments: asyncio.sleep(0, work(*arguments)))
+    monkeypatch.setattr(module, "objects_of", lambda root, _: [root])
     holder = Holder()
     task = asyncio.create_task(holder.links.run())
     yield holder
@@ -114,7 +115,7 @@ async def test_a_repository_is_known_from_its_tag_until_its_last_object_is_gone(
     await asyncio.sleep(LATER_S)
     assert not holder.seen.is_held(repository_id(APP))
     links = holder.links
-    assert not any([links.images, links._objects, links._in_images, links._changed]), "nothing stays in memory"
+    assert not any([links.images, links._objects, links._origins, links._changed]), "nothing stays in memory"
 
 
 async def test_a_repository_beyond_the_limit_is_advertised_once_there_is_room(holder, monkeypatch):
@@ -138,6 +139,23 @@ async def test_a_digest_across_the_border_of_two_objects_is_not_linked(holder):
     assert not holder.seen.has(APP, wanted)
 
 
+async def test_a_link_takes_less_than_a_hundred_bytes(holder):
+    origins = {Repository("corp.test", f"app{number}"): range(100 * number, 100 * number + 100) for number in range(20)}
+    recorded = {Digest.of(b"%d" % each): repository for repository, numbers in origins.items() for each in numbers}
+    holder.store.record_origins = lambda listed: asyncio.sleep(
+        0, {each: frozenset({recorded[each]}) for each in listed}
+    )
+    holder.node.add = lambda _key: None
+    tracemalloc.start()
+    try:
+        await holder.links._update([], list(recorded))
+        size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert all(holder.links.has(repository, digest) for digest, repository in recorded.items())
+    assert size < 100 * len(recorded)
+
+
 async def test_other_tasks_run_while_many_objects_and_repositories_are_published(holder, monkeypatch):
     monkeypatch.setattr(module, "STEP_OBJECTS", 3)
     stored = {Repository("corp.test", f"app{number}"): b"%d" % number for number in range(4)}
@@ -152,7 +170,6 @@ async def test_other_tasks_run_while_many_objects_and_repositories_are_published
 
 
 async def test_a_pinned_image_without_a_name_is_found_without_reading_every_object(holder, monkeypatch, tmp_path):
-    monkeypatch.setattr(module, "in_thread", lambda work, *arguments: asyncio.sleep(0, work(*arguments)))
     monkeypatch.setattr(module, "SEARCHED_MAX", 4)
     pinned = json.dumps({"config": {"digest": str(Digest.of(b"{}")), "size": 2}, "layers": []}).encode()
     stored = {
