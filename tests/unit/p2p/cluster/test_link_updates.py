@@ -84,6 +84,15 @@ async def test_objects_are_published_with_pauses_that_only_an_image_ends_early(h
     assert holder.links.images == {OTHER: {second: None}}
 
 
+async def test_a_listing_that_arrives_in_steps_is_read_in_one_update(holder):
+    for step in range(5):
+        digests = [holder.store.put(APP, b"%d %d" % (step, number)) for number in range(module.BURST_CHANGES)]
+        await asyncio.sleep(0.9 * GATHER_S)
+    await asyncio.sleep(SOON_S)
+    assert holder.seen.has(APP, digests[-1])
+    assert holder.reads.call_count == 1
+
+
 async def test_an_idle_pause_does_not_poll(holder, monkeypatch):
     holder.store.put(APP, b"layer")
     await asyncio.sleep(SOON_S)
