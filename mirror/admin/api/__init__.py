@@ -3,3 +3,8 @@
 Read `routes.py` first: it lists the read-only routes. `control` and `prefetch` have the routes that change something,
 and `client` is how the commands call them all.
 """
+
+from typing import Final
+
+AGENT_KEY: Final = "agent"
+"""The key in a refusal's JSON that has the agent's name, with which the client can make a proof."""

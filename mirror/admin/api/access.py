@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.requests import Request
 
+from mirror.admin.api import AGENT_KEY
 from mirror.admin.api.caller import read_user
-from mirror.admin.api.client import AGENT_KEY
 from mirror.admin.api.command_auth import HEADER, TOKEN_HEADER, CommandProof
 from mirror.admin.api.routes import as_json
 

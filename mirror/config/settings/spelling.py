@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
@@ -21,6 +20,8 @@ _HOSTS_OF_DOCKER_HUB: Final = {"docker.com", "hub.docker.com", "registry-1.docke
 
 def did_you_mean(name: str, known: Collection[str]) -> str:
     """Returns " (did you mean NAME?)" with the nearest known name, or "" if none is close."""
+    from difflib import get_close_matches  # noqa: PLC0415 (an agent with valid settings does not need it)
+
     spellings = {_letters(each): each for each in known}
     return "".join(f" (did you mean {spellings[each]}?)" for each in get_close_matches(_letters(name), spellings, 1))
 
