@@ -120,6 +120,11 @@ int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *dead
     }
 }
 
+/* Portable builds of Python wait with this. Its deadline would be in the real past, so that a waiting thread spins. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *deadline) {
+    return sem_clockwait(semaphore, CLOCK_REALTIME, deadline);
+}
+
 int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *deadline) {
     double end = to_monotonic(deadline);
     struct timespec until = to_timespec(real_now() + next_wait(end));
