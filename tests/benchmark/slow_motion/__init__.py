@@ -8,8 +8,8 @@ The agents' clocks, links and CPU quotas are slowed by one common *factor*, so e
 own. The method is called time dilation (Gupta et al., "DieCast", 2008). All printed times are on the slowed clock. The
 baseline is the scene `direct`, or a run with `--commit`.
 
-The agents are unmodified, have default settings, and read a containerd content directory. They reach the registry over
-TLS. The benchmark does not model:
+The agents are unmodified, have default settings, and read a containerd content directory. They use TLS with the
+registry, each other and the runtime. The benchmark does not model:
 
 - containerd and its gRPC API. A stand-in makes containerd's requests and files, but neither hashes nor unpacks.
 - Latency between nodes, the speed of disks, and the time that an agent needs for its imports.

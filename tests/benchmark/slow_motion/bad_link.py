@@ -50,7 +50,7 @@ class BadLinkCluster(Cluster):
 
     async def _pull(self, node: Node, scene: str, image: Image) -> Pull:
         await asyncio.sleep(APART_S * self._nodes.index(node))
-        pull = Pull(node.link, node.content_dir, direct=scene == "bad-direct")
+        pull = Pull(node, direct=scene == "bad-direct")
         await pull.run(image)
         return pull
 

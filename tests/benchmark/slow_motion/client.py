@@ -1,17 +1,22 @@
-"""A minimal HTTP client on a node's link. It can skip a body without copying it, which keeps 300 downloads cheap."""
+"""A minimal HTTP client on a node's link. Without TLS, it can skip a body without copying it."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from tests.benchmark.slow_motion.network import Link
 
 RESPONSE_S_MAX = 30.0
 """How long containerd waits for the head of a response."""
+READ_BYTES = 256 * 1024
 _UNUSED = bytearray(1024 * 1024)
+_CONTEXT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+_CONTEXT.check_hostname = False
+_CONTEXT.verify_mode = ssl.CERT_NONE
 
 
 class Response:
@@ -24,6 +29,23 @@ class Response:
         """The head in its own case, whereas `headers` are in lower case."""
         self._connection = connection
         self._buffered = b""
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._tls: ssl.SSLObject | None = None
+
+    async def start_tls(self) -> None:
+        self._tls = _CONTEXT.wrap_bio(self._incoming, self._outgoing)
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                return self._tls.do_handshake()
+            self._connection.sendall(self._outgoing.read())
+            self._incoming.write(await self._receive(READ_BYTES))
+
+    def send(self, data: bytes) -> None:
+        if self._tls:
+            self._tls.write(data)
+            data = self._outgoing.read()
+        self._connection.sendall(data)
 
     async def read_head(self) -> None:
         while b"\r\n\r\n" not in self._buffered:
@@ -42,7 +64,9 @@ class Response:
 
     async def skip(self) -> int:
         """Discard some bytes, and return their number."""
-        if not self._buffered:
+        if self._tls and not self._buffered:
+            await self._buffer()
+        elif not self._buffered:
             try:
                 if size := self._connection.recv_into(_UNUSED, 0, socket.MSG_TRUNC):
                     return size
@@ -52,18 +76,33 @@ class Response:
         return len(await self.read(len(self._buffered)))
 
     async def _buffer(self) -> None:
-        if not (data := await asyncio.get_running_loop().sock_recv(self._connection, 16384)):
+        if not self._tls:
+            self._buffered += await self._receive(16384)
+            return
+        self._incoming.write(await self._receive(READ_BYTES))
+        parts = [self._buffered]
+        with suppress(ssl.SSLWantReadError):
+            while part := self._tls.read(16384):
+                parts.append(part)
+        self._buffered = b"".join(parts)
+
+    async def _receive(self, size: int) -> bytes:
+        if not (data := await asyncio.get_running_loop().sock_recv(self._connection, size)):
             raise ConnectionError("the response broke off")
-        self._buffered += data
+        return data
 
 
 @asynccontextmanager
-async def request(link: Link, server: tuple[str, int], line: str, *headers: str) -> AsyncIterator[Response]:
+async def request(
+    link: Link, server: tuple[str, int], line: str, *headers: str, tls: bool = False
+) -> AsyncIterator[Response]:
     """Send a request such as `GET /v2/` over a new connection. Raises `OSError`."""
     with link.socket() as connection:
         response, host = Response(connection), f"Host: {server[0]}:{server[1]}"
         async with asyncio.timeout(RESPONSE_S_MAX):
             await asyncio.get_running_loop().sock_connect(connection, server)
-            connection.sendall("\r\n".join([f"{line} HTTP/1.1", host, *headers, "", ""]).encode())
+            if tls:
+                await response.start_tls()
+            response.send("\r\n".join([f"{line} HTTP/1.1", host, *headers, "", ""]).encode())
             await response.read_head()
         yield response

@@ -1,7 +1,8 @@
 """A stand-in for containerd, which makes the same requests and writes the same files.
 
-It downloads three layers at a time, resumes a body that breaks off, and falls back to the registry if the agent fails a
-request. It checks the length and the start of each object, but not the zeros that follow.
+It speaks TLS to an agent that has a key. It downloads three layers at a time, resumes a body that breaks off, and falls
+back to the registry if the agent fails a request. It checks the length and the start of each object, but not the zeros
+that follow.
 """
 
 from __future__ import annotations
@@ -11,13 +12,13 @@ import json
 import re
 import shutil
 import time
-from contextlib import suppress
-from pathlib import Path
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import BinaryIO
 
 from tests.benchmark.slow_motion import registry
 from tests.benchmark.slow_motion.client import Response, request
-from tests.benchmark.slow_motion.network import HUB_ADDRESS, Link
+from tests.benchmark.slow_motion.network import HUB_ADDRESS
+from tests.benchmark.slow_motion.node import Node
 from tests.benchmark.slow_motion.registry import Blob, Image, Rate
 
 AGENT, REGISTRY = ("127.0.0.1", 29990), (HUB_ADDRESS, registry.PORT)
@@ -37,11 +38,11 @@ class PullError(Exception):
 class Pull:
     """One pull by tag. `metadata_s` is the time until it had the tag, the manifests and the config."""
 
-    def __init__(self, link: Link, content_dir: Path, *, direct: bool) -> None:
+    def __init__(self, node: Node, *, direct: bool) -> None:
         self.seconds = self.metadata_s = 0.0
         self.fallbacks = 0
         self.error = ""
-        self._link, self._content_dir = link, content_dir
+        self._node, self._content_dir = node, node.content_dir
         self._servers = [REGISTRY] if direct else [AGENT, REGISTRY]
         self._headers = list(HEADERS)
         self._login: list[str] = []
@@ -93,7 +94,7 @@ class Pull:
         rest = [f"Range: bytes={file.tell()}-"] if file and file.tell() else []
         for _ in range(3):  # a challenge, a redirect and the object
             line = f"{'GET' if file else 'HEAD'} {path}"
-            async with request(self._link, server, line, *self._headers, *rest) as response:
+            async with self._request(server, line, *self._headers, *rest) as response:
                 if response.status == 401:
                     self._headers = [*HEADERS, f"Authorization: Bearer {await self._log_in(response)}"]
                 elif response.status == 307:
@@ -106,11 +107,14 @@ class Pull:
                     return await _store(response, blob, file) if file else None
         raise ConnectionError(f"the status is {response.status}")
 
+    def _request(self, server: tuple[str, int], *lines: str) -> AbstractAsyncContextManager[Response]:
+        return request(self._node.link, server, *lines, tls=server == AGENT and self._node.has_key)
+
     async def _log_in(self, challenge: Response) -> str:
         """Return a token from the realm that a challenge names, which for a private image is the agent's."""
-        own = re.search(r'realm="http://127.0.0.1:\d+([^"]+)"', challenge.head)
+        own = re.search(r'realm="https?://127.0.0.1:\d+([^"]+)"', challenge.head)
         line = f"GET {own[1] if own else '/token'}?scope=repository:{registry.REPOSITORY}:pull"
-        async with request(self._link, AGENT if own else REGISTRY, line, *self._login) as response:
+        async with self._request(AGENT if own else REGISTRY, line, *self._login) as response:
             if response.status == 307:  # the agent leaves this login to the runtime
                 return await self._log_in(response)
             if response.status != 200:
