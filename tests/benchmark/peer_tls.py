@@ -2,8 +2,9 @@
 
     python -m tests.benchmark.peer_tls [--rounds N] [--against COMMIT]
 
-The pairs take turns, and `--against` adds the agents of a commit that does not encrypt. With encryption, the client
-uses TLS too, as a runtime does. All figures are medians. Needs root and curl.
+The baseline is a pair of nginx, of which one serves the blob by TLS and the other relays it by TLS. The pairs take
+turns, and `--against` adds the agents of a commit. With encryption, the client uses TLS too, as a runtime does. The
+figures of downloads are medians. Needs root, curl and nginx.
 """
 
 from __future__ import annotations
@@ -19,30 +20,38 @@ import trustme
 
 from mirror.config.runtimes.agent_key import key_file, provide_key
 from tests.benchmark.idle import resident_bytes
-from tests.benchmark.measure import GIGABYTE, ROOT, Server, in_quiet_network, make_blob, workshop
+from tests.benchmark.measure import GIGABYTE, ROOT, Server, in_quiet_network, make_blob, nginx, workshop
 from tests.benchmark.small_cluster import ASKED, HOLDER, PATH, agents, warm
 from tests.lifecycle.versions import source
 
 IDLE_S = 3.0
+NGINX_PORT = 9441
 
 
-def certificates(directory: Path) -> dict[str, Path]:
-    """Create a certificate, and return the settings that turn on mutual TLS between agents."""
-    files = {f"peer-{name}": directory / f"{name}.pem" for name in ("certificate", "key", "authority")}
-    authority = trustme.CA()
-    issued = authority.issue_cert("peer")
-    issued.cert_chain_pems[0].write_to_path(files["peer-certificate"])
-    issued.private_key_pem.write_to_path(files["peer-key"])
-    authority.cert_pem.write_to_path(files["peer-authority"])
-    return files
+def nginx_pair(stack: contextlib.ExitStack, directory: Path, blob: Path) -> list[Server]:
+    """Start a holder and a relay, with buffers that are large enough for their best performance."""
+    key = directory / "nginx.pem"
+    trustme.CA().issue_cert("peer").private_key_and_cert_chain_pem.write_to_path(key)
+    tls = f"ssl_protocols TLSv1.3; ssl_certificate {key}; ssl_certificate_key {key};"
+    holder = f"root {blob.parent}; try_files /{blob.name} =404; output_buffers 2 256k;"
+    relay = (
+        f"proxy_pass https://127.0.0.1:{NGINX_PORT}; proxy_ssl_protocols TLSv1.3;"
+        "proxy_buffering off; proxy_buffer_size 256k; proxy_buffers 4 256k;"
+    )
+    return [
+        stack.enter_context(nginx(f"nginx {number}", NGINX_PORT + number, directory, rules, tls, tls=True))
+        for number, rules in enumerate((holder, relay))
+    ]
 
 
-def cost(pair: list[Server], scheme: str, path: str) -> tuple[float, float, float]:
-    """Return the GB/s of one download, and the CPU-seconds of the holder and of the relay."""
+def cost(pair: list[Server], scheme: str, path: str) -> tuple[float, ...]:
+    """Return the GB/s of one download, and the CPU-seconds of the holder, of the relay and of both."""
     before, began = [each.cpu_s() for each in pair], time.monotonic()
     url = f"{scheme}://127.0.0.1:{pair[ASKED].port}{path}"
     subprocess.run(["curl", "--fail", "--silent", "--show-error", "--insecure", "-o", "/dev/null", url], check=True)
-    return 1 / (time.monotonic() - began), pair[HOLDER].cpu_s() - before[HOLDER], pair[ASKED].cpu_s() - before[ASKED]
+    rate = 1 / (time.monotonic() - began)
+    holder_s, relay_s = (pair[each].cpu_s() - before[each] for each in (HOLDER, ASKED))
+    return rate, holder_s, relay_s, holder_s + relay_s
 
 
 def start(home: Path, code: Path, flags: dict[str, str]) -> tuple[float, float]:
@@ -60,9 +69,15 @@ def main(rounds: int, against: str | None) -> None:
     with workshop() as directory, contextlib.ExitStack() as stack:
         content = directory / "content"
         digest = make_blob(content, GIGABYTE, 1)
-        sides = {against: (source(against, directory), {}, "http")} if against else {}
-        sides |= {"plain": (ROOT, {"encrypt": "false"}, "http"), "encrypted": (ROOT, {}, "https")}
-        pairs, rows = {}, {name: [] for name in sides}
+        sides = {"plain": (ROOT, {"encrypt": "false"}, "http"), "encrypted": (ROOT, {}, "https")}
+        if against:
+            code = source(against, directory)
+            encrypts = (code / "mirror/config/runtimes/agent_key.py").exists()  # since 0.16.0
+            sides[against] = code, {}, "https" if encrypts else "http"
+            if encrypts:
+                sides[f"{against} plain"] = code, {"encrypt": "false"}, "http"
+        baseline = nginx_pair(stack, directory, content / "blobs" / "sha256" / digest.hex)
+        pairs, rows = {}, {name: [] for name in (*sides, "nginx")}
         for number, (name, (code, flags, scheme)) in enumerate(sides.items()):
             home = directory / f"side{number}"
             home.mkdir()
@@ -71,15 +86,17 @@ def main(rounds: int, against: str | None) -> None:
                 provide_key(key_file(home / f"epoch{ASKED}"))
             port = 10_000 + 100 * number
             pairs[name] = stack.enter_context(agents(home, code, port, count=2, pairs=1, settings=flags))
-        for number in range(rounds + 1):
-            for name, (code, flags, scheme) in sides.items():
-                started = start(directory / f"start-{name}-{number}", code, flags)
-                warm(content, digest)
-                rows[name].append((*cost(pairs[name], scheme, PATH.format(digest)), *started))
-    print(f"{'':12}{'GB/s':>12}{'holder':>12}{'relay':>12}{'s to listen':>12}{'idle MB':>12}    (CPU-s/GB)")
+        for _ in range(rounds + 1):
+            warm(content, digest)
+            for name, (_, _, scheme) in sides.items():
+                rows[name].append(cost(pairs[name], scheme, PATH.format(digest)))
+            rows["nginx"].append(cost(baseline, "https", "/blob"))
+        started = {name: start(directory / f"start {name}", code, flags) for name, (code, flags, _) in sides.items()}
+    titles = "GB/s", "holder", "relay", "both", "s to listen", "idle MB"
+    print(f"{'':16}" + "".join(f"{each:>12}" for each in titles) + "    (CPU-s/GB)")
     for name, measured in rows.items():
-        medians = map(statistics.median, zip(*measured[1:], strict=True))
-        print(f"{name:12}" + "".join(f"{each:12.2f}" for each in medians))
+        figures = *map(statistics.median, zip(*measured[1:], strict=True)), *started.get(name, ())
+        print(f"{name:16}" + "".join(f"{each:12.2f}" for each in figures))
 
 
 if __name__ == "__main__":

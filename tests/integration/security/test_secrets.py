@@ -6,10 +6,10 @@ import asyncio
 import json
 import shlex
 
+import trustme
 from aiohttp import web
 
 from mirror.core.oci import OCI_MANIFEST, Digest
-from tests.benchmark.peer_tls import certificates
 from tests.integration.agents import COMMAND, ROOT, all_met, all_see
 from tests.integration.security.protected import RULE, flags, start
 from tests.integration.security.requests import ask
@@ -20,6 +20,17 @@ from tests.waiting import until
 NAME = "private.test"
 ALICE, BOB = "Basic YWxpY2U6cA==", "Basic Ym9iOnA="
 LAYER = b"a" * 9_000_000
+
+
+def certificates(directory):
+    """Create a certificate, and return the settings that turn on mutual TLS between agents."""
+    files = {f"peer-{name}": directory / f"{name}.pem" for name in ("certificate", "key", "authority")}
+    authority = trustme.CA()
+    issued = authority.issue_cert("peer")
+    issued.cert_chain_pems[0].write_to_path(files["peer-certificate"])
+    issued.private_key_pem.write_to_path(files["peer-key"])
+    authority.cert_pem.write_to_path(files["peer-authority"])
+    return files
 
 
 class Pausing(Projects):
