@@ -1,7 +1,7 @@
 """A company's own registry or cache, with each pair of the settings that a node can have for it.
 
 Two nodes have the chart's agent, and a third has no mirror. Each row has its own server, which issues its own tokens as
-Harbor does. The last release configures the nodes first, so the rows run on upgraded files.
+Harbor does. An earlier release configures the nodes first, so the rows run on upgraded files.
 
 One agent has push on, and the other has it off. Pods pull every row's image on both nodes. Then the row's agent makes a
 request of its own: a prefetch, a restore or a report. Each login has its own password, which only one server may see.

@@ -119,7 +119,7 @@ def test_only_a_port_of_root_or_this_user_is_believed(port, monkeypatch, owner):
 @pytest.mark.parametrize(
     ("status", "certificate", "found"),
     [
-        pytest.param(404, "anything", "", id="the last release"),
+        pytest.param(404, "anything", None, id="another program"),
         pytest.param(200, "", "", id="an agent without a key"),
         pytest.param(200, f'{SERVED.certificate}"\n[host."https://evil.test"]', None, id="more than a certificate"),
     ],
