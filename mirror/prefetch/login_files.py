@@ -95,6 +95,11 @@ class LoginFiles:
         await self._reload()
         return self.setting_for(image) == _PREFETCH
 
+    async def pull_secret(self, repository: Repository) -> str | None:
+        """Return the Basic header that `prefetch_auth_file` has for a repository. `watch` must be running."""
+        login = best_login(self._files.get(_PREFETCH, {}), repository)
+        return login.header if login else None
+
     def explain(self, image: str, reason: str) -> str:
         """Correct the reason for a job's failure. A job cannot see that the agent has added a login to its requests."""
         anonymous = f"refuses it {WITHOUT_LOGIN}"

@@ -26,6 +26,23 @@ def test_only_the_jobs_account_gets_permissions_and_only_with_the_value():
     assert all(rule["resourceNames"] == [NAME] for rule in added["Role"]["rules"])
 
 
+def test_the_secrets_names_let_only_the_job_list_them_and_put_it_beside_an_agent():
+    before, after = rendered(ON), rendered("--set=prefetch.workloadSecrets={regcred,vendor},ports.client=990")
+    assert before.keys() == after.keys()
+    roles = [key for key in before if "Role" in key[0] and before[key] != after[key]]
+    assert roles == [("ClusterRole", f"skvaller-{NAME}")]
+    assert after[roles[0]]["rules"][-2:] == [
+        {"apiGroups": [""], "resources": ["pods", "serviceaccounts"], "verbs": ["list"]},
+        {"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["regcred", "vendor"], "verbs": ["list"]},
+    ]
+    job = after["Deployment", NAME]["spec"]["template"]["spec"]
+    options = make_parser().parse_args(job["containers"][0]["args"])
+    assert (options.secret, options.agent_port, job["hostNetwork"]) == (["regcred", "vendor"], 990, True)
+    assert "volumes" not in job
+    [term] = job["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert term["labelSelector"] == after["DaemonSet", "skvaller"]["spec"]["selector"]
+
+
 def test_agents_read_the_file_that_the_job_writes_and_start_without_it():
     parts = rendered(ON)
     job, agent = (parts[key]["spec"]["template"]["spec"] for key in (("Deployment", NAME), ("DaemonSet", "skvaller")))

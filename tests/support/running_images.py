@@ -175,7 +175,7 @@ class Scene:
     async def _ask_member(self, name, path):
         return await self._test(name, QueryParams(path.partition("?")[2])["registries"].split(","))
 
-    async def _missing_grant(self, repository, _digest):
+    async def _missing_grant(self, repository, _digest, _name):
         return self.missing_grant if repository.registry in self.without_cover else None
 
     async def _ask_holder(self, name, request):

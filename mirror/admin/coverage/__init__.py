@@ -9,7 +9,7 @@ the sums of `totals.py`. `spare_copies.py` and `gaps.py` say whether the cover w
 `pushed_copies.py` has the lasting copies of pushed images, and `unlinked.py` the layers that have no link.
 `node_checks.py` asks the nodes whether their runtimes use the mirror, which each finds out with `pull_tests.py`.
 `stopped_agents.py` remembers the images of nodes whose agent has stopped, and `node_notes.py` names unchecked nodes.
-`missing_grants.py` says why the pods of a private image would be refused.
+`missing_grants.py` says why the pods of a private image would be refused, and `workload_secrets.py` names them.
 Only `registry_check.py` sends requests to registries, and only when the operator asks for that. Every report asks the
 runtime's caches (`mirror.upstream.cache_check`).
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
@@ -77,13 +78,18 @@ def list_gaps(listed: ListedImages, uptime_s: float) -> Iterator[dict[str, str]]
     subject = "The list of the workloads' images"
     workloads = listed.workloads
     now = time.time()
+    names = os.environ.get("CHART_WORKLOAD_SECRETS")
+    is_awaited = listed.awaits_workloads
+    if workloads and names and names != (listed.secrets and listed.secrets.names):
+        subject = "The list with the checks of the workloads' pull secrets"
+        is_awaited = True
     if listed.problem:
         gap = Gap.LIST_STALE if workloads else Gap.LIST_MISSING
         yield _gap(gap, f"{subject} cannot be read: {listed.problem}.", _CHECK_JOB)
-    elif listed.awaits_workloads and uptime_s < FIRST_LIST_S_MAX:
+    elif is_awaited and uptime_s < FIRST_LIST_S_MAX:
         remedy = "That takes about two minutes. `skvaller images --at-risk --wait` waits for it."
         yield _gap(Gap.LIST_MISSING, f"{subject} has not arrived yet.", remedy, "hint")
-    elif listed.awaits_workloads:
+    elif is_awaited:
         yield _gap(Gap.LIST_MISSING, f"{subject} has not arrived.", _CHECK_JOB)
     elif workloads and workloads.is_stale(now):
         hours = (now - workloads.written_at) / 3600

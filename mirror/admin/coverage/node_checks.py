@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 from mirror.admin.coverage.pull_tests import PullTestOutcome
 from mirror.admin.coverage.risks import Risk
 from mirror.admin.coverage.spare_copies import runtime_members
-from mirror.admin.coverage.totals import some_names
+from mirror.admin.coverage.totals import is_servable, some_names
 from mirror.p2p.cluster.outage_reports import nodes_without_runtime
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class NodeFindings:
 
     def applied_to(self, row: dict[str, Any]) -> dict[str, Any]:
         """Return a report's row, which is no longer covered if a runtime bypasses the mirror or no holder answered."""
-        if not row["covered"]:
+        if not is_servable(row):
             return row
         registry = registry_of(row)
         holders = row["holders"]
@@ -67,7 +67,7 @@ class NodeFindings:
         else:
             return row
         remedy = "Run `skvaller doctor` there, and follow its advice."
-        no_copy = {"copying": False, "cause": None, "command": None, "restore": None}
+        no_copy: dict[str, Any] = {"copying": False, "cause": None, "command": None, "restore": None, "workloads": []}
         is_starting = bool(nodes and nodes <= self.starting)
         verdict = {"covered": False, "risk": risk, "reason": reason, "remedy": remedy, "starting": is_starting}
         return row | no_copy | verdict

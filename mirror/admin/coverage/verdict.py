@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.coverage.gaps import INCOMPLETE_LIST, Gap
-from mirror.admin.coverage.risks import Risk
+from mirror.admin.coverage.risks import NOT_CHECKED, Risk
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,6 +28,6 @@ def check_result(report: Mapping[str, Any]) -> str:
     """Name the exit code. A failure is `copying` if the copies that are being made will end it."""
     if (code := exit_code(report)) != NOT_COVERED:
         return "incomplete" if code else "covered"
-    failing = (row for row in report["images"] if row["risk"] not in {None, Risk.SINGLE_HOLDER, Risk.UNCHECKED})
+    failing = (row for row in report["images"] if row["risk"] not in {None, Risk.SINGLE_HOLDER, *NOT_CHECKED})
     has_nodes = all(each["gap"] != Gap.NO_LASTING_NODE for each in report["gaps"])
     return "copying" if has_nodes and all(row["copying"] for row in failing) else "not_covered"

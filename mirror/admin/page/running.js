@@ -14,7 +14,8 @@ function verdict(image) {
   if (!image.risk) return `Can be pulled.${newer}${image.copying ? " A spare copy is being made." : ""}`;
   const isHarmless = image.copying || image.risk === "single_holder";
   const command = image.command && element("p", {}, element("code", {}, image.command));
-  return [element("b", { class: isHarmless ? "" : "error" }, ...sentences(image.reason)), newer, " ", ...sentences(image.remedy), command];
+  const workloads = image.workloads.map(({ what }) => element("p", {}, what));
+  return [element("b", { class: isHarmless ? "" : "error" }, ...sentences(image.reason)), newer, " ", ...sentences(image.remedy), ...workloads, command];
 }
 
 function row(image) {

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mirror.config.settings.settings import Settings
+    from mirror.prefetch.cover.secret_findings import SecretFindings
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +51,11 @@ class ListedImages:
     def awaits_workloads(self) -> bool:
         """Whether `prefetch_workloads_file` is set, but no list has been read from it."""
         return self._settings().prefetch_workloads_file is not None and self.workloads is None
+
+    @property
+    def secrets(self) -> SecretFindings | None:
+        """What the list says about the workloads' pull secrets, if its pod may read any."""
+        return self.workloads.secrets if self.workloads else None
 
     @property
     def images(self) -> dict[str, ListOrigin]:

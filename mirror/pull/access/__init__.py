@@ -10,6 +10,7 @@ a *link* says which objects it has (`mirror.p2p.cluster.links`).
 - `proof` says what an answer proves, `inquiry` asks its further questions, and `answers` records the result.
 - `public` finds out what is served without a password, with the requests of `anonymous`. `stored` does so for images
   that no client pulls.
+- `password_checks` asks the same for a password with which no pod has pulled yet.
 - `open_here` and `open_repositories` say which repositories need no password: on this node, and on all.
 - `provenance` keeps an admitted client to the objects of its repository.
 

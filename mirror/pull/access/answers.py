@@ -113,6 +113,12 @@ class Answers:
         seen = replace(self._evidence(repository, client, status), at_token_server=True)
         self._apply(repository, client, await Inquiry(self._upstream, request, token_request=asked).conclude(seen))
 
+    def login_refused(self, repository: Repository, client: Client) -> None:
+        """Record a 401 for a login that names no repository."""
+        proof = prove(replace(self._evidence(repository, client, 401), at_token_server=True, rejects_password=True))
+        assert isinstance(proof, Proof)
+        self._apply(repository, client, proof)
+
     def _evidence(self, repository: Repository, client: Client, status: int) -> Evidence:
         grants = self._grants
         is_password = client.shown is Shown.PASSWORD

@@ -15,7 +15,7 @@ from tests.k8s.cluster.cluster import START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import SLEEP, ZONE
 from tests.k8s.tools import ROOT, helm_program
-from tests.k8s.tutorial import AUTOSCALER_VALUES, LOGIN, PROVIDER_VALUES, PULL_SECRET_VALUES, with_additions
+from tests.k8s.tutorial import AUTOSCALER_VALUES, PROVIDER_VALUES, PULL_SECRET, PULL_SECRET_VALUES, with_additions
 from tests.lab.process import CommandError, run
 from tests.waiting import until
 
@@ -26,36 +26,27 @@ COPIES_S_MAX = 480
 """Less than the ten minutes after which a failed copy is retried."""
 
 
-async def follow_tutorial(cluster, company, directory, images, **more_values):
-    """Fill in the tutorial's values with all additions, run its commands, and return what the check prints.
-
-    `images` has one image of each repository that needs the pull secret.
-    """
+async def follow_tutorial(cluster, company, directory, **more_values):
+    """Fill in the tutorial's values with all additions, run its commands, and return what the check prints."""
     url, additions = (
         f"https://{cluster.plane.address}:{API_PORT}",
         (PROVIDER_VALUES, PULL_SECRET_VALUES, AUTOSCALER_VALUES),
     )
-    values = with_additions(code_block(TUTORIAL, "Install", 0), url, *additions) | more_values
+    values = (
+        with_additions(code_block(TUTORIAL, "Install", 0).replace("regcred", "company"), url, *additions) | more_values
+    )
     del values["image"]  # the packaged chart names its own
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
     await unpack_released_chart(f"{cluster.registry.name}/skvaller", directory / "k8s")
-    (directory / "config.json").write_text(code_block(TUTORIAL, LOGIN, 1).replace("registry.corp", company.name))
-    steps = {"Create the namespace": 0, LOGIN: 2, "Install": 1}
-    assert sum(len(code_block(TUTORIAL, *step).splitlines()) for step in steps.items()) <= 6
-    for heading in "Create the namespace", LOGIN:
-        await cluster.follow(TUTORIAL, heading, directory, steps[heading])
-    with pytest.raises(CommandError, match="no agent has seen"):
-        await cluster.follow(TUTORIAL, "Install", directory, steps["Install"])
-    await show_pull_secret(cluster, directory, *images)
-    return await cluster.follow(TUTORIAL, "Install", directory, steps["Install"])
+    await cluster.follow(TUTORIAL, "Create the namespace", directory)
+    await give_login(cluster, company, directory)
+    return await cluster.follow(TUTORIAL, "Install", directory, block=1)
 
 
-async def show_pull_secret(cluster, directory, *images, secret="company"):
-    """Pull each image once with the pull secret, as the manual says."""
-    for image in images:
-        variables = {"NAMESPACE": "default", "APP_IMAGE": image.name, "SECRET": secret}
-        with suppress(CommandError):  # these images have no `true`
-            await cluster.follow("guides/private-registries.md", "Let an agent see the secret", directory, **variables)
+async def give_login(cluster, company, directory):
+    """Create the agents' own pull secret, as the manual says."""
+    (directory / "config.json").write_text(code_block(*PULL_SECRET, 0).replace("registry.corp", company.name))
+    await cluster.follow(*PULL_SECRET, directory, block=1)
 
 
 async def unpack_released_chart(image, directory):

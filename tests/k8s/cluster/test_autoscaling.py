@@ -72,9 +72,8 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         await node.node.collect_garbage()
         assert all(node.node.content().isdisjoint(each.layers()) for each in images)
 
-    private = shop, report, replace(shop, name=f"{company.name}/team/camera:1")
     check, *_ = await asyncio.gather(
-        follow_tutorial(cluster, company, tmp_path, private), *(label_late(cluster, each) for each in cluster.nodes)
+        follow_tutorial(cluster, company, tmp_path), *(label_late(cluster, each) for each in cluster.nodes)
     )
     assert "6 of 6 running and listed images" in check
     assert all(f"/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check

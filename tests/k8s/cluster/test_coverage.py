@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 import yaml
 
-from tests.k8s.cluster.cloud import show_pull_secret
 from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.nodes import SLEEP, publish_runnable
 from tests.k8s.tools import ROOT
@@ -77,12 +76,13 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
     assert await starts(cluster, second, "new", new.name)
     with pytest.raises(CommandError, match="1 of 5 named images"):
         await check()
-    with pytest.raises(CommandError, match="no agent has seen"):
-        await restore()
-    await show_pull_secret(cluster, tmp_path, current, idle, nightly, secret="login")
-    assert "5 of 5 named images" in await check()
-    add_values(tmp_path / "values.yaml", code_block("guides/outages.md", "Prepare for an outage", 0))
+    await restore()  # the pods have the agents' password, so none has to pull first
+    with pytest.raises(CommandError, match=r"(?s)prefetch.workloadSecrets.*the pull secrets of 5 are not checked"):
+        await check()
+    values = code_block("guides/outages.md", "Prepare for an outage", 0)
+    add_values(tmp_path / "values.yaml", values.replace("regcred", "login"))
     await keep_copies(block=1)
+    assert "5 of 5 named images" in await check()
 
     await cluster.join([fresh])
     await cluster.rolled_out()

@@ -21,7 +21,6 @@ from tests.k8s.cluster.cloud import (
     create_pull_secret,
     follow_tutorial,
     replace_worker,
-    show_pull_secret,
     until_copied,
     until_running,
 )
@@ -34,6 +33,8 @@ from tests.lab.process import CommandError, run
 from tests.waiting import until
 
 SYSTEM = {"key": "CriticalAddonsOnly", "operator": "Exists"}
+DELIVERY_S = 120
+"""The time in which the manual says that kubelets deliver a changed Secret."""
 PUSH = {"enabled": True}
 PUSHED_IMAGES = 6
 TERMINATIONS_APART_S = 90
@@ -67,8 +68,7 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     await until_running(plane, worker, rollback)
     await plane.kubectl("set", "image", "deployment/shop", f"main={shop.name}")
     await until_running(plane, worker, shop)
-    private = proxy, dns, ingress, shop, report
-    assert "6 of 6 running and listed images" in await follow_tutorial(cluster, company, tmp_path, private, push=PUSH)
+    assert "6 of 6 running and listed images" in await follow_tutorial(cluster, company, tmp_path, push=PUSH)
 
     # With three workers, all three copies of a pushed image can be on workers.
     workers = [await boot_cloud_node(cluster, provider, "workers") for _ in "ab"]
@@ -109,22 +109,21 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     idle_layers = {*shop.layers(), *report.layers(), *rollback.layers()} - {*proxy.layers()}
     assert not any(map(company.requests_for, idle_layers))
 
-    # The pods get the new password at once, and the agents only after the check has complained.
+    # The pods get the new password at once, and the agents only after a restore has failed.
     company.change_password("CHANGED")
     await plane.kubectl("delete", "secret", "company")
     await create_pull_secret(plane, company)
     await create_cronjob(plane, "backup", backup)
-    await until_check_says(cluster, "refuses the agents' login", "prefetch.pullSecret")
+    await asyncio.gather(*(until_copied(each, backup) for each in new))
     monkeypatch.setenv("RELEASE_IMAGES", f"{shop.name} {next_report.name}")
     with pytest.raises(CommandError, match="Could not restore 1 of 1"):
         await cluster.follow("guides/outages.md", "Cover a release", tmp_path)
     (tmp_path / "config.json").write_text((tmp_path / "config.json").read_text().replace("TOKEN", "CHANGED"))
     await cluster.follow("guides/private-registries.md", "Change the login", tmp_path)
-    await asyncio.gather(*(until_copied(each, backup) for each in new))
+    await asyncio.sleep(DELIVERY_S)
 
     await plane.kubectl("set", "image", "cronjob/report", f"main={next_report.name}")
     await cluster.follow("guides/outages.md", "Cover a release", tmp_path)
-    await show_pull_secret(cluster, tmp_path, *private, backup)  # it has a new password
     with company.refusing(503, {}):
         cluster.nodes = [*new, worker]
         fresh = await replace_worker(cluster, provider, proxy, shop)

@@ -1,6 +1,5 @@
 """The tutorial from top to bottom, on fixed nodes that discard layers. `test_autoscaling` starts with all additions."""
 
-import re
 from contextlib import suppress
 
 import pytest
@@ -11,14 +10,14 @@ from tests.k8s.cluster.cloud import (
     IMPATIENT,
     create,
     create_pull_secret,
-    show_pull_secret,
+    give_login,
     slowly,
     until_running,
 )
-from tests.k8s.cluster.cluster import AGENT, MEGABYTE, TUTORIAL, code_block
+from tests.k8s.cluster.cluster import AGENT, MEGABYTE, TUTORIAL
 from tests.k8s.cluster.nodes import publish_runnable
 from tests.k8s.tools import ROOT
-from tests.k8s.tutorial import LOGIN, PULL_SECRET_VALUES, pasted_values, with_additions
+from tests.k8s.tutorial import PULL_SECRET_VALUES, pasted_values, with_additions
 from tests.lab import Login
 from tests.lab.lab import FIRST_PORT
 from tests.lab.process import CommandError
@@ -44,7 +43,9 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
     assert first.node.content().isdisjoint(web.layers())
 
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
-    (tmp_path / "values.yaml").write_text(pasted := pasted_values("eks", f"{cluster.registry.name}/{AGENT}"))
+    (tmp_path / "values.yaml").write_text(
+        pasted := pasted_values("eks", f"{cluster.registry.name}/{AGENT}", secrets="")
+    )
     await cluster.follow(TUTORIAL, "Create the namespace", tmp_path)
     assert "1 of 1 running images" in await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
     with cluster.registry.refusing(503, {}):
@@ -56,8 +57,7 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
     await create(plane, "Deployment", "report", report, IMPATIENT, replicas=0)
     with pytest.raises(CommandError, match="Could not restore 1 of 1 image"):
         await cluster.command(first, "prefetch", "--restore", report.name)
-    (tmp_path / "config.json").write_text(code_block(TUTORIAL, LOGIN, 1).replace("registry.corp", company.name))
-    await cluster.follow(TUTORIAL, LOGIN, tmp_path, block=2)
+    await give_login(cluster, company, tmp_path)
     (tmp_path / "values.yaml").write_text(yaml.safe_dump(with_additions(pasted, "", PULL_SECRET_VALUES)))
     await cluster.follow(TUTORIAL, "Change settings", tmp_path)
 
@@ -67,9 +67,8 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
 
     await cluster.rolled_out()
     await until(slowly(is_listed), COPIES_S_MAX)
-    with pytest.raises(CommandError, match="no agent has seen"):
+    with pytest.raises(CommandError, match=r"(?s)prefetch.workloadSecrets.*the pull secrets of 1 are not checked"):
         await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
-    await show_pull_secret(cluster, tmp_path, report)
-    # The listed image counts as running until the agent sees that the last command's pod has gone.
-    check = await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
-    assert re.search("2 of 2 running( and listed)? images", check), check
+    values = (tmp_path / "values.yaml").read_text()
+    (tmp_path / "values.yaml").write_text(values.replace("workloadSecrets: []", "workloadSecrets: [company]"))
+    assert "2 of 2 running and listed images" in await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)

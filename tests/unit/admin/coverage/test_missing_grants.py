@@ -31,5 +31,5 @@ async def test_a_pull_secret_that_has_worked_covers_only_containerds_pods(
     repository = Repository("docker.io", "team/app")
     open_here = open_here_of(lone_grants(), Policy)
     open_here.grants.allow(repository, open_here.credentials.with_password("docker.io", "Basic dTpw"), 0.0)
-    missing = MissingGrants(open_here, Mock(), lambda: settings, Mock(), Mock(), has_containerd, uses_its_store)
+    missing = MissingGrants(open_here, Mock(), lambda: settings, Mock(), Mock(), Mock(), has_containerd, uses_its_store)
     assert await missing.cause(repository, Digest.of(b"")) is (None if is_covered else MissingGrant.RUNTIME_LOGIN)

@@ -1,20 +1,29 @@
 """The check, `doctor` and the alert's metric say when the cover by spare copies is incomplete or lost."""
 
+import textwrap
+import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from mirror.admin.api.client import NoAgentError
 from mirror.admin.coverage.alerting import REPORTS_MIN
-from mirror.admin.coverage.missing_grants import MissingGrant
+from mirror.admin.coverage.missing_grants import UNCERTAIN, MissingGrant
+from mirror.admin.coverage.pull_tests import Outcome
 from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.running_images import check_running_images
 from mirror.commands.await_cover import await_cover
+from mirror.commands.running_images import FIRST_PULL
+from mirror.core.oci import parse_image_name
 from mirror.p2p.cluster.copy_obstacles import ANY_IMAGE, Obstacle
 from mirror.p2p.cluster.keys import OUTAGE_GROUP, UseFlag, agent_image_key
 from mirror.prefetch.cover.first_copies import FULL_NODES_MAX
+from mirror.prefetch.cover.secret_findings import SecretFinding, SecretFindings, SecretProblem
+from mirror.prefetch.cover.workload_list import WorkloadList
 from mirror.pull.policy import Policy, RegistryPolicy
 from tests.support.running_images import AMD, ARM
+from tests.support.source_files import ROOT
 
 APP, JOB, COPIES = "r.test/app:2", "r.test/job:1", UseFlag.COPIES.value
 
@@ -124,7 +133,7 @@ async def test_endless_rollouts_are_no_gap_although_some_copy_is_always_missing(
         scene.copy(copying.pop(0))
 
 
-@pytest.mark.parametrize("cause", MissingGrant)
+@pytest.mark.parametrize("cause", sorted(set(MissingGrant) - UNCERTAIN))
 async def test_a_missing_grant_fails_the_check_and_raises_a_warning_and_the_alert(scene, cause):
     scene.copy(scene.app)
     scene.without_cover = {"r.test"}
@@ -134,6 +143,73 @@ async def test_a_missing_grant_fails_the_check_and_raises_a_warning_and_the_aler
     assert (code, reason in out, remedy in out) == (1, True, True)
     assert remedy in (await doctor(scene))[Level.WARNING]
     assert await alerted(scene) == {"no_grant"}
+
+
+@pytest.mark.parametrize("cause", sorted(UNCERTAIN))
+async def test_an_unknown_pull_secret_gives_exit_code_3_and_no_alert_and_hides_no_missing_copy(scene, cause):
+    scene.without_cover = {"r.test"}
+    scene.missing_grant = cause
+    assert (await scene.run("images", "--at-risk"))[0] == 1
+    assert await alerted(scene) == {"no_lasting_copy"}
+    scene.copy(scene.app)
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, cause.describe("r.test", scene.policy)[1] in out) == (3, True)
+    assert "0 of 1 running images can be pulled without their registry; the pull secrets of 1 are not checked" in out
+    assert await alerted(scene) == set()
+    assert scene.result == "incomplete"
+    scene.outcomes["worker"] = Outcome.BYPASSED
+    assert (await scene.run("images", "--at-risk"))[0] == 1
+
+
+def list_findings(scene, images, failures=(), accepted=(), node="me"):
+    repositories = [parse_image_name(each)[0] for each in accepted]
+    secrets = SecretFindings.of(["regcred"], node, repositories, failures)
+    listed = replace(WorkloadList.of(images, (), int(time.time())), secrets=secrets)
+    scene.settings.prefetch_workloads_file.write_text(listed.text())
+
+
+async def test_the_workloads_with_a_refused_secret_are_named_together_also_if_their_image_has_no_copy(scene):
+    scene.copy(scene.app)
+    scene.without_cover = {"r.test"}
+    scene.missing_grant = MissingGrant.SECRET_REFUSED
+    scene.node.add_all([Obstacle.REFUSED.key(JOB), Obstacle.FAILED.key(JOB)])
+    web = SecretFinding(SecretProblem.REFUSED, "shop", "deployment/web", "regcred")
+    nightly = SecretFinding(SecretProblem.REFUSED, "ml", "cronjob/nightly", "vendor")
+    list_findings(scene, [APP, JOB], [(web, APP), (nightly, JOB)])
+    code, out, _ = await scene.run("images", "--at-risk")
+    assert (code, out.count("refuses the pull secret of these workloads")) == (1, 1)
+    assert (
+        "  cronjob/nightly in ml: the registry refuses the secret vendor\n"
+        "  deployment/web in shop: the registry refuses the secret regcred\n"
+        "  > Correct the secret"
+    ) in out
+    assert await alerted(scene) == {"no_grant", "unservable_listed_image"}
+
+
+@pytest.mark.parametrize(("lender", "is_copying"), [("worker", True), ("me", False), ("gone", False)])
+async def test_a_refusal_ends_the_wait_for_a_first_copy_only_if_the_password_has_failed_too(scene, lender, is_copying):
+    scene.copy(scene.app)
+    scene.node.add_all([Obstacle.REFUSED.key(JOB), Obstacle.FAILED.key(JOB)])
+    list_findings(scene, [APP, JOB], accepted=[JOB], node=lender)
+    assert bool((await scene.report())["copying"]) is is_copying
+
+
+async def test_a_list_from_before_a_change_of_the_secrets_names_is_awaited(scene, monkeypatch):
+    scene.copy(scene.app)
+    list_findings(scene, [APP])
+    for names, gaps in ("regcred", []), ("regcred,vendor", ["list_missing"]):
+        monkeypatch.setenv("CHART_WORKLOAD_SECRETS", names)
+        assert [each["gap"] for each in (await scene.report())["gaps"]] == gaps
+
+
+async def test_in_a_pod_the_check_prints_the_manuals_command_for_a_first_pull(scene, monkeypatch):
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    scene.copy(scene.app)
+    scene.without_cover = {"r.test"}
+    _, out, _ = await scene.run("images", "--at-risk")
+    assert "prefetch.workloadSecrets" in out
+    assert textwrap.indent(FIRST_PULL, "    ") in out
+    assert FIRST_PULL in (ROOT / "docs/guides/private-registries.md").read_text()
 
 
 async def test_a_deleted_image_is_at_risk_only_if_a_current_workload_needs_it(scene):
