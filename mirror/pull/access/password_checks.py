@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 from mirror.core.content.source import Request
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
@@ -93,6 +94,7 @@ class PasswordChecks:
         self._upstream = upstream
         self._registries = registries
         self._turns = asyncio.Semaphore(AT_ONCE)
+        self._repositories: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._logging_in = asyncio.Lock()
         self._guesses = Guesses()  # its own, so that the checks of many passwords cannot lock pods out
         self._paused: TTLCache[Hashable, None] = expiring_cache(PAUSE_S)  # by registry
@@ -107,7 +109,8 @@ class PasswordChecks:
     async def check(self, check: PasswordCheck, ask_until: float) -> PasswordVerdict:
         """Return the verdict. After `ask_until` on the event loop's clock, no registry is asked."""
         repository = check.repository
-        async with self._turns:
+        # One image's answer spares the other images of its repository their requests.
+        async with self._repositories.setdefault((repository, check.password), asyncio.Lock()), self._turns:
             await self._open.credentials.refresh(repository)
             if repository in self._open or not self._open.policy().mirrors(repository, check.reference):
                 return PasswordVerdict.OPEN
