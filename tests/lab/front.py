@@ -135,6 +135,7 @@ class TokenIssuer:
         """Repositories that need the login. The front answers other tokens with 404 instead of 401."""
         self.teams: dict[tuple[str, str], str] = {}
         """Further logins, each with the start of the repositories that it may use."""
+        self.requests = 0
         self.lifetime_s = lifetime_s
         self._key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, self.issuer)])
@@ -161,6 +162,7 @@ class TokenIssuer:
 
     async def answer(self, request: web.Request) -> web.Response:
         """Issue a token for a GET with optional Basic credentials, or for an OAuth 2 POST with a form."""
+        self.requests += 1
         form: Mapping[str, Any] = await request.post() if request.method == "POST" else request.query
         credentials = _basic_credentials(request.headers.get("Authorization", ""))
         if request.method == "POST":

@@ -26,17 +26,30 @@ async def install(plane: ControlPlane, *arguments: str | Path, major: int | None
     await asyncio.to_thread(helm, *release, *where, *arguments, major=major)
 
 
-async def install_job(plane, directory, major=None):
-    """Install the chart. Return the job's API, and a function that runs the job once with Python's given arguments."""
-    await install(plane, ON, major=major)
+async def install_job(plane, directory, major=None, *, secret=None, node=None):
+    """Install the chart. Return the job's API, and a function that runs the job once with Python's given arguments.
+
+    With the name of a `secret`, the job runs in the network of `node`, and asks its agent.
+    """
+    await install(plane, f"{ON},prefetch.workloadSecrets={{{secret}}}" if secret else ON, major=major)
     account = directory / "account"
     environment = await plane.service_account(account, NAME, "skvaller")
     mount = f'mount -t tmpfs none /run && mount --mkdir --bind {account} {ACCOUNT} && exec "$@"'
 
     async def run_job(python=("-m", "mirror")):
         command = (sys.executable, *python, "workloads", "--once", f"--name={NAME}")
+        command += (f"--secret={secret}",) if secret else ()
         return await run(
-            "unshare", "--mount", "sh", "-c", mount, "sh", *command, environment=environment, timeout_s=600
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            mount,
+            "sh",
+            *command,
+            namespace=node and node.namespace,
+            environment=environment,
+            timeout_s=600,
         )
 
     return KubernetesApi(environment, account), run_job
