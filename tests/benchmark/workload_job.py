@@ -6,8 +6,8 @@ The baseline is the same job in the empty cluster. It needs root and etcd.
 
     python -m tests.benchmark.workload_job secrets
 
-gives 300 teams a pull secret each, and 2,000 private images in as many repositories. The job has a real agent check them
-at a real registry. The figures are the job's memory, and the requests for each pair of an image and a password.
+gives 300 teams a pull secret each, and 2,000 private images in as many repositories. A real agent checks them at a real
+registry. The figures are the job's memory, and the requests for each pair of an image and a password.
 """
 
 import asyncio

@@ -11,7 +11,7 @@ from mirror.prefetch.pull_secret_grants import PullSecretGrants
 from mirror.upstream.challenge import basic_header
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
 from tests.support.teams import BLUE, CORP, RED, Teams, play
-from tests.unit.prefetch.test_workload_secrets import NEW, count_passwords, name_of, starts_in_outage, stored
+from tests.unit.prefetch.passwords import NEW, count_passwords, name_of, starts_in_outage, stored
 
 
 @asynccontextmanager

@@ -28,7 +28,7 @@ class Copier(Images):
 
 class Logins:
     @asynccontextmanager
-    async def open(self, repository, file, setting):
+    async def open(self, repository, file, setting, _lent):
         yield [file]
 
 

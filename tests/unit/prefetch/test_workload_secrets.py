@@ -3,7 +3,6 @@
 import asyncio
 import base64
 import json
-from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -26,13 +25,10 @@ from mirror.pull.access.password_checks import SETTLE_S
 from mirror.upstream.challenge import basic_header
 from tests.support.teams import BLUE, CORP, RED, Teams, play
 from tests.support.workloads import cron_job, replica_set, template, workload
+from tests.unit.prefetch.passwords import NEW, count_passwords, name_of, starts_in_outage, stored
 
-NEW, WRONG = basic_header("red", "a new word"), basic_header("red", "mistyped")
+WRONG = basic_header("red", "mistyped")
 all_styles = pytest.mark.parametrize("style", ["tokens", "basic", "hides", "lenient"])
-
-
-def name_of(image):
-    return f"{image.repository}:{image.tag}"
 
 
 class Pod:
@@ -68,36 +64,10 @@ class Pod:
         return {each.namespace: each.problem for each in listed.secrets.failures}
 
 
-async def stored(teams, name, *readers):
-    """An image that the node `a` has pulled with the first password."""
-    image = teams.registry.push(name, name.encode(), readers=readers)
-    assert await teams.pull("a", image, readers[0], by_tag=True)
-    return image
-
-
-async def starts_in_outage(teams, image, password):
-    teams.registry.trouble = "errors"
-    is_served = await teams.client("b", password).get(image.repository, "manifests", image.digest, "HEAD")
-    teams.registry.trouble = ""
-    return is_served is not None
-
-
 async def cause(teams, image):
     node = teams.nodes["c"]
     found = replace(missing_grants(node.agent, node.sources), has_containerd=True)
     return await found.cause(image.repository, image.digest, name_of(image))
-
-
-def count_passwords(teams):
-    """Return a counter of the Authorization headers that the registry and its token server get from now on."""
-    sent, answer = Counter(), teams.registry.answer
-
-    def counted(node, method, path, query, headers):
-        sent[headers.get("Authorization")] += 1
-        return answer(node, method, path, query, headers)
-
-    teams.registry.answer = counted
-    return sent
 
 
 @all_styles

@@ -10,7 +10,7 @@ import pytest
 from mirror.admin.api.client import NoAgentError
 from mirror.admin.coverage.alerting import REPORTS_MIN
 from mirror.admin.coverage.missing_grants import UNCERTAIN, MissingGrant
-from mirror.admin.coverage.pull_tests import Outcome
+from mirror.admin.coverage.pull_tests import PullTestOutcome
 from mirror.admin.doctor.findings import Level
 from mirror.admin.doctor.running_images import check_running_images
 from mirror.commands.await_cover import await_cover
@@ -157,7 +157,7 @@ async def test_an_unknown_pull_secret_gives_exit_code_3_and_no_alert_and_hides_n
     assert "0 of 1 running images can be pulled without their registry; the pull secrets of 1 are not checked" in out
     assert await alerted(scene) == set()
     assert scene.result == "incomplete"
-    scene.outcomes["worker"] = Outcome.BYPASSED
+    scene.outcomes["worker"] = PullTestOutcome.BYPASSED
     assert (await scene.run("images", "--at-risk"))[0] == 1
 
 
