@@ -11,7 +11,7 @@ import pytest
 from mirror.core.content.source import Content, Request
 from mirror.core.errors import UnavailableError
 from mirror.core.observability.metrics import Metrics
-from mirror.core.oci import OCTET_STREAM, Descriptor, Digest
+from mirror.core.oci import ACCEPT, OCI_MANIFEST, OCTET_STREAM, Descriptor, Digest, Kind
 from mirror.p2p.peers.headers import read_names
 from mirror.pull.oci_api import endpoints as registry_module
 from mirror.pull.oci_api.endpoints import create_registry
@@ -187,3 +187,29 @@ async def test_an_object_of_unknown_size_is_sent_without_a_length() -> None:
             assert response.headers["Transfer-Encoding"] == "chunked"
             with pytest.raises(aiohttp.ClientPayloadError):
                 await response.read()
+
+
+class StoredManifest(Source):
+    """Like containerd's store, it describes a manifest as a blob too."""
+
+    async def resolve(self, request: Request) -> Descriptor:
+        return Descriptor(OCI_MANIFEST if request.kind is Kind.MANIFEST else OCTET_STREAM, request.digest, SIZE)
+
+
+@pytest.mark.parametrize(
+    ("method", "user_agent", "accept", "media_type"),
+    [
+        ("HEAD", "containerd/v2.1.9", ACCEPT, OCI_MANIFEST),
+        ("HEAD", "docker/28.5.1 containerd-client/2.1.4", ACCEPT, OCI_MANIFEST),
+        ("HEAD", "containerd/v2.1.9", "*/*", OCTET_STREAM),
+        ("HEAD", "curl/8.14.1", ACCEPT, OCTET_STREAM),
+        ("GET", "containerd/v2.1.9", ACCEPT, OCTET_STREAM),
+    ],
+)
+async def test_containerd_gets_a_manifests_type_when_it_looks_for_an_image_among_the_blobs(
+    method, user_agent, accept, media_type
+) -> None:
+    app = client_registry(StoredManifest(Body(breaks=True)), Metrics().listener("client"))
+    async with serving(app) as base, aiohttp.ClientSession() as session:
+        async with session.request(method, url(base), headers={"User-Agent": user_agent, "Accept": accept}) as response:
+            assert response.headers["Content-Type"] == media_type
