@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 import trustme
@@ -81,6 +81,23 @@ class FailingServer:
             yield
         finally:
             await self.start(agent_only=agent_only)
+
+    @contextmanager
+    def holding(self):
+        """Hold all requests within this block, and answer them afterwards. No connection is closed."""
+        handle = self.handle
+        has_ended = asyncio.Event()
+
+        async def held(request: web.BaseRequest, served: Served) -> web.StreamResponse:
+            await has_ended.wait()
+            return await handle(request, served)
+
+        self.handle = held
+        try:
+            yield
+        finally:
+            self.handle = handle
+            has_ended.set()
 
     async def _listen(self, failure: str | int | None, for_agent: bool) -> None:
         async def respond(request: web.BaseRequest) -> web.StreamResponse:

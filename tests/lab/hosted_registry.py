@@ -57,6 +57,7 @@ class HostedRegistry:
         self.blobs = FailingServer(lab.gateway, port + 2, authority, self._serve_blob)
         self.backend = Backend(registry.url, session)
         self.url = self.front.url
+        self.storage = registry.storage
         self.push, self.hide, self.be_away = registry.push, registry.hide, registry.be_away
         self._registry = registry
         self._layout = lab.directory / f"images-{self.name}"

@@ -95,6 +95,7 @@ class Node:
         concurrent_layer_fetch_buffer: int = 0,
         max_concurrent_downloads: int = 3,
         enforce_destination_policy: bool = True,
+        use_local_image_pull: bool = False,
         sandbox_image: str = "registry.test/pause:1",
     ) -> None:
         """Write containerd's configuration, in a form that 1.6 and later understand. It applies at the next start.
@@ -125,6 +126,7 @@ state = "{self.directory}/state"
 [plugins."io.containerd.cri.v1.images"]
   {discard}
   {buffer}
+  {"use_local_image_pull = true" if use_local_image_pull else ""}
 [plugins."io.containerd.transfer.v1.local"]
   {buffer}
   {"" if enforce_destination_policy else "enforce_destination_policy = false"}

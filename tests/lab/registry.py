@@ -48,6 +48,7 @@ class Registry:
         self.url = f"http://{host}:{port}"
         self.address = f"{host}:{port}"
         self.push_address = f"{host}:{port + 1}"
+        self.storage = directory / "storage/docker/registry/v2"
         self._directory = directory
         self._backend = (host, port + 1)
         self._pushed: set[str] = set()
@@ -126,7 +127,7 @@ class Registry:
     def blob_file(self, digest: str) -> Path:
         """Where docker-registry stores an object."""
         algorithm, _, encoded = digest.partition(":")
-        return self._directory / "storage/docker/registry/v2/blobs" / algorithm / encoded[:2] / encoded / "data"
+        return self.storage / "blobs" / algorithm / encoded[:2] / encoded / "data"
 
     def blobs_at_once(self) -> int:
         """Return the highest number of simultaneous blob downloads."""
