@@ -130,8 +130,8 @@ def _walk(root: Digest, file_of: Callable[[Digest], Path]) -> tuple[list[Describ
 
 def _read(path: Path) -> bytes:
     try:
-        with path.open("rb") as file:
-            return file.read(MANIFEST_BYTES_MAX)
+        with path.open("rb", buffering=0) as file:  # a buffer of the maximum size would cost more than the read
+            return file.read(min(os.fstat(file.fileno()).st_size, MANIFEST_BYTES_MAX))
     except OSError as error:
         if error.errno in SHORTAGES:
             raise
