@@ -175,8 +175,8 @@ async def main(directory: Path, objects: int, registry: str, sides: dict[str, Pa
                 rows[f"restart, {name}"].append(again)
     print(f"{f'{objects:,} objects':28}{'CPU-s':>10}{'MB':>10}{'peak MB':>10}{'keys':>10}")
     for name, costs in rows.items():
-        used_s, *others = map(statistics.median, zip(*costs, strict=True))
-        print(f"{name:28}{used_s:10.1f}" + "".join(f"{each:10.0f}" for each in others))
+        *medians, keys = map(statistics.median, zip(*costs, strict=True))
+        print(f"{name:28}" + "".join(f"{each:10.1f}" for each in medians) + f"{keys:10.0f}")
 
 
 if __name__ == "__main__":

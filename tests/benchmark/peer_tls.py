@@ -1,6 +1,6 @@
-"""Measures the cost of encryption, by sending a 1 GB blob through two real agents with and without `encrypt`.
+"""Measures the cost of encryption, by sending a blob through two real agents with and without `encrypt`.
 
-    python -m tests.benchmark.peer_tls [--rounds N] [--against COMMIT]
+    python -m tests.benchmark.peer_tls [--rounds N] [--megabytes N] [--against COMMIT]
 
 The baseline is a pair of nginx, of which one serves the blob by TLS and the other relays it by TLS. The pairs take
 turns, and `--against` adds the agents of a commit. With encryption, the client uses TLS too, as a runtime does. The
@@ -20,7 +20,7 @@ import trustme
 
 from mirror.config.runtimes.agent_key import key_file, provide_key
 from tests.benchmark.idle import resident_bytes
-from tests.benchmark.measure import GIGABYTE, ROOT, Server, in_quiet_network, make_blob, nginx, workshop
+from tests.benchmark.measure import MEGABYTE, ROOT, Server, in_quiet_network, make_blob, nginx, workshop
 from tests.benchmark.small_cluster import ASKED, HOLDER, PATH, agents, warm
 from tests.lifecycle.versions import source
 
@@ -44,13 +44,13 @@ def nginx_pair(stack: contextlib.ExitStack, directory: Path, blob: Path) -> list
     ]
 
 
-def cost(pair: list[Server], scheme: str, path: str) -> tuple[float, ...]:
-    """Return the GB/s of one download, and the CPU-seconds of the holder, of the relay and of both."""
+def cost(pair: list[Server], scheme: str, path: str, gigabytes: float) -> tuple[float, ...]:
+    """Return the GB/s of one download, and the CPU-s/GB of the holder, of the relay and of both."""
     before, began = [each.cpu_s() for each in pair], time.monotonic()
     url = f"{scheme}://127.0.0.1:{pair[ASKED].port}{path}"
     subprocess.run(["curl", "--fail", "--silent", "--show-error", "--insecure", "-o", "/dev/null", url], check=True)
-    rate = 1 / (time.monotonic() - began)
-    holder_s, relay_s = (pair[each].cpu_s() - before[each] for each in (HOLDER, ASKED))
+    rate = gigabytes / (time.monotonic() - began)
+    holder_s, relay_s = ((pair[each].cpu_s() - before[each]) / gigabytes for each in (HOLDER, ASKED))
     return rate, holder_s, relay_s, holder_s + relay_s
 
 
@@ -64,11 +64,11 @@ def start(home: Path, code: Path, flags: dict[str, str]) -> tuple[float, float]:
         return pair[ASKED].start_s, resident_bytes(pair[ASKED].process.pid) / 1e6
 
 
-def main(rounds: int, against: str | None) -> None:
+def main(rounds: int, megabytes: int, against: str | None) -> None:
     """Measure and report."""
     with workshop() as directory, contextlib.ExitStack() as stack:
         content = directory / "content"
-        digest = make_blob(content, GIGABYTE, 1)
+        digest = make_blob(content, megabytes * MEGABYTE, 1)
         sides = {"plain": (ROOT, {"encrypt": "false"}, "http"), "encrypted": (ROOT, {}, "https")}
         if against:
             code = source(against, directory)
@@ -89,8 +89,8 @@ def main(rounds: int, against: str | None) -> None:
         for _ in range(rounds + 1):
             warm(content, digest)
             for name, (_, _, scheme) in sides.items():
-                rows[name].append(cost(pairs[name], scheme, PATH.format(digest)))
-            rows["nginx"].append(cost(baseline, "https", "/blob"))
+                rows[name].append(cost(pairs[name], scheme, PATH.format(digest), megabytes / 1000))
+            rows["nginx"].append(cost(baseline, "https", "/blob", megabytes / 1000))
         started = {name: start(directory / f"start {name}", code, flags) for name, (code, flags, _) in sides.items()}
     titles = "GB/s", "holder", "relay", "both", "s to listen", "idle MB"
     print(f"{'':16}" + "".join(f"{each:>12}" for each in titles) + "    (CPU-s/GB)")
@@ -102,7 +102,8 @@ def main(rounds: int, against: str | None) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--megabytes", type=int, default=1000)
     parser.add_argument("--against", metavar="COMMIT")
     options = parser.parse_args()
     in_quiet_network("tests.benchmark.peer_tls")
-    main(options.rounds, options.against)
+    main(options.rounds, options.megabytes, options.against)
