@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from mirror.admin.coverage.totals import is_servable
 from tests.integration.agents import ROUTER_PORT, Agent, all_joined
 from tests.integration.impatient import IMPATIENT
 from tests.lab.api.pods_pb2 import Done, PodRequest
@@ -156,7 +157,7 @@ async def test_an_aged_cluster_serves_every_running_and_listed_image(lab, seed):
             await asyncio.gather(new.pull(image.name, auth=LOGIN), return_exceptions=True)
             has_arrived = image.pinned in await new.images()
             assert has_arrived or image not in life.listed, image.name
-            assert row["covered"] == has_arrived, row
+            assert is_servable(row) == has_arrived, row
     logs = {each.node.name: each.process.log() for each in life.all_agents}
     fetches = Counter((name, each) for name, log in logs.items() for each in re.findall(r"(\S+) was prefetched", log))
     assert max(fetches.values()) <= 2, "a node fetches a copy in a loop"

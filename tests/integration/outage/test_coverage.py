@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
+from mirror.admin.coverage.totals import is_servable
 from mirror.commands.explain import explanation_lines
 from mirror.core.content.platforms import HERE as PLATFORM
 from mirror.core.content.platforms import of_machine
@@ -48,7 +49,7 @@ async def test_exactly_the_covered_images_arrive_in_an_outage_and_all_do_after_t
         reporter = story.rng.choice(story.agents)
 
         before = await story.report(reporter)
-        covered = {(row["name"], row["platform"]) for row in before if row["covered"]}
+        covered = {(row["name"], row["platform"]) for row in before if is_servable(row)}
         assert 0 < len(covered) < len(before)
         assert " of 7 running images can be pulled" in await reporter.command("status")
         # The CronJob's image may share a layer that was discarded before the agents started.
@@ -56,18 +57,17 @@ async def test_exactly_the_covered_images_arrive_in_an_outage_and_all_do_after_t
         assert [(name, PLATFORM) in covered for name in WITHOUT_CONTAINER] == [False, is_held, False]
         assert await story.pull_in_an_outage(before, check_screens=True) == covered
 
-        # No agent has seen the secret of the private image from before the agents.
-        await story.agents[0].node.pull("registry.test/private/old:1", auth=LOGIN)
         with suppress(CommandError):  # only the moved tag needs a disk below prefetch_disk_percent_max
             await run_printed_remedy(reporter)
-        left = {row["name"] for row in await story.report(reporter) if not row["covered"]}
+        left = {row["name"] for row in await story.report(reporter) if not is_servable(row)}
         assert left <= {"registry.test/team/moved:1", *WITHOUT_CONTAINER}
         for agent in story.agents:
             fill_disk(agent.node.root, 70)
         await run_printed_remedy(reporter, *sorted({row["name"] for row in before}))
         after = await story.report(reporter)
-        assert [row for row in after if not row["covered"]] == []
-        assert "can be pulled without their registry" in await reporter.command("images", "--at-risk")
+        assert [row for row in after if not is_servable(row)] == []
+        with pytest.raises(CommandError, match=r"5 of 7 running images .* the pull secrets of 2 are not checked"):
+            await reporter.command("images", "--at-risk")
         assert await story.pull_in_an_outage(after) == {(row["name"], row["platform"]) for row in before}
 
 
