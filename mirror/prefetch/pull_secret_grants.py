@@ -2,6 +2,8 @@
 
 One node asks for the whole cluster, because a wrong password on every node would lock its account. It checks each
 repository that some node stores, runs or lists (`mirror.pull.access.password_checks`).
+
+Only agents in pods take part. Elsewhere the outage check passes with any grant, and this password may be no client's.
 """
 
 from __future__ import annotations

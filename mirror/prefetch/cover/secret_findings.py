@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 WORKLOADS_MAX: Final = 500
 """The number of failures that name their workload. The images of the others still fail."""
+IMAGES_MAX: Final = 20
+"""The same for the images of one workload."""
 NAME_CHARACTERS_MAX: Final = 100
 
 
@@ -68,7 +70,7 @@ class SecretFindings:
         images = defaultdict[SecretFinding, set[str]](set)
         for finding, image in sorted(failures, key=lambda each: (order.index(each[0].problem), each)):
             kept = SecretFinding(finding.problem, *map(_shortened, finding[1:]))
-            if kept not in images and len(images) >= WORKLOADS_MAX:
+            if len(images.get(kept, ())) >= IMAGES_MAX or (kept not in images and len(images) >= WORKLOADS_MAX):
                 kept = SecretFinding(finding.problem, "", "further workloads", "")
             images[kept].add(_short_hash(image))
         hashes = frozenset(_short_hash(str(each)) for each in accepted)

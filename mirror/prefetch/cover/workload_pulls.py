@@ -83,7 +83,7 @@ class WorkloadPulls:
                 image = intern(image_name(text))
                 self._seen.add(_Seen(origin, namespace, intern(workload), image, account, secrets))
                 if origin is _Origin.OWNED_POD:
-                    key = namespace, image, account
+                    key = namespace, image, workload
                     created = str(at(item, "metadata", "creationTimestamp")), secrets
                     self._newest_pods[key] = max(created, self._newest_pods.get(key, created))
 
@@ -94,19 +94,32 @@ class WorkloadPulls:
     def _pulls(self, listed: WorkloadList) -> Iterator[WorkloadPull]:
         current = set(listed.current)
         wanted = current.union(listed.earlier, listed.guessed)
-        templates = {(each.namespace, each.image) for each in self._seen if each.origin is _Origin.TEMPLATE}
+        templates = {_key(each, each.workload) for each in self._seen if each.origin is _Origin.TEMPLATE}
         running = {(each.namespace, each.image) for each in self._seen if each.origin is _Origin.OWNED_POD}
         owners = {(each.namespace, each.workload) for each in self._seen if each.origin is _Origin.TEMPLATE}
-        for origin, namespace, workload, image, account, own in self._seen:
-            if origin is _Origin.POD or (origin is _Origin.OWNED_POD and (namespace, image) not in templates):
+        newest: dict[tuple[str, str, str], tuple[str, tuple[str, ...]]] = {}
+        for seen in self._seen:
+            origin, namespace, workload, image, _, own = seen
+            # A ReplicaSet or a Job is named after its own owner.
+            keys = templates.intersection(_key(seen, each) for each in (workload, workload.rpartition("-")[0]))
+            if origin is _Origin.OWNED_POD and keys:
+                pod = self._newest_pods[namespace, image, workload]
+                newest |= {key: max(pod, newest.get(key, pod)) for key in keys}
+            elif origin in {_Origin.POD, _Origin.OWNED_POD}:
                 yield WorkloadPull(namespace, workload, image, own)
-            elif origin is not _Origin.OWNED_POD and image in wanted:
+        for seen in self._seen:
+            origin, namespace, workload, image, account, own = seen
+            if origin in {_Origin.TEMPLATE, _Origin.REVISION} and image in wanted:
                 secrets = own or self._accounts.get((namespace, account), ())
-                _, added = self._newest_pods.get((namespace, image, account), ("", ()))
+                _, added = newest.get(_key(seen, workload), ("", ()))
                 # The revisions of a custom controller without pods are all that is known of it.
                 is_all = (namespace, workload) not in owners and (namespace, image) not in running and image in current
                 named = workload if origin is _Origin.TEMPLATE or is_all else ""
                 yield WorkloadPull(namespace, named, image, secrets, added)
+
+
+def _key(seen: _Seen, workload: str) -> tuple[str, str, str]:
+    return seen.namespace, seen.image, workload.partition("/")[2]
 
 
 def _secrets(spec: object) -> tuple[str, ...]:

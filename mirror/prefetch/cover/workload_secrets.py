@@ -65,13 +65,14 @@ class AskAgent(Protocol):
 
 def read_secret(secret: object) -> dict[str, Any]:
     """Return the `auths` of a Secret. The kubelet ignores one of another type, or with invalid content."""
-    with suppress(LookupError, TypeError, ValueError, RecursionError):
+    entries = None
+    with suppress(ValueError, RecursionError):
         match at(secret, "type"):
             case "kubernetes.io/dockerconfigjson":
-                return dict(json.loads(base64.b64decode(str(at(secret, "data", ".dockerconfigjson"))))["auths"])
+                entries = at(json.loads(base64.b64decode(str(at(secret, "data", ".dockerconfigjson")))), "auths")
             case "kubernetes.io/dockercfg":
-                return dict(json.loads(base64.b64decode(str(at(secret, "data", ".dockercfg")))))
-    return {}
+                entries = json.loads(base64.b64decode(str(at(secret, "data", ".dockercfg"))))
+    return entries if isinstance(entries, dict) else {}
 
 
 class WorkloadSecrets:
@@ -93,7 +94,8 @@ class WorkloadSecrets:
         self._verdicts = {pair: verdict for pair, verdict in self._verdicts.items() if pair in pairs}
         self.failure = ""
         try:
-            await self._check(sorted(pairs, key=lambda each: (each in self._verdicts, self._is_answered(each))))
+            # New pairs come first, and those of a registry that hangs come last.
+            await self._check(sorted(pairs, key=lambda each: (each in self._verdicts, not self._is_answered(each))))
             await self._retire(self._replaced(passwords, secrets))
         except OSError as error:
             self.failure = str(error)
@@ -111,7 +113,9 @@ class WorkloadSecrets:
             answer = await self._ask(some, (), max(0.0, ends_at - time.monotonic()))
             self._node = answer.node
             for pair, verdict in zip(some, answer.verdicts, strict=True):
-                if verdict != _UNANSWERED or pair not in self._verdicts:
+                if (
+                    verdict != _UNANSWERED or self._verdicts.get(pair) != "refused"
+                ):  # a restarted agent has forgotten it
                     self._verdicts[pair] = verdict
 
     def _is_answered(self, pair: Pair) -> bool:
@@ -125,12 +129,16 @@ class WorkloadSecrets:
                 in_use.add(key := (_registry(pull.image), password))
                 self._used.setdefault(key, (Pair(pull.image, password), set()))[1].add((pull.namespace, name))
         # Until its successor has an answer, going back to the old password has to work.
-        pairs = (pair for pull, own in passwords.items() for pair in _pairs(pull, own))
-        waiting = {_registry(pair.image) for pair in pairs if not self._is_answered(pair)}
+        waiting = {
+            (pull.namespace, name)
+            for pull, own in passwords.items()
+            for name, password in own.items()
+            if not self._is_answered(Pair(pull.image, password))
+        }
         return [
             pair
             for key, (pair, sources) in self._used.items()
-            if key not in in_use and key[0] not in waiting
+            if key not in in_use and waiting.isdisjoint(sources)
             if all(_password(secrets.get(each, {}), pair.image) != pair.password for each in sources)
         ]
 

@@ -4,8 +4,9 @@ The requests are those with which a runtime begins a pull, so the usual rules tu
 (`mirror.pull.access.answers`). Three rules spare the registry and its accounts:
 
 - A grant that is less than a day old needs no request, whichever node or image it has come from.
-- A refusal is remembered for a day.
-- A password first logs in without naming a repository. If that fails, the registry does not see it again for a day.
+- A refused password is not sent for that image for a day. A missing or forbidden image gets growing pauses instead.
+- A password first logs in without naming a repository. After a 401, the registry does not see it again for a day. Some
+  servers accept every login, so the same follows a few refusals of a password that works nowhere.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from mirror.core.content.source import Request
@@ -50,6 +51,8 @@ PAUSE_S: Final = 100.0
 SETTLE_S: Final = 300.0
 """How long a login is not repeated, nor a request that has failed or whose yes has yet to become a grant."""
 ANSWERS_MAX: Final = 50_000
+REFUSALS_MAX: Final = 3
+"""The number of refusals after which a password without any grant counts as unknown to the registry."""
 CHALLENGES_MAX: Final = 3
 """How many challenges one check answers. Each cache before a registry can send its own."""
 
@@ -83,6 +86,11 @@ class PasswordCheck:
     keyring: Keyring | None = None
 
 
+class _Pause(NamedTuple):
+    until: float
+    seconds: float
+
+
 class PasswordChecks:
     """Applies the module's rules."""
 
@@ -101,7 +109,8 @@ class PasswordChecks:
         self._challenges: TTLCache[Hashable, Challenge | None] = expiring_cache(STORED_S)  # by registry
         self._works: TTLCache[Hashable, None] = expiring_cache(SETTLE_S, ANSWERS_MAX)
         self._dead: TTLCache[Hashable, None] = expiring_cache(STORED_S, ANSWERS_MAX)
-        self._refused: TTLCache[Hashable, None] = expiring_cache(STORED_S, ANSWERS_MAX)
+        self._refusals: TTLCache[Hashable, int] = expiring_cache(STORED_S, ANSWERS_MAX)
+        self._refused: TTLCache[Hashable, _Pause] = expiring_cache(2 * STORED_S, ANSWERS_MAX)
         self._served: TTLCache[Hashable, Digest] = expiring_cache(STORED_S, ANSWERS_MAX)
         self._settling: TTLCache[Hashable, None] = expiring_cache(SETTLE_S, ANSWERS_MAX)
         self._doubted: TTLCache[Hashable, None] = expiring_cache(STORED_S)
@@ -151,7 +160,9 @@ class PasswordChecks:
             return True
         is_settling = _image_key(check, client) in self._settling
         is_answered = self._verdict(check, client) in {PasswordVerdict.OPEN, PasswordVerdict.ACCEPTED}
-        return not (is_settling or is_answered or self._is_refused(check, client))
+        pause = self._refused.get(_image_key(check, client))
+        is_paused = pause is not None and asyncio.get_running_loop().time() < pause.until
+        return not (is_settling or is_answered or is_paused or self._is_dead(check, client))
 
     def _verdict(self, check: PasswordCheck, client: Client) -> PasswordVerdict:
         repository = check.repository
@@ -173,20 +184,37 @@ class PasswordChecks:
         key = _image_key(check, client)
         with suppress(SourceError, StandInError, TimeoutError):
             async with asyncio.timeout(ASK_S_MAX):
-                digest = await self._ask(check, client)
-            if digest is None:
-                self._refused[key] = None
-                self._works.pop(_login_key(check, client), None)
+                answer = await self._ask(check, client)
+            if not isinstance(answer, Digest):
+                self._record_refusal(check, client, answer)
                 return
-            self._served[key] = digest
+            self._refused.pop(key, None)
+            self._served[key] = answer
             if not self._grants.last(check.repository, client.hashes):
                 self._settling[key] = None
             return
         self._paused[check.repository.registry] = None
         self._settling[key] = None  # the next attempt is for another image
 
-    async def _ask(self, check: PasswordCheck, client: Client) -> Digest | None:
-        """Return the image's digest, or None after a refusal. Raises `SourceError` and `StandInError`."""
+    def _record_refusal(self, check: PasswordCheck, client: Client, status: int) -> None:
+        key = _image_key(check, client)
+        earlier = self._refused.get(key)
+        pause_s = STORED_S if status == 401 else min(4 * earlier.seconds if earlier else SETTLE_S, STORED_S)
+        self._refused[key] = _Pause(asyncio.get_running_loop().time() + pause_s, pause_s)
+        grants = self._grants
+        if status == 401 and (
+            grants.is_suspended(check.repository, client.hashes) or not grants.has_any_yes(client.hashes)
+        ):
+            login = _login_key(check, client)
+            self._refusals[login] = self._refusals.get(login, 0) + 1
+            if self._refusals[login] >= REFUSALS_MAX and login not in self._dead:
+                self._dead[login] = None
+
+    async def _ask(self, check: PasswordCheck, client: Client) -> Digest | int:
+        """Return the image's digest, or a refusal's status. That is 401 for a failed login.
+
+        Raises `SourceError` and `StandInError`.
+        """
         repository = check.repository
         registry = repository.registry
         scope = f"repository:{repository.name}:pull"
@@ -199,18 +227,18 @@ class PasswordChecks:
             if is_challenged:
                 answered.append(challenge)
                 if not (header := await self._log_in(check, client, challenge)):
-                    return None
+                    return 401
             try:
                 request = Request(repository, Kind.MANIFEST, check.reference, authorization=header)
                 return (await self._access.resolve(request)).digest
             except RefusedError as refusal:
                 challenge = Challenge.find(refusal.headers)
                 if refusal.status != 401 or not refusal.has_challenge or challenge in answered:
-                    return None
+                    return refusal.status
             is_challenged = True
             if len(self._registries.endpoints(registry)) == 1 and (challenge is None or challenge.scope == scope):
                 self._challenges[registry] = challenge
-        return None
+        return 401
 
     async def _log_in(self, check: PasswordCheck, client: Client, challenge: Challenge | None) -> str | None:
         """Return the Authorization header that answers a challenge, or None after a refusal."""
@@ -221,13 +249,14 @@ class PasswordChecks:
         key = _login_key(check, client)
         async with self._logging_in:
             if key not in self._works and key not in self._dead:
-                itself = self._registries.endpoints(registry)[-1]
+                *caches, itself = self._registries.endpoints(registry)
                 status = await self._upstream.tokens.check_login(registry, itself, challenge, check.password)
                 if status == 401:
                     self._dead[key] = None
-                    self._access.answers.login_refused(repository, client)
                 else:
                     self._works[key] = None
+                if status == 401 and not caches:  # a cache may not know the registry's accounts
+                    self._access.answers.login_refused(repository, client)
         if self._is_dead(check, client):
             return None
         if challenge is None:

@@ -117,8 +117,10 @@ async def preloaded_image(site):
 
 
 async def no_login(site):
-    yield (await site.private.publish("team/secret:1", [1000])).name
+    yield (name := (await site.private.publish("team/secret:1", [1000])).name)
     await site.restart(site.log_in().replace("--registry-", "--prefetch-"))
+    await site.report(lambda report: any(row["cause"] == "secret_unseen" for row in report["images"]))
+    await site.node.pull(name, auth=LOGIN)
 
 
 async def pull_limit(site):

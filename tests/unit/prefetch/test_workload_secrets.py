@@ -21,7 +21,7 @@ from mirror.prefetch.cover.workload_secrets import AgentAnswer, Pair, WorkloadSe
 from mirror.prefetch.pullers import PullFailedError
 from mirror.pull.access.guesses import GUESSES_MAX
 from mirror.pull.access.open_here import STORED_S
-from mirror.pull.access.password_checks import SETTLE_S
+from mirror.pull.access.password_checks import AT_ONCE, REFUSALS_MAX, SETTLE_S
 from mirror.upstream.challenge import basic_header
 from tests.support.teams import BLUE, CORP, RED, Teams, play
 from tests.support.workloads import cron_job, replica_set, template, workload
@@ -165,6 +165,46 @@ def test_a_rotation_ends_the_old_grant_but_not_in_an_outage_and_not_while_a_work
     play(scene, style)
 
 
+def test_a_password_that_every_login_accepts_and_no_repository_does_is_given_up():
+    async def scene(teams: Teams):
+        pod = Pod(teams)
+        for number in range(20):
+            pod.add("typo", teams.registry.push(f"red/app{number}:1", readers=[RED]), WRONG)
+        sent = count_passwords(teams)
+        for _ in range(3):
+            assert await pod.round() == {"typo": "secret_refused"}
+        assert sent[WRONG] <= REFUSALS_MAX + AT_ONCE
+
+    play(scene, "lenient", names="a")
+
+
+def test_an_image_that_is_pushed_after_its_workload_passes_within_minutes():
+    async def scene(teams: Teams):
+        early = replace(teams.registry.push("red/app:1", readers=[RED]), tag="2")
+        pod = Pod(teams)
+        pod.add("shop", early, RED)
+        assert await pod.round() == {"shop": "secret_refused"}
+        teams.registry.push("red/app:2", readers=[RED])
+        await asyncio.sleep(SETTLE_S)
+        assert await pod.round() == {}
+
+    play(scene, names="a")
+
+
+def test_a_grant_that_a_pull_has_ended_is_missed_in_an_outage():
+    async def scene(teams: Teams):
+        image = await stored(teams, "red/app:1", RED, BLUE)
+        pod = Pod(teams)
+        pod.add("shop", image, RED)
+        assert await pod.round() == {}
+        teams.registry.readers["red/app"].remove(RED)
+        assert not await teams.pull("b", image, RED)
+        teams.registry.trouble = "errors"
+        assert await pod.round() == {"shop": "secret_unanswered"}
+
+    play(scene)
+
+
 def test_a_pod_that_ends_leaves_the_grant_of_its_secret():
     async def scene(teams: Teams):
         image = await stored(teams, "red/app:1", RED)
@@ -282,11 +322,15 @@ def test_a_templates_secrets_replace_its_accounts_and_the_newest_pod_shows_what_
         running("new", "r.test/c:1", "added", owner=("ReplicaSet", "hooked-2"), created="2"),
         running("bare", "r.test/d:1", "bare"),
         running("db-0", "r.test/e:1", "custom", owner=("Cluster", "db")),
+        cron_job("sibling", "r.test/c:1"),
+        running("once", "r.test/a:1", "other", owner=("Job", "migrate")),
     ) == {
         ("deployment/own", "r.test/a:1", ("own",), ()),
         ("cronjob/nightly", "r.test/b:1", ("account",), ()),
         ("deployment/hooked", "r.test/c:1", ("account",), ("added",)),
         ("pod/bare", "r.test/d:1", ("bare",), ()),
+        ("cronjob/sibling", "r.test/c:1", ("account",), ()),
+        ("job/migrate", "r.test/a:1", ("other",), ()),
         ("cluster/db", "r.test/e:1", ("custom",), ()),
     }
 
@@ -309,7 +353,7 @@ def test_the_last_revisions_are_asked_for_but_only_a_current_one_can_fail():
         ("kubernetes.io/dockerconfigjson", ".dockerconfigjson", b'{"auths": {"r.test": {}}}', ["r.test"]),
         ("kubernetes.io/dockercfg", ".dockercfg", b'{"r.test": {}}', ["r.test"]),
         ("Opaque", ".dockerconfigjson", b'{"auths": {"r.test": {}}}', []),
-        ("kubernetes.io/dockerconfigjson", ".dockerconfigjson", b'{"auths": 1}', []),
+        ("kubernetes.io/dockerconfigjson", ".dockerconfigjson", b'{"auths": [[1, 2]]}', []),
         ("kubernetes.io/dockerconfigjson", ".dockerconfigjson", b"\xff{", []),
         ("kubernetes.io/dockerconfigjson", ".dockerconfigjson", b"[" * 100_000, []),
     ],
@@ -323,6 +367,9 @@ def test_thousands_of_failures_fit_into_the_list_and_all_their_images_fail():
     names = [f"r.test/app:{number}" for number in range(4000)]
     failures = [
         (SecretFinding(SecretProblem.REFUSED, "n" * 63, f"{each}{'w' * 253}", "\x1b" * 999), each) for each in names
+    ]
+    failures += [
+        (SecretFinding(SecretProblem.REFUSED, "a", f"w{each}", ""), name) for each in range(400) for name in names[:200]
     ]
     listed = replace(WorkloadList.of(names, (), 1), secrets=SecretFindings.of(["regcred"], "a", [], failures))
     read = WorkloadList.parse(listed.text().encode())
