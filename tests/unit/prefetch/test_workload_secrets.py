@@ -373,7 +373,7 @@ def test_thousands_of_failures_fit_into_the_list_and_all_their_images_fail():
     ]
     listed = replace(WorkloadList.of(names, (), 1), secrets=SecretFindings.of(["regcred"], "a", [], failures))
     read = WorkloadList.parse(listed.text().encode())
-    assert (read, len(read.secrets.failures)) == (listed, WORKLOADS_MAX + 1)
+    assert (read, len(read.secrets.failures)) == (listed, WORKLOADS_MAX)
     assert all(map(read.secrets.of_image, names))
     assert "\\u001b" not in listed.text()
 
