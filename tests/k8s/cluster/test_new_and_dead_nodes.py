@@ -13,7 +13,7 @@ from tests.k8s.cluster.nodes import PAUSE, publish_runnable
 from tests.k8s.tools import CHART
 from tests.lab.api.cri_pb2 import ListImagesRequest, ListImagesResponse
 from tests.lab.process import run
-from tests.lifecycle.versions import V0_15, source
+from tests.lifecycle.versions import V0_16, source
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ async def test_an_upgraded_release_is_uninstalled_despite_a_dead_node_whose_leas
         assert await expires(each) == {"skvaller": False}
     values = {"seeding.service": False, "seeds[0]": f"{alive.node.address}:29993", "containerd.pinBytesMax": "25%"}
     values["image.tag"] = installed_version()  # the registry has only the current agent
-    await cluster.install(source(V0_15, tmp_path) / "k8s" / "chart", **values)
+    await cluster.install(source(V0_16, tmp_path) / "k8s" / "chart", **values)
     await cluster.ready()
     await cluster.helm("upgrade", "skvaller", CHART, "--reuse-values")
     await cluster.rolled_out()

@@ -11,7 +11,7 @@ from tests.k8s.cluster.startup import containers, is_tainted, until_logged, unti
 from tests.k8s.image import build_image, export_image
 from tests.k8s.tools import CHART
 from tests.lab.process import run
-from tests.lifecycle.versions import V0_15, source
+from tests.lifecycle.versions import V0_16, source
 from tests.waiting import until
 
 READ_ONLY = "/etc/containerd/read-only"
@@ -21,12 +21,12 @@ pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
 
 async def test_an_upgrade_that_keeps_the_last_image_serves_a_new_node_and_a_rebooted_one(start_cluster, tmp_path):
-    await asyncio.to_thread(lambda: export_image(tmp_path / "image", build_image(None, V0_15)))
+    await asyncio.to_thread(lambda: export_image(tmp_path / "image", build_image(None, V0_16)))
     cluster = await start_cluster(1, as_installed=False)
     await cluster.registry.push(tmp_path / "image", "agent", "skvaller:old")
     [first], before = cluster.nodes, cluster.certs()
     values = {"image.tag": "old", "startupTaint": TAINT, "push.enabled": True, "hosts.cleanupSeconds": 15}
-    await cluster.install(source(V0_15, tmp_path) / "k8s" / "chart", **values, **LEASE)
+    await cluster.install(source(V0_16, tmp_path) / "k8s" / "chart", **values, **LEASE)
     await cluster.ready()
     token = await cluster.command(first, "token")
     await cluster.helm("upgrade", "skvaller", CHART, "--reuse-values")
