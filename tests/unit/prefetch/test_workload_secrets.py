@@ -20,7 +20,6 @@ from mirror.prefetch.cover.workload_pulls import ACCOUNTS, PODS, WorkloadPull, W
 from mirror.prefetch.cover.workload_secrets import AgentAnswer, Pair, WorkloadSecrets, read_secret
 from mirror.prefetch.pullers import PullFailedError
 from mirror.pull.access.guesses import GUESSES_MAX
-from mirror.pull.access.open_here import STORED_S
 from mirror.pull.access.password_checks import AT_ONCE, REFUSALS_MAX, SETTLE_S
 from mirror.upstream.challenge import basic_header
 from tests.support.teams import BLUE, CORP, RED, Teams, play
@@ -29,6 +28,13 @@ from tests.unit.prefetch.passwords import NEW, count_passwords, name_of, starts_
 
 WRONG = basic_header("red", "mistyped")
 all_styles = pytest.mark.parametrize("style", ["tokens", "basic", "hides", "lenient"])
+DAY_S = 4000
+"""Simulating whole days would take most of these tests' time."""
+
+
+@pytest.fixture(autouse=True)
+def _short_days(monkeypatch):
+    monkeypatch.setattr("mirror.pull.access.password_checks.STORED_S", DAY_S)
 
 
 class Pod:
@@ -41,7 +47,9 @@ class Pod:
     def add(self, namespace, image, password=None, secret="regcred"):
         if password:
             self.secrets[namespace, secret] = password
-        self.pulls.append(WorkloadPull(namespace, "deployment/app", name_of(image), (secret,) if secret else ()))
+        self.pulls.append(
+            WorkloadPull(namespace, f"deployment/app{len(self.pulls)}", name_of(image), (secret,) if secret else ())
+        )
 
     async def ask(self, pairs, retired, asking_s):
         if not self.has_agent:
@@ -130,10 +138,10 @@ def test_a_dead_password_is_sent_once_a_day_and_a_good_one_once_for_each_reposit
             sent = count_passwords(teams)
             for _ in range(3):
                 assert await pod.round() == {"typo": "secret_refused"}
-                await asyncio.sleep(STORED_S / 4)
+                await asyncio.sleep(DAY_S / 4)
             assert sent[WRONG] == 1
             assert 12 <= teams.registry.count("HEAD", "/manifests/") <= (12 if day else 24)
-            await asyncio.sleep(STORED_S / 4)
+            await asyncio.sleep(DAY_S / 4)
 
     play(scene, style, names="a")
 
@@ -238,7 +246,7 @@ def test_a_revoked_password_loses_its_grant_within_a_day_and_at_once_if_a_copy_f
                 raise PullFailedError("refused", obstacle=Obstacle.REFUSED)
         assert lent.get(red.repository) is None
         assert await pod.round() == {"red": "secret_refused"}
-        await asyncio.sleep(STORED_S)
+        await asyncio.sleep(DAY_S)
         assert await pod.round() == {"red": "secret_refused", "blue": "secret_refused"}
         assert not await starts_in_outage(teams, blue, BLUE)
         assert (lent.get(red.repository), lent.get(blue.repository)) == (None, None)
