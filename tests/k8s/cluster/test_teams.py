@@ -94,7 +94,7 @@ async def test_one_helm_command_covers_each_team_and_a_secret_that_does_not_work
             )
 
     said = await until(slowly(complaint), COPIES_S_MAX)
-    assert "3 of 4 running and listed images" in said
+    assert "3 of 4 running images" in said
     assert " in shop: " not in said
     targets = [f"{each.node.address}:{METRICS_PORT}" for each in cluster.nodes]
     async with prometheus(tmp_path / "prometheus", targets) as server:
