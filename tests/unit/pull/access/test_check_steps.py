@@ -215,7 +215,7 @@ async def test_a_public_manifest_that_a_login_has_downloaded_may_need_a_check(st
 async def test_a_resolved_tag_spares_the_manifests_of_its_pull_a_check():
     node = OneNode("public")
     node.access.tag_resolved(TAG)
-    node.public.tag_resolved.assert_called_with(TAG)
+    node.public.pull_begins.assert_called_with(TAG)
 
 
 # What a refusal records.
@@ -556,7 +556,7 @@ async def test_the_end_of_a_public_pull_by_tag_reaches_the_check_of_its_reposito
     admission = Admission(Mock(open=AsyncMock(side_effect=error)), Mock(), tags, node.access, Policy)
     with suppress(RefusedError):
         await admission.open(node.by("token", TAG))
-    assert called(node.public) == ["tag_resolved", "check_pull", check]
+    assert called(node.public) == ["pull_begins", "check_pull", check]
 
 
 @pytest.mark.parametrize(("user_agent", "is_served"), [("containerd/2.1", True), ("docker/29.1", False)])

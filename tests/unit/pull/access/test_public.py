@@ -35,6 +35,21 @@ def test_an_image_that_only_a_login_has_pulled_is_found_to_be_public():
     play(scene)
 
 
+def test_a_node_that_has_asked_for_a_digest_does_not_ask_again_when_a_faster_one_has_its_manifest():
+    async def scene(teams: Teams):
+        image = teams.registry.push("library/app:1", LAYER, readers=[None])
+        late = teams.client("b", None)
+        assert await late.get(image.repository, "manifests", image.digest, "HEAD")
+        for _, data in image.objects:
+            teams.nodes["a"].hold(image.repository, data)
+        await asyncio.sleep(1)
+        teams.registry.log.clear()
+        assert await late.get(image.repository, "manifests", image.digest) == image.manifest
+        assert teams.registry.log == []
+
+    play(scene)
+
+
 @pytest.mark.parametrize("status", [403, 412])
 def test_a_blocked_digest_is_refused_and_its_repository_stays_public(status):
     async def scene(teams: Teams):

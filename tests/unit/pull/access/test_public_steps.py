@@ -168,7 +168,7 @@ async def test_only_the_request_that_begins_a_pull_is_checked(
 ):
     node = checks(answer=BLOCKED)
     if first.endswith("tag"):
-        node.public.tag_resolved(replace(TAG, all_or_nothing=first != "tag"))
+        node.public.pull_begins(replace(TAG, all_or_nothing=first != "tag"))
     else:
         await node.pull(NEW, is_download=first == "GET")
     await asyncio.sleep(after_s)
