@@ -88,13 +88,13 @@ def _rows(panel, results):
 
 
 @asynccontextmanager
-async def prometheus(directory, targets):
-    """Run a Prometheus that scrapes once a second. A later one in the same directory continues with its data."""
+async def prometheus(directory, targets, scrape="1s"):
+    """Run a Prometheus with this scrape interval. A later one in the same directory continues with its data."""
     require("prometheus")
     directory.mkdir(exist_ok=True)
     shutil.copy(RULES, directory)
     manual = re.search(r"rule_files:[^`]+", (ROOT / "docs/guides/monitoring.md").read_text())[0]
-    config, replaced = re.subn(r"targets: .*", f"targets: {json.dumps(targets)}", manual.replace("30s", "1s"))
+    config, replaced = re.subn(r"targets: .*", f"targets: {json.dumps(targets)}", manual.replace("30s", scrape))
     assert replaced == 1
     file, port = directory / "prometheus.yml", free_port()
     file.write_text(config + "global: {evaluation_interval: 1s}\n")

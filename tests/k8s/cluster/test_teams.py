@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import re
 import time
 from contextlib import suppress
 
+import aiohttp
 import pytest
 
 from tests.k8s.cluster.cloud import COPIES_S_MAX, slowly
@@ -83,21 +85,18 @@ async def test_one_helm_command_covers_each_team_and_a_secret_that_does_not_work
             await plane.kubectl(f"--namespace={team}", "delete", "pods", "--all", "--wait=false")
         await until_running(plane, fresh, shop, idle, tool)
 
-    async def complaint():
+    async def names_only_the_broken_workload():
+        """The refused pods fail too, until the next listing finds them gone."""
         try:
             await cluster.command(first, "images", "--at-risk")
         except CommandError as error:
-            return (
-                str(error)
-                if "deployment/api in broken: the registry refuses the secret regcred" in str(error)
-                else None
-            )
+            workloads = re.findall(r"(?m)^  \w+/\S+ in .*", str(error))
+            is_named = workloads == ["  deployment/api in broken: the registry refuses the secret regcred"]
+            return is_named and "3 of 4 running images" in str(error)
 
-    said = await until(slowly(complaint), COPIES_S_MAX)
-    assert "3 of 4 running images" in said
-    assert " in shop: " not in said
+    await until(slowly(names_only_the_broken_workload), COPIES_S_MAX)
     targets = [f"{each.node.address}:{METRICS_PORT}" for each in cluster.nodes]
-    async with prometheus(tmp_path / "prometheus", targets) as server:
+    async with prometheus(tmp_path / "prometheus", targets, scrape="30s") as server:
         # Without a name in the chart, a secret needs the manual's pod, which this namespace has to admit.
         variables = {"NAMESPACE": "rival", "APP_IMAGE": late.name, "SECRET": "vendor"}
         with suppress(CommandError):  # the image has no `true`
@@ -105,7 +104,7 @@ async def test_one_helm_command_covers_each_team_and_a_secret_that_does_not_work
         assert late.root.digest in fresh.node.content()
 
         async def fires():
-            with suppress(OSError):  # Prometheus is starting
+            with suppress(aiohttp.ClientError):  # Prometheus is starting
                 return await server.query('ALERTS{alertname="SkvallerSpareCopiesMissing", alertstate="firing"}')
 
         assert [labels["reason"] for labels, _ in await until(slowly(fires), ALERT_S_MAX)] == ["no_grant"]
