@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 WORKLOADS_MAX: Final = 500
 """The number of failures that name their workload. The images of the others still fail."""
 IMAGES_MAX: Final = 20
-"""The same for the images of one workload."""
+"""The number of images whose failures name one workload."""
 NAME_CHARACTERS_MAX: Final = 100
 
 
