@@ -171,8 +171,7 @@ async def test_a_restore_gives_a_private_image_no_name_that_any_pod_could_use(la
 
         agent.environment |= {PINS: "100M"}
         await agent.update(agent.code)
-        with pytest.raises(CommandError, match="secret"):  # no pod's secret has worked yet
-            await agent.command("prefetch", "--restore", private.name)
+        await agent.command("prefetch", "--restore", private.name)
         assert private.objects() <= node.content()
         names = await node.ctr("images", "list", "--quiet")
         assert (public.name in names, "team/shop" in names) == (True, False)

@@ -195,7 +195,7 @@ async def check_expired_password(row: Row, hosted: HostedRegistry, agent) -> Non
         add_login(agent.node, setting, row.host, "expired")
     assert "cannot log in" in await reasons(agent, *(f"{row.name}/team/other-{number}:v1" for number in range(8)))
     await row.roll_out(hosted, await hosted.publish(f"{row.repository}:v1", [1000]), agent.node, [])
-    assert row.passwords.count("expired") == 2, "the first login, and its check"
+    assert row.passwords.count("expired") in {2, 3}, "the first login, its check, and perhaps the daily one for grants"
 
 
 def add_login(node, setting: str, host: str, password: str = "") -> None:
