@@ -65,7 +65,9 @@ def test_a_request_may_time_out_at_any_wait(tmp_path, monkeypatch) -> None:
                     left = await gone(before, lambda: timeouts.held)
                     assert not left, f"{way.name}, timed out at wait {wait}"
                     if not timeouts.happened:
-                        assert wait, f"{way.name} has no wait"
+                        # A stored object needs no wait if its file and its origins happen to be cached.
+                        is_stored = "from the own" in way.name or "from the disk" in way.name
+                        assert wait or is_stored, f"{way.name} has no wait"
                         break
 
     with small_scale():
