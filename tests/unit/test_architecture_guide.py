@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
-GUIDE = ROOT / "docs" / "internals" / "architecture.md"
+GUIDE = ROOT / "ARCHITECTURE.md"
 
 
 def modules_named() -> set[str]:

@@ -338,7 +338,7 @@ def hexadecimal(frame: bytes) -> str:
 
 @pytest.mark.parametrize(("message", "frames"), EXAMPLES, ids=lambda value: type(value).__name__)
 def test_the_page_on_the_wire_format_shows_this_example(message: Message, frames: list[bytes]) -> None:
-    page = (Path(__file__).parents[4] / "docs" / "internals" / "wire-format.md").read_text()
+    page = (Path(__file__).parents[4] / "gossip" / "wire-format.md").read_text()
     section = page.partition(f"\n### {type(message).__name__}\n")[2].partition("\n### ")[0]
     assert f"```\n{shown(frames)}\n```" in section
 
