@@ -73,7 +73,7 @@ async def test_a_private_image_costs_one_copy_and_a_unit_pulls_at_boot_during_an
         assert "registry_auth_file" not in first.path("/etc/skvaller/skvaller.toml").read_text()
         await first.run(" && ".join(re.findall(r"(?m)^  (.*)", said)))
         assert await first.run("stat --format=%a /etc/skvaller/config.json") == "600\n"
-        await second.run("set -e; cd /root/.docker; " + block("guides/private-registries.md", "--registry-auth-file"))
+        await second.run("set -e; cd /root/.docker; " + block("guides/private-images.md", "--registry-auth-file"))
         await until(partial(works, first, f"skvaller members | grep '^{second.node.name} *alive'"))
 
         image = await hub.publish("team/app:v1", [20 * MEGABYTE])

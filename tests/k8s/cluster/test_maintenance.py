@@ -119,7 +119,7 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     with pytest.raises(CommandError, match="Could not restore 1 of 1"):
         await cluster.follow("guides/outages.md", "Cover a release", tmp_path)
     (tmp_path / "config.json").write_text((tmp_path / "config.json").read_text().replace("TOKEN", "CHANGED"))
-    await cluster.follow("guides/private-registries.md", "Change the login", tmp_path)
+    await cluster.follow("guides/private-images.md", "Change a password", tmp_path)
     await asyncio.sleep(DELIVERY_S)
 
     await plane.kubectl("set", "image", "cronjob/report", f"main={next_report.name}")

@@ -100,7 +100,7 @@ async def test_one_helm_command_covers_each_team_and_a_secret_that_does_not_work
         # Without a name in the chart, a secret needs the manual's pod, which this namespace has to admit.
         variables = {"NAMESPACE": "rival", "APP_IMAGE": late.name, "SECRET": "vendor"}
         with suppress(CommandError):  # the image has no `true`
-            await cluster.follow("guides/private-registries.md", "Let an agent see the secret", tmp_path, **variables)
+            await cluster.follow("guides/private-images.md", "Or pull once with each secret", tmp_path, **variables)
         assert late.root.digest in fresh.node.content()
 
         async def fires():

@@ -209,7 +209,7 @@ async def test_in_a_pod_the_check_prints_the_manuals_command_for_a_first_pull(sc
     _, out, _ = await scene.run("images", "--at-risk")
     assert "prefetch.workloadSecrets" in out
     assert textwrap.indent(FIRST_PULL, "    ") in out
-    assert FIRST_PULL in (ROOT / "docs/guides/private-registries.md").read_text()
+    assert FIRST_PULL in (ROOT / "docs/guides/private-images.md").read_text()
 
 
 async def test_a_deleted_image_is_at_risk_only_if_a_current_workload_needs_it(scene):
