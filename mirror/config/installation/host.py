@@ -24,9 +24,15 @@ HIDDEN: Final = (Path("/home"), Path("/root"), Path("/run/user"), Path("/etc/ssh
 ANYWHERE: Final = "192.0.2.1"
 """A documentation address (RFC 5737), used to look up the default route. Nothing is sent to it."""
 OTHERS: Final = (
-    "Put the program where the service can use it: python3.14 -m venv /opt/skvaller && /opt/skvaller/bin/pip install ."
+    "Put the program where the service can use it. Run this as root in a clone: "
+    "python3 -m venv .uv && .uv/bin/pip install uv && "
+    "UV_PYTHON_INSTALL_DIR=/opt/uv-python .uv/bin/uv venv --clear --managed-python --seed /opt/skvaller && "
+    "/opt/skvaller/bin/pip install ."
 )
-"""The advice that is printed if the service cannot use this program."""
+"""The advice that is printed if the service cannot use this program.
+
+uv downloads the Python of `.python-version`. One that the machine already has may be the cause of the trouble.
+"""
 
 
 def has_systemd() -> bool:
