@@ -17,10 +17,10 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare both commands."""
     invalidate = commands.add_parser(
         "invalidate",
-        help="make all nodes resolve a tag at the registry again, or recall an image",
+        help="make all nodes resolve a tag at the registry again, or block an image",
         description="Make all nodes ask the registry at the next pull of a tag. Use it after a push if agents cache "
-        "tags, or to recall a deleted tag that a rule keeps. A name with a digest recalls that image: for 24 hours, "
-        "nodes serve it only if its registry still has it. Exit code: 0 done, 1 failed.",
+        "tags, or to stop serving a deleted tag that a rule keeps. A name with a digest blocks that image: for 24 "
+        "hours, nodes serve it only if its registry still has it. Exit code: 0 done, 1 failed.",
     )
     invalidate.add_argument("image", metavar="IMAGE", help="such as nginx:latest or quay.io/team/app:1.27@sha256:...")
     add_secret_option(invalidate)

@@ -15,7 +15,7 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     """Declare the commands."""
     for command in (load, images, save, remove):
         command.add(commands)
-    more = "Its holder can push images, and remove or prefetch pushed ones, but cannot join the cluster."
+    more = "Anyone who has it can push images, and remove or prefetch pushed ones, but cannot join the cluster."
     add_token_option(declare(commands, "token", _print_token, "print the password for `docker login`", more))
 
 

@@ -41,8 +41,9 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
         "remove",
         _remove,
         "remove pushed images from the cluster",
-        "A name with a digest removes all tags of that image in its repository. Signatures go with their image. "
-        "An image that loses its tag stays under its digest while containers use it or that digest is listed.",
+        "A name with a digest removes all tags of that image in its repository. Signatures go with their image. An "
+        "image that loses its tag stays under its digest while containers use it or a workload or "
+        "prefetch_copies_images names that digest.",
     )
     remove.add_argument("images", nargs="+", metavar="IMAGE", help=f"{IMAGE_HELP}, or a pattern such as 'app:pr-*'")
     remove.add_argument("--repository", action="store_true", help="each IMAGE is a repository: remove all its images")

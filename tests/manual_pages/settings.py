@@ -16,7 +16,6 @@ from tests.manual_pages.paths import DOCS
 
 PAGE = DOCS / "reference" / "settings.md"
 HEAD = "| setting | default | restart needed | meaning |\n|---|---|---|---|\n"
-REGISTRIES_PAGE = DOCS / "reference" / "registry-rules.md"
 REGISTRIES_HEAD = "| key | meaning |\n|---|---|\n"
 
 
@@ -61,10 +60,10 @@ def write(page: Path, head: str, table: str) -> None:
 
 
 def write_sections(page: Path, sections: str) -> None:
-    """Replace the page's third-level sections, which are all generated."""
+    """Replace the page's first run of third-level sections, which are generated."""
     page.write_text(re.sub(r"(?ms)^### .*?(?=^## |\Z)", lambda _: sections, page.read_text(), count=1))
 
 
 if __name__ == "__main__":
     write_sections(PAGE, table())
-    write(REGISTRIES_PAGE, REGISTRIES_HEAD, registries_table())
+    write(PAGE, REGISTRIES_HEAD, registries_table())
