@@ -5,4 +5,4 @@ from __future__ import annotations
 
 def installed_version() -> str:
     """The version, as in `pyproject.toml`."""
-    return "0.16.0"
+    return "0.17.0"
