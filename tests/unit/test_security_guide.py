@@ -1,4 +1,4 @@
-"""The security page names a test for each of its claims, and no page teaches an unsafe habit."""
+"""The tables of who gets what name a test for each of their claims, and no page teaches an unsafe habit."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from mirror.config.settings.settings import Settings
 from tests.manual_pages.paths import PAGES, ROOT
 
 PAGE = (ROOT / "docs" / "concepts" / "security.md").read_text()
-TABLES = PAGE.partition("## How private images are protected")[0]
+PRIVATE_IMAGES = (ROOT / "docs" / "guides" / "private-images.md").read_text()
+WHO_PULLS = PRIVATE_IMAGES.partition("\n## Who can pull what\n")[2]
+TABLES = WHO_PULLS + PAGE.partition("\n## Ports\n")[2].partition("\n## ")[0]
 ROWS = re.findall(r"^\| .*\|\n(?!\|---)", TABLES, re.MULTILINE)
 
 
@@ -19,19 +21,26 @@ def test_each_row_names_a_test_that_exists() -> None:
     for row in ROWS:
         [name] = re.findall(r"<!-- (test_\w+) -->", row)
         assert f"def {name}(" in tests, name
+    for name in re.findall(r"\btest_\w+", PAGE):
+        assert f"def {name}(" in tests, name
 
 
 def test_every_port_and_every_setting_that_is_named_is_one() -> None:
     names = {setting.name for setting in fields(Settings)}
     for port in names:
         assert not port.endswith(("_port", "_ports")) or f"`{port}`" in PAGE, port
-    assert set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", PAGE)) <= names
+    assert set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", PAGE + WHO_PULLS)) <= names
 
 
 def test_it_says_what_the_agent_and_local_processes_can_do() -> None:
     assert "The agent runs as root, with containerd's socket." in PAGE
     assert "The registry decides who may pull a private image." in PAGE
     assert "(docs/concepts/security.md)" in (ROOT / "SECURITY.md").read_text()
+
+
+def test_it_names_the_gaps_that_need_no_setting() -> None:
+    assert "works in outages, without a time limit." in PAGE
+    assert "On GKE and Bottlerocket, pull secrets cross loopback unencrypted." in PAGE
 
 
 def test_the_page_names_the_kubelets_remedies() -> None:

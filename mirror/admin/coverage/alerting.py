@@ -3,6 +3,17 @@
 A report covers the whole cluster, so only `WATCHERS` agents build one regularly. Each new image lacks its copies for a
 few minutes, and in a busy cluster some image always does. Prometheus sees only a number and cannot tell that from one
 image that stays at risk. So an image counts only when successive reports have shown it.
+
+| the metric's `reason` | meaning |
+|---|---|
+| `no_lasting_copy` | No permanent node has an image. |
+| `unservable_listed_image` | No node can serve a workload image. |
+| `no_grant` | The pods of a private image would be refused, for example because their pull secret does not work. |
+| `agent_stopped` | Only a node whose agent has stopped has a running image. |
+| `no_lasting_node` | No agent's node matches the settings for permanent nodes. |
+| `no_space` | Copies have reached their limit, or a disk is full. |
+| `list_missing`, `list_stale` | The list of workload images is missing, unreadable or more than two hours old. |
+| `list_cut` | The workloads name more images than the list can hold. |
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ that command may run before the agent does, and removes it if `encrypt` is off. 
 so it serves the certificate that `configure` has given to the runtimes. If the two differ anyway, the handshake fails
 and the runtime uses the registry. Pushed names have no registry, so a running agent restores a lost key from its
 memory, and a starting one renews the runtimes' certificates (`mirror.config.runtimes.stale_certificates`).
+
+The file has mode 0600, and the certificate never expires.
 """
 
 from __future__ import annotations

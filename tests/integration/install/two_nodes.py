@@ -67,7 +67,7 @@ async def follow_pages(lab: Lab) -> Session:
         await follow("concepts/security.md")
 
         with hub.refusing(503, {}):
-            await follow("concepts/tags.md")
+            await follow("guides/outages.md")
         await follow("guides/push.md")
         return Session(outputs, sum(map(hub.bytes_sent, nginx.layers())) / nginx.size())
 

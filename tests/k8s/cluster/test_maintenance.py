@@ -117,13 +117,13 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     await asyncio.gather(*(until_copied(each, backup) for each in new))
     monkeypatch.setenv("RELEASE_IMAGES", f"{shop.name} {next_report.name}")
     with pytest.raises(CommandError, match="Could not restore 1 of 1"):
-        await cluster.follow("guides/outages.md", "Cover a release", tmp_path)
+        await cluster.follow("guides/outages.md", "Prepare a release", tmp_path)
     (tmp_path / "config.json").write_text((tmp_path / "config.json").read_text().replace("TOKEN", "CHANGED"))
     await cluster.follow("guides/private-images.md", "Change a password", tmp_path)
     await asyncio.sleep(DELIVERY_S)
 
     await plane.kubectl("set", "image", "cronjob/report", f"main={next_report.name}")
-    await cluster.follow("guides/outages.md", "Cover a release", tmp_path)
+    await cluster.follow("guides/outages.md", "Prepare a release", tmp_path)
     with company.refusing(503, {}):
         cluster.nodes = [*new, worker]
         fresh = await replace_worker(cluster, provider, proxy, shop)

@@ -1,4 +1,4 @@
-"""The outage guide's example shows what the check prints, apart from its line breaks."""
+"""The guides' examples show what the outage check prints, apart from its line breaks and what `...` leaves out."""
 
 import re
 
@@ -23,7 +23,9 @@ async def test_the_guide_shows_the_failing_check_which_passes_once_the_image_is_
     scene.add("system-1", [*held, Obstacle.REFUSED.key(backup.use.image)])
     scene.add("system-2", held)
     code, out, _ = await scene.run("images", "--at-risk")
-    assert (code, out.split()) == (1, failing.split()), out
+    assert code == 1
+    excerpts = " ".join(failing.split()).split(" ... ")
+    assert re.fullmatch(" .+ ".join(map(re.escape, excerpts)), " ".join(out.split())), out
 
     for name in scene.space:
         scene.add(name, [*held, backup.tag(), *backup.objects[AMD]])
@@ -34,4 +36,6 @@ async def test_the_guide_shows_the_failing_check_which_passes_once_the_image_is_
     scene.add("system-4", held)
     code, out, _ = await scene.run("images", "--at-risk")
     assert code == 0
-    assert re.search(r"(?s)```text\n(.*?)```", guide)[1] in out
+    autoscaling = (ROOT / "docs/guides/autoscaling.md").read_text()
+    [progress] = re.findall(r"(?s)```text\n( +system-3 .*?)```", autoscaling)
+    assert progress in out
