@@ -36,7 +36,7 @@ from tests.lab.pods import create_container, pod, publish_pause
 from tests.manual_pages.paths import ROOT
 from tests.waiting import until
 
-GUIDE = (ROOT / "docs/guides/start-pods-sooner.md").read_text()
+GUIDE = (ROOT / "docs/guides/prefetching.md").read_text()
 PARALLEL, EROFS = re.findall(r"```toml\n(.*?)```", GUIDE.replace("amd64", HERE), re.DOTALL)
 TO_ZSTD = re.search(r"skopeo (copy .* zstd) ", GUIDE)[1].split()
 DISCARD = '[plugins."io.containerd.cri.v1.images"]\ndiscard_unpacked_layers = true'

@@ -1,4 +1,4 @@
-"""After the steps of docs/guides/recall.md, no node can pull an image, however pods had named it."""
+"""After the steps of docs/guides/maintenance.md#block-an-image, no node can pull an image, however pods had named it."""
 
 import asyncio
 

@@ -26,7 +26,7 @@ AS_MODELKIT = (
 
 def guide_commands(program: str) -> list[str]:
     """Return the guide's commands that start with `program`, without duplicates."""
-    found = re.findall(rf"^({program} .*)$", (ROOT / "docs" / "guides" / "models.md").read_text(), re.MULTILINE)
+    found = re.findall(rf"^({program} .*)$", (ROOT / "docs" / "guides" / "prefetching.md").read_text(), re.MULTILINE)
     return list(dict.fromkeys(found))
 
 

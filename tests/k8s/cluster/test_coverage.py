@@ -69,7 +69,7 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
         for heading in ("Prepare for an outage", "Check other images", "Restore an image")
     )
     await kubectl("--namespace=skvaller", "create", "secret", "generic", "prefetch-login", *secret)
-    await cluster.follow("guides/upgrade.md", "Save your values", tmp_path)
+    await cluster.follow("guides/maintenance.md", "Save your values", tmp_path)
     add_values(tmp_path / "values.yaml", "prefetch: {pullSecret: prefetch-login}")
     await cluster.follow(TUTORIAL, "Change settings", tmp_path)
     await cluster.rolled_out()

@@ -143,7 +143,7 @@ async def test_the_manuals_rotation_reaches_job_agents_and_a_second_node_pool(cl
     old = await read_token()
     await until(lambda: all_met_and_accept(old), START_S_MAX)
 
-    await cluster.follow("guides/rotate-the-secret.md", "On Kubernetes", tmp_path)
+    await cluster.follow("guides/maintenance.md", "Rotate the secret", tmp_path)
 
     new = await read_token()
     await until(lambda: all_met_and_accept(new), START_S_MAX)

@@ -6,7 +6,6 @@ import asyncio
 import base64
 import hashlib
 import os
-import re
 import secrets
 import shutil
 import sys
@@ -27,6 +26,7 @@ from tests.k8s.cluster.cluster import (
     UNINSTALL_S_MAX,
     Cluster,
     Start,
+    code_block,
     kill_agent,
     tree,
 )
@@ -97,11 +97,11 @@ async def test_pods_start_from_one_copy_and_during_an_outage_and_the_uninstall_r
     metrics = await cluster.follow("getting-started/kubernetes.md", "Verify", tmp_path, block=2)
     assert "skvaller_gossip_members_normal 2.0" in metrics
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
-    await cluster.follow("guides/upgrade.md", "Save your values", tmp_path)
-    await cluster.follow("guides/upgrade.md", "Upgrade", tmp_path)
+    await cluster.follow("guides/maintenance.md", "Save your values", tmp_path)
+    await cluster.follow("guides/maintenance.md", "Upgrade", tmp_path)
     await cluster.rolled_out()
     secret = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
-    await cluster.follow("guides/rotate-the-secret.md", "On Kubernetes", tmp_path)
+    await cluster.follow("guides/maintenance.md", "Rotate the secret", tmp_path)
     await cluster.rolled_out()
     rotated = (await cluster.plane.get("secret", "skvaller"))["data"]["secret"]
     assert rotated != secret
@@ -348,9 +348,9 @@ async def test_a_pod_mounts_a_model_as_a_volume_and_the_second_nodes_copy_comes_
     await cluster.install(**{"seeding.service": False, "seeds[0]": f"{cluster.nodes[0].node.address}:29993"})
     await cluster.rolled_out()
 
-    # As docs/guides/models.md says: its commands make the image, and its pod mounts it.
-    guide = (ROOT / "docs" / "guides" / "models.md").read_text()
-    commands, manifest = re.findall(r"```(?:yaml)?\n(.*?)```", guide, re.DOTALL)[:2]
+    # As docs/guides/prefetching.md says: its commands make the image, and its pod mounts it.
+    commands = code_block("guides/prefetching.md", "Models and other artifacts", 0)
+    manifest = code_block("guides/prefetching.md", "Models and other artifacts", 1)
     weights = os.urandom(20 * MEGABYTE)
     (tmp_path / "model.safetensors").write_bytes(weights)
     place = registry.url.removeprefix("http://")
