@@ -13,6 +13,10 @@ Two different images are *versions* of each other if their names differ at most 
 like `app:1.27-alpine` and `app:1.28-alpine` (`kind_of`). Versions that run side by side cause no update: each is
 already in use, and none replaces another.
 
+A rollback or a promoted canary is recognized only as a confirmed update, once the first node has replaced its
+container. A rollback to a private image by digest is followed only if the agent has seen that digest before
+(`mirror.prefetch.update_checks`).
+
 This module does no I/O: the time and the state of the cluster are arguments.
 """
 

@@ -1,4 +1,7 @@
-"""Prefetches images on a Docker host, with either of Docker's image stores, and reports the images in use there."""
+"""Prefetches images on a Docker host, with either of Docker's image stores, and reports the images in use there.
+
+Only running containers count as use.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,9 @@ Asking all members each time would be expensive in a large cluster, so their rep
 
 - If some members have never been asked, the poll asks only those.
 - Otherwise, the poll refreshes the `RENEWED_MAX` reports that were requested longest ago.
+
+Figures by source count a layer under the source at which it started. The savings count the bytes that the registry
+really sent.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ the sums of `totals.py`. `spare_copies.py` and `gaps.py` say whether the cover w
 Only `registry_check.py` sends requests to registries, and only when the operator asks for that. Every report asks the
 runtime's caches (`mirror.upstream.cache_check`).
 
-Reports have these small inaccuracies, besides those in `docs/internals/corner-cases.md`:
+Reports have these small inaccuracies, besides those in `assessment.py`:
 
 - They see a new container after about two seconds, and a result is reused for ten times as long as it took to compute.
 - An agent that restarts in an outage forgets that the registry lacked an image.

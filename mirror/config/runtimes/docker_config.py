@@ -1,6 +1,8 @@
 """Reads the configuration of this machine's Docker daemon: daemon.json, and the flags of the running dockerd.
 
 Docker's socket is not used here, because systemd would start a stopped Docker for the first connection.
+
+An agent that starts before dockerd learns the mirrors in its flags at a later reload (`mirror.config.reload`).
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A registry counts each download of a manifest as a pull. So a copy's job reuses the manifests of its lookup, and neither
 of them downloads one once half of the limit is used. Layers, and manifests that a node has, cost no pull.
+
+Copies of images that are listed by digest can still use more than half, if pods have another account than the agents.
 """
 
 from __future__ import annotations

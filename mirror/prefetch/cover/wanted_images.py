@@ -7,6 +7,9 @@ image, because a node pulls that image before it has an agent.
 
 Only lasting nodes want a workload's image whose repository runs on other platforms alone. Otherwise each short-lived
 node of another architecture would download the whole list. If no node is chosen as lasting, all want it.
+
+If no node has a running image's manifest, each node that counts copies asks the registry for it: once, and a few times
+an hour while that fails.
 """
 
 from __future__ import annotations
