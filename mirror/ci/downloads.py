@@ -26,6 +26,7 @@ from mirror.ci.fair_semaphore import FairSemaphore
 from mirror.ci.rules import stays_with_mirror
 from mirror.ci.single_flight import SingleFlight
 from mirror.core.background_tasks import BackgroundTasks
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.resuming import resuming
 from mirror.core.content.source import ObservedBody
 from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
@@ -209,7 +210,7 @@ class _PassThrough:
 
     async def open(self, request: Request) -> Content:
         # `hashes=True` says that the client verifies the bytes. Hashing them here would take 8 MB for each stream.
-        request = replace(request, hashes=True)
+        request = replace(DownloadRequest.of(request), hashes=True)
         try:
             return await self._registries.open(request)
         except UnavailableError:

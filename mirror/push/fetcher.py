@@ -15,6 +15,7 @@ import logging
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.source import Request, read_chunks
 from mirror.core.errors import CorruptError, NotFoundError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
@@ -156,7 +157,7 @@ class Fetcher:
                 tried: list[str] = []
                 with suppress(UnavailableError):
                     return await self._download(request, source, tried)
-                request = request.without(tried)
+                request = DownloadRequest.of(request).without(tried)
             await self._download(request, source, [])
         finally:
             self._fetching.pop(digest).set()

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.listings import Listing
 from mirror.core.content.source import FirstOf, Request
 from mirror.core.errors import NotFoundError, UnavailableError
@@ -116,7 +117,8 @@ class PushedImages:
 
     async def open(self, request: Request) -> Content:
         """Open an object. Raises `SourceError`."""
-        return await self._copies.open(replace(await self.by_digest(request), gaps=None))  # not in pieces
+        by_digest = DownloadRequest.of(await self.by_digest(request))
+        return await self._copies.open(replace(by_digest, gaps=None))  # not in pieces
 
     async def by_digest(self, request: Request) -> Request:
         """Return the request with its tag resolved and its credentials removed. Raises `SourceError`."""

@@ -41,7 +41,7 @@ class ExpectedSizes:
         self._expect = expect
         self._sizes: FIFOCache[tuple[Repository, Digest], int] = FIFOCache(SIZES_MAX)
 
-    def expected(self, request: Request) -> Request:
+    def expected[R: Request](self, request: R) -> R:
         """Return the request with the size that its object must have, if that is known (`Request.size`)."""
         size = self._sizes.get((request.repository, request.digest))
         return request if size is None else replace(request, size=size)

@@ -33,6 +33,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.chunks import PieceMapChunk, moved
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.http_response import REGISTRY_SILENCE_S
 from mirror.core.content.source import MemoryBody
 from mirror.core.content.trace import StepKind
@@ -78,11 +79,11 @@ def resuming(source: Source, request: Request, content: Content, start: int | No
     A body that is in memory or of unknown length is not wrapped.
 
     `start` is the consumer's position. Pass it if the content may begin further on, because the bytes in between have
-    already arrived as pieces (`Request.behind_pieces`).
+    already arrived as pieces (`DownloadRequest.behind_pieces`).
     """
     if content.positions and not isinstance(content.body, MemoryBody):
         positions = content.positions if start is None else range(start, content.positions.stop)
-        content.body = content.control = ResumingBody(source, request, content, positions)
+        content.body = content.control = ResumingBody(source, DownloadRequest.of(request), content, positions)
         content.positions = positions
         content.resumes = True
     return content
@@ -95,7 +96,7 @@ class ResumingBody:
     originate are added to `content.givers`, and the peers that only pass them on to `content.forwarders`.
     """
 
-    def __init__(self, source: Source, request: Request, content: Content, positions: range) -> None:
+    def __init__(self, source: Source, request: DownloadRequest, content: Content, positions: range) -> None:
         self._source = source
         self._request = request
         self._content = content
@@ -119,7 +120,7 @@ class ResumingBody:
             current = self._current
             rest = None  # becomes the content that continues after `current`
             # The source may start after the consumer's position, because the bytes in between have arrived as pieces.
-            # They are already in the consumer's file (`Request.gaps`), so only tell the consumer how far to advance.
+            # They are already in the consumer's file (`DownloadRequest.gaps`), so the consumer only advances.
             if self._request.gaps is not None and current.positions and self._position < current.positions.start:
                 yield PieceMapChunk(self._request.gaps, current.positions.start - self._position)
                 self._position = current.positions.start
@@ -160,7 +161,7 @@ class ResumingBody:
             self._continue_with(rest)
             await current.body.aclose()
 
-    async def retry(self, source: Source, request: Request) -> None:
+    async def retry(self, source: Source, request: DownloadRequest) -> None:
         """After `NoSourceLeftError` and `aclose`, open the rest with another client's request and its credentials.
 
         Raises as `source` does.

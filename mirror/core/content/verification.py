@@ -8,10 +8,10 @@ In three cases a small blob is streamed too:
 
 - It is still arriving after `SIZED_S`, so the client might time out. If its size is known, it is hashed on the way, and
   its last chunk waits for the result.
-- The agent is short of memory (`Request.saves_memory`), and the blob exceeds `IN_MEMORY_BYTES_MAX`. It is then treated
-  like a slow one.
-- It goes into a transfer that hashes it (`Request.hashes`), and is larger than `IN_MEMORY_BYTES_MAX`. Reading it whole
-  would slow down a chain, because each node would get the blob only after the previous node had all of it.
+- The agent is short of memory (`DownloadRequest.saves_memory`), and the blob exceeds `IN_MEMORY_BYTES_MAX`. It is then
+  treated like a slow one.
+- It goes into a transfer that hashes it (`DownloadRequest.hashes`), and is larger than `IN_MEMORY_BYTES_MAX`. Reading
+  it whole would slow down a chain, because each node would get the blob only after the previous node had all of it.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.source import part_in_memory, read_all, read_chunks
 from mirror.core.errors import CorruptError, UnavailableError
 from mirror.core.oci import MANIFEST_BYTES_MAX, Kind, is_manifest_type, manifest_media_type
@@ -52,11 +53,12 @@ def is_hashed_in_transit(request: Request, size: int | None) -> bool:
     return request.kind is Kind.BLOB and size is not None and IN_MEMORY_BYTES_MAX < size <= VERIFY_FIRST_BYTES_MAX
 
 
-async def open_verified(open_: Callable[[Request], Awaitable[Content]], request: Request) -> Content:
+async def open_verified(open_: Callable[[DownloadRequest], Awaitable[Content]], request: Request) -> Content:
     """Open an object by digest through `open_`, and verify it in memory if the module's rules call for that.
 
     Raises `CorruptError` for wrong bytes, and `UnavailableError` for a manifest above the size limit.
     """
+    request = DownloadRequest.of(request)
     content = await open_(request)
     limit = MANIFEST_BYTES_MAX if request.kind is Kind.MANIFEST else VERIFY_FIRST_BYTES_MAX
     size = content.descriptor.size
@@ -79,7 +81,7 @@ async def open_verified(open_: Callable[[Request], Awaitable[Content]], request:
     return _verified(content, request, await read_all(content.body, limit))
 
 
-async def _read_for_a_while(content: Content, request: Request, limit: int) -> Content:
+async def _read_for_a_while(content: Content, request: DownloadRequest, limit: int) -> Content:
     """Read a blob that is small or of unknown size into memory, and verify it.
 
     If reading takes longer than `SIZED_S`, or the blob exceeds `limit` bytes, return a body that streams it instead:

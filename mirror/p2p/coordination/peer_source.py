@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from mirror.core.content.download_request import DownloadRequest
     from mirror.core.content.source import Content, Request
     from mirror.core.oci import Descriptor
     from mirror.p2p.cluster.members import Holder
@@ -24,6 +25,6 @@ class PeerSource(Protocol):
         """See `mirror.core.content.source.Source`."""
         ...
 
-    async def open_from(self, holders: Sequence[Holder], request: Request, search: Search) -> Content:
+    async def open_from(self, holders: Sequence[Holder], request: DownloadRequest, search: Search) -> Content:
         """Open at one of these, or at a peer that they name; see `mirror.p2p.peers.source`. Raises `SourceError`."""
         ...

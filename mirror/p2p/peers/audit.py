@@ -21,6 +21,7 @@ from mirror.core.threads import in_thread_or_here
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from mirror.core.content.download_request import DownloadRequest
     from mirror.core.content.source import Request
     from mirror.core.oci import Digest
     from mirror.p2p.cluster.members import Holder
@@ -43,7 +44,7 @@ class Audits:
         self._running: dict[Digest, asyncio.Task[None]] = {}
         self._downloading = asyncio.Lock()
 
-    def start(self, request: Request) -> None:
+    def start(self, request: DownloadRequest) -> None:
         """Start auditing the suspect holders of the requested blob, unless an audit of that blob is already running."""
         digest = request.digest
         if digest in self._running or not (suspects := self._index.suspects(digest)):

@@ -11,6 +11,7 @@ import asyncio
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.expiring_cache import expiring_cache
@@ -81,7 +82,8 @@ class RegistryFallback:
         if request.only_cached or self._refused.get(login):
             return False
         # `hashes` keeps a small blob from being downloaded whole.
-        test = replace(request, range=FIRST_BYTE, hashes=True, gaps=None, missed=set(), trace=RequestTrace())
+        test = DownloadRequest.of(replace(request, range=FIRST_BYTE, trace=RequestTrace()))
+        test = replace(test, hashes=True, gaps=None, missed=set())
         try:
             if request.kind is Kind.MANIFEST:  # its download would count as a pull
                 await self.registries.resolve(test.in_part(None))

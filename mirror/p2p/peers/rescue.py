@@ -23,6 +23,7 @@ from functools import partial
 from operator import call
 from typing import TYPE_CHECKING, Final
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.errors import RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest, Kind
 from mirror.p2p.peers.hedging import HedgeDelay, Race
@@ -73,15 +74,16 @@ class Rescue:
 
     async def open(self, request: Request) -> Content:
         """Open an object."""
+        request = DownloadRequest.of(request)
         if request.replaces_peer and request.range and request.range.last is not None:
             return await self.registry.open(request)  # a sample of the registry's speed
         return await self._ask(request, partial(self.registry.open, request), self._opener(request))
 
-    async def open_after(self, request: Request, error: SourceError) -> Content | None:
+    async def open_after(self, request: DownloadRequest, error: SourceError) -> Content | None:
         """Like `open`, for a caller that has the registry's error already. Returns None if no source helps."""
         return await self._after(request, error, partial(self.registry.open, request), self._opener(request))
 
-    def _opener(self, request: Request) -> AskHolder[Content]:
+    def _opener(self, request: DownloadRequest) -> AskHolder[Content]:
         # Ask for a stream with an extra upload slot, because a refusal would send this node to the end of the queue.
         stream = replace(request, gaps=None)
         return partial(self.peers.open_at, request=stream, waited_s=OVERTAKING_WAIT_S, is_patient=True)

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
     from mirror.core.content.chunks import Chunk
-    from mirror.core.content.source import Content, Request, Source
+    from mirror.core.content.download_request import DownloadRequest
+    from mirror.core.content.source import Content, Source
     from mirror.p2p.transfers.spool import SpoolFile
     from mirror.p2p.transfers.transfer import Transfer
 
@@ -52,7 +53,7 @@ class Relay:
 
     def __init__(
         self,
-        request: Request,
+        request: DownloadRequest,
         source: Source,
         content: Content,
         *,
@@ -73,7 +74,7 @@ class Relay:
         self._transfer: Transfer | None = None
         self._began_at = asyncio.get_running_loop().time()
 
-    def restart(self) -> Request | None:
+    def restart(self) -> DownloadRequest | None:
         """Return the request for a transfer from the first byte.
 
         Return None if it is too late for that, if the body is not a stream from a peer, or if other nodes want pieces.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.source import Request, read_all
 from mirror.core.oci import Digest, Kind, Repository
 from mirror.upstream.endpoints import Endpoint, ExistingHosts, Registries
@@ -17,7 +18,7 @@ LAYER = bytes(range(256)) * 1000
 
 
 def blob(data: bytes, **fields: object) -> Request:
-    return Request(REPOSITORY, Kind.BLOB, Digest.of(data), **fields)  # type: ignore[arg-type]
+    return DownloadRequest(REPOSITORY, Kind.BLOB, Digest.of(data), **fields)  # type: ignore[arg-type]
 
 
 def by_method(head: Script, get: Script) -> Script:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.observability.repeats import OWN_CLIENT
 from mirror.core.oci import Repository, Tag
@@ -297,7 +298,7 @@ def test_only_a_pods_request_shows_whether_a_cache_serves_pods(authorization, is
 def test_a_request_past_the_mirrors_does_not_end_a_caches_refusal():
     hosts = Hosts(error=RefusedError(403))
     hosts.pull()
-    assert hosts.pull(replace(TAG, past_mirrors=True)) == ITSELF
+    assert hosts.pull(replace(DownloadRequest.of(TAG), past_mirrors=True)) == ITSELF
     assert hosts.bypasses.refusing(REPOSITORY) == "cache.test"
 
 
@@ -421,7 +422,7 @@ def test_a_token_of_another_server_is_not_shown_to_a_cache():
 
 def test_a_mirrors_bytes_are_verified_in_time_to_try_the_next_host():
     hosts = Hosts()
-    hosts.pull(replace(LAYER, hashes=True))
+    hosts.pull(replace(DownloadRequest.of(LAYER), hashes=True))
     assert not hosts.last_request.hashes
 
 

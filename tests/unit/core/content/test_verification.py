@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.source import Content, MemoryBody, Request, read_all
 from mirror.core.content.verification import IN_MEMORY_BYTES_MAX, SIZED_S, open_verified, read_manifest_type
 from mirror.core.errors import CorruptError
@@ -17,7 +18,7 @@ from tests.support.simulated_time import run
 
 
 def asked(kind: Kind, digest: Digest, part: ByteRange | None = None) -> Request:
-    return Request(Repository("registry.test", "lib/app"), kind, digest, part)
+    return DownloadRequest(Repository("registry.test", "lib/app"), kind, digest, part)
 
 
 async def nothing(request: Request) -> Content:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.source import FirstOf, Request, read_all
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError, UnavailableError
 from mirror.core.oci import Digest, Kind, Repository
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from mirror.p2p.peers.source import Peers
 
 DATA = b"0123456789" * 10
-REQUEST = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))
+REQUEST = DownloadRequest(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(DATA))
 GOOD = answering("200 OK", [f"Content-Length: {len(DATA)}"], DATA)
 HEAD = answering("200 OK", [f"Content-Length: {len(DATA)}"])
 

@@ -6,10 +6,11 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from mirror.core.budget import Budget
+from mirror.core.content.download_request import DownloadRequest
 from mirror.core.content.gaps import PieceMap
 from mirror.core.content.resuming import resuming
 from mirror.core.content.socket_to_file import finished
-from mirror.core.content.source import Content, Request, read_all
+from mirror.core.content.source import Content, read_all
 from mirror.core.errors import NoSourceLeftError, UnavailableError
 from mirror.core.oci import OCTET_STREAM, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.p2p.transfers.transfer import Transfer
@@ -18,7 +19,7 @@ from tests.support.transfers import spool_in
 from tests.waiting import HANG_S
 
 SIZE = 1_000_000
-BLOB = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(bytes(SIZE)), size=SIZE)
+BLOB = DownloadRequest(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(bytes(SIZE)), size=SIZE)
 DESCRIPTOR = Descriptor(OCTET_STREAM, BLOB.digest, SIZE)
 
 

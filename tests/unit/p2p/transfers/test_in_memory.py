@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from mirror.core.content.source import Content, MemoryBody, Request, read_all
+from mirror.core.content.download_request import DownloadRequest
+from mirror.core.content.source import Content, MemoryBody, read_all
 from mirror.core.content.verification import IN_MEMORY_BYTES_MAX
 from mirror.core.oci import OCI_MANIFEST, ByteRange, Descriptor, Digest, Kind, Repository
 from mirror.p2p.transfers.early import QUEUE_S_MAX
 from mirror.p2p.transfers.in_memory import BYTES_MAX, InMemory
 from tests.support.simulated_time import run
 
-REQUEST = Request(Repository("registry.test", "lib/app"), Kind.MANIFEST, Digest.of(b"{}"))
+REQUEST = DownloadRequest(Repository("registry.test", "lib/app"), Kind.MANIFEST, Digest.of(b"{}"))
 
 
 def content(data: bytes, start: int = 0) -> Content:
