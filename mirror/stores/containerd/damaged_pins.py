@@ -6,6 +6,8 @@ is damaged, the content directory withdraws it, which releases its pin before th
 
 inotify shows the attempts. The agent's own requests would not: a pull may bypass the agent, and containerd requests
 no layer that a new image shares with a pinned one.
+
+Until a pull reveals the damage, the node advertises the file, and the outage check counts it as a copy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The way from a kubelet's configuration to the agent's disk levels, and the manual's table of them."""
+"""The way from a kubelet's configuration to the agent's disk levels, and the table of them in the docstring."""
 
 import re
 from contextlib import suppress
@@ -7,11 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mirror.core import disk_levels
 from mirror.core.disk import DiskGuard, Share
 from mirror.core.disk_levels import JOB_SPOOL_FREE_SHARE, PREFETCH_PERCENT_MAX, DiskLevels, staged_percent_max
 from mirror.core.kubelet_thresholds import KubeletThresholds
 from mirror.core.options import read_free_min
-from tests.unit.core.kubelet_disks import DISK, GB, PAGE, ROOT, configuration
+from tests.unit.core.kubelet_disks import DISK, GB, ROOT, configuration
 
 
 def levels_under(kubelet, free_min="auto", image_gc=85):
@@ -37,10 +38,10 @@ def column_of(levels):
 @pytest.mark.parametrize(
     ("column", "platforms", "eviction"), [(0, "talos", "15%"), (1, "eks aks gke", "10%"), (2, "k3s rke2", "5%")]
 )
-def test_the_manual_has_the_levels_of_each_platform_and_of_its_kubelet(column, platforms, eviction):
-    table = [float(row[column]) for row in re.findall(r"\| ([\d.]+) % " * 3, PAGE.read_text())]
+def test_the_docstring_has_the_levels_of_each_platform_and_of_its_kubelet(column, platforms, eviction):
+    table = [float(row[column]) for row in re.findall(r"\| ([\d.]+) % " * 3, disk_levels.__doc__)]
     assert column_of(levels_under(configuration(eviction))) == table
-    table[7] = float(re.search(r"at ([\d.]+) % without \[the kubelet's answer", PAGE.read_text())[1])
+    table[7] = float(re.search(r"at ([\d.]+) % without the kubelet's answer", disk_levels.__doc__)[1])
     for platform in platforms.split():
         [value] = re.findall("(?m)^diskFreeMin: (.*)", (ROOT / "k8s" / "values" / f"{platform}.yaml").read_text())
         assert column_of(levels_under(None, read_free_min(value))) == table
