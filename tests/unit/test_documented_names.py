@@ -162,7 +162,7 @@ def test_the_reader_of_commands_finds_what_is_there() -> None:
 
 def test_every_finding_of_the_doctor_is_explained() -> None:
     sources = "".join(path.read_text() for path in (ROOT / "mirror" / "admin" / "doctor").glob("*.py"))
-    section = (ROOT / "docs" / "reference" / "doctor.md").read_text().partition("## Findings")[2]
+    section = (DOCS / "troubleshooting.md").read_text().partition("## What `doctor` reports")[2]
     listed = [
         name for row in re.findall(r"^\| (`.*?) \|", section, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)
     ]
