@@ -16,5 +16,8 @@ that the agent cannot deliver is refused at its first manifest (`indexes`, `mirr
 
 Jobs share the agent's requests to the registry (`single_flight`, `tokens`).
 
+A job agent does not count as a copy of an image, so the loss of its cache loses no pushed image. If its node loses
+power, BuildKit waits about three minutes before it continues elsewhere.
+
 Read `listeners.py` first.
 """

@@ -11,6 +11,8 @@ takes its share at once, even beyond the limit, so nothing waits for memory whil
 
 Three caches have fixed limits beside this budget, because a single large layer may fill them: the spool's files in
 memory, the parallel ranges, and `mirror.p2p.transfers.in_memory`.
+
+Connections are outside the budget too. Each open one with TLS takes 100 to 200 kB.
 """
 
 from __future__ import annotations

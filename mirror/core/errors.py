@@ -4,6 +4,8 @@ A *source* raises a subclass of `SourceError`. `mirror.pull.oci_api.endpoints` t
 body of the distribution specification. The statuses were chosen by testing real containerd: after a 404 or 503 it
 fetches the object from the registry itself. It retries a 429 six times without a pause, so no error code has that
 status.
+
+Only the registry knows that an object does not exist. So in an outage the agent answers 503 instead of 404.
 """
 
 from __future__ import annotations

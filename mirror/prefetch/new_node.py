@@ -6,6 +6,9 @@ Two more filters follow, and each is skipped if it would leave no member:
 1. Members that joined recently are ignored, because an autoscaler adds many nodes at once, and they have no pods yet.
 2. Members in other zones are ignored.
 
+A node chooses again at each start of its agent. It pulls a public tag at its current digest. If the image is private or
+the registry is down, it stages the digest that most nodes run.
+
 This module does no I/O: the time and the state of the cluster are arguments.
 """
 

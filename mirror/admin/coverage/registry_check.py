@@ -5,6 +5,9 @@ also answer 404 for a private image. The requests bypass the agent's listener, s
 
 A cache would move its own tag, to an image whose layers nobody fetches. So behind a cache, the request names the tag's
 last known digest, and a tag without one stays unconfirmed.
+
+That misses a deleted tag whose image still exists. An imported image is reported as deleted, because no registry has
+it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 `mirror.config.runtimes.containerd_config` is only a model of containerd, and a wrong file keeps containerd from
 starting.
+
+If the `containerd` on `PATH` has the running version and rejects the edited files, `skvaller configure` restores
+them and fails.
 """
 
 from __future__ import annotations

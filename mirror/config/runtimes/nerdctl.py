@@ -7,6 +7,8 @@ in an unusual way (`./registry.corp/`), so that `unlink` can tell our links from
 
 The links are created whether or not nerdctl is installed, because the chart's pod cannot see the node's programs.
 
+With the mirror, `nerdctl login` does not notice a wrong password. Only the pull does.
+
 Source: nerdctl, pkg/imgutil/dockerconfigresolver/hostsstore.go (`hostDirsFromRoot`).
 """
 

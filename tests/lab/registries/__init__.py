@@ -1,6 +1,6 @@
 """Imitations of popular registries that cannot run in the lab, with one module per product.
 
-`docs/reference/compatibility.md` lists them and says what is tested with them.
+`docs/reference/limits.md` lists them and says what is tested with them.
 """
 
 from __future__ import annotations
