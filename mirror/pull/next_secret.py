@@ -5,6 +5,15 @@ one would never get the current image. But a registry whose login service is dow
 may still serve anonymous clients. So at such a registry, a refused password first fails its pull. It gets the last
 known image at the kubelet's retry, unless another password has got a token for that repository in between.
 
+That needs a token server which refuses the password but treats anonymous clients differently. So it does not work with
+Basic authentication, as at ECR, or with Harbor.
+
+With `refused = "keep"`, even a valid password gets the last known image in these cases:
+
+- The token server answers 429, or a cache that has served the agent refuses the client.
+- The node depends on the login in `registry_auth_file`, which the registry refused in the last five minutes.
+- The pod first tries an expired secret, with which a pull on its node failed within `RETRIES_S`.
+
 Source: Kubernetes, pkg/kubelet/kuberuntime/kuberuntime_image.go (`PullImage`).
 """
 

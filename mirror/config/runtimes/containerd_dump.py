@@ -5,6 +5,8 @@ starting.
 
 If the `containerd` on `PATH` has the running version and rejects the edited files, `skvaller configure` restores
 them and fails.
+
+The dump of containerd 2.0 is incomplete, so with that version the only check is that it accepts the files.
 """
 
 from __future__ import annotations

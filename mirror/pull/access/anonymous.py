@@ -7,6 +7,10 @@ A node that adds credentials asks again without them, or *bare*, because only th
 cannot do without a client certificate. Only HEAD is sent, which counts as no pull.
 
 If a firewall keeps the agent from the token server, the runtime fetches the token (`mirror.pull.outages.probes`).
+
+A node cannot tell whether a repository is public if it has a client certificate for the registry, or reaches it only
+through a cache that needs its credentials. A base layer that only such repositories have is then downloaded once for
+each of them.
 """
 
 from __future__ import annotations

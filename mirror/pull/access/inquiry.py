@@ -1,4 +1,11 @@
-"""Puts the further questions of `mirror.pull.access.proof` to a registry. No request here counts as a pull."""
+"""Puts the further questions of `mirror.pull.access.proof` to a registry. No request here counts as a pull.
+
+- A 403 that could end a grant costs a GET for `/v2/`, or two requests to the token server that has sent it. They show
+  whether this node is banned.
+- A 401 for a password with a grant costs a login without a repository, which shows whether the password is revoked.
+- A 403 or 404 for an image costs a GET for the list of tags, and a HEAD for up to three of them. They show whether only
+  that image is refused or deleted.
+"""
 
 from __future__ import annotations
 

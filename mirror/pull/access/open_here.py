@@ -6,6 +6,9 @@ it to the credentials that this node adds (`mirror.pull.access.node_credentials`
 A registry can also open single tags. So once it has refused a repository, a yes opens only that image. The repository
 then is *mixed*, and its holders ask about each of their images (`mirror.pull.access.stored`). If none is refused within
 `REOPEN_S`, the next yes opens the whole repository.
+
+If a public repository was refused for a while, and a node holds an image that it has deleted, the agents may take that
+image for a private one. The repository then stays mixed, and each node downloads its manifests from the registry.
 """
 
 from __future__ import annotations

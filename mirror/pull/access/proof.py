@@ -7,6 +7,8 @@ answer to the evidence, and calls again. So no request is sent unless it can cha
 A proof concerns only who asked: that password or none, with the credentials that this node has added
 (`mirror.pull.access.node_credentials`).
 
+A registry that answers 403 to the whole cluster, also for `/v2/`, has refused the nodes, and revokes no grant.
+
 This module has no I/O and no state.
 """
 

@@ -8,6 +8,9 @@ that of its own registry, which accepts everything. So an object is served only 
 
 A refused object counts as not stored, and the request goes on to another node or the registry. The check applies to the
 client listener and the peer listener. Running downloads apply the same rule (`may_share`).
+
+A digest that the cluster is just downloading for the first time can start under another name of the same registry, if
+both repositories are public.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 That covers images from before the agent, and notices a changed repository within a day. Two clients are asked for: the
 one without a password, and the node's cloud identity. Nodes wait a random time first, and each answer spares the other
 nodes with the same credentials their requests.
+
+The daily check has the agent's own User-Agent. If a registry refuses that for manifests but not for `/v2/`, the
+repository counts as private, and each anonymous pull covers only its own image.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ yes only if the runtime's own probe reaches the registry, and it is no in these 
 - The registry answers the agent too. Its storage may have stalled for every client, which no probe can test.
 
 If a registry both stalls and answers 503 at random, a yes can cost the pull one retry.
+
+After a no, the pull waits for up to 5.5 minutes, as it always does with podman and Docker's classic store.
 """
 
 from __future__ import annotations

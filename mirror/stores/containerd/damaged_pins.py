@@ -8,6 +8,8 @@ inotify shows the attempts. The agent's own requests would not: a pull may bypas
 no layer that a new image shares with a pinned one.
 
 Until a pull reveals the damage, the node advertises the file, and the outage check counts it as a copy.
+
+A staged image is not pinned. Its damaged file can fail pulls for up to an hour.
 """
 
 from __future__ import annotations
