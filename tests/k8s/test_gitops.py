@@ -87,7 +87,7 @@ def test_extra_volumes_reach_both_kinds_of_agent_and_annotations_their_objects()
 
 
 def test_the_manuals_examples_for_argo_cd_and_flux_render_the_same_release(tmp_path: Path) -> None:
-    section = (ROOT / "docs" / "guides" / "gitops.md").read_text()
+    section = (ROOT / "docs" / "guides" / "platforms.md").read_text().partition("\n## GitOps\n")[2]
     argo, flux = map(yaml.safe_load, re.findall(r"```yaml(.*?)```", section, re.DOTALL))
     (tmp_path / "argo").write_text(yaml.dump(argo["source"]["helm"]["valuesObject"]))
     (tmp_path / "flux").write_text(yaml.dump(flux["values"]))

@@ -1,20 +1,26 @@
-"""The values of the tutorial for Kubernetes, as a reader puts them together."""
+"""The values of the tutorial for Kubernetes and of the guides that continue it, as a reader puts them together."""
 
 from tests.k8s.chart_objects import yaml
 from tests.k8s.cluster.cluster import TUTORIAL, code_block
 
-LOGIN = "Give the agents a login"
-PULL_SECRET = "guides/private-registries.md", "Choose a login"
-PROVIDER_VALUES, AUTOSCALER_VALUES = (TUTORIAL, LOGIN, 0), (TUTORIAL, "Prepare for an autoscaler", 0)
+PULL_SECRET = "guides/private-images.md", "Give the agents credentials"
 PULL_SECRET_VALUES = *PULL_SECRET, 2
+PROVIDER_VALUES = "guides/private-images.md", "Use the nodes' cloud identity", 0
+AUTOSCALER_VALUES = "guides/autoscaling.md", "Prepare for an autoscaler", 0
 """The additions, each as its page, its heading and the number of its block."""
 
 
-def pasted_values(platform, image, secrets="regcred"):
-    """The text of the first block, with only the platform, the image (`NAME:TAG`) and the secrets filled in."""
+def pasted_values(platform, image, secrets="regcred", *, has_provider):
+    """The text of the tutorial's values, with only what its comments ask for filled in. `image` is `NAME:TAG`."""
     repository, _, tag = image.rpartition(":")
     text = code_block(TUTORIAL, "Install", 0)
-    filled = {"eks": f'"{platform}"', "registry.example.com/skvaller": repository, "TAG": tag, "regcred": secrets}
+    filled = {
+        "eks": f'"{platform}"',
+        "registry.example.com/skvaller": repository,
+        "TAG": tag,
+        "regcred": secrets,
+        "provider: true": "provider: true" if has_provider else "provider: false",
+    }
     for example, own in filled.items():
         assert text.count(example) == 1
         text = text.replace(example, own)

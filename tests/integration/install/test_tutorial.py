@@ -47,6 +47,11 @@ async def pull_at_boot(machine: Booted, image: str) -> None:
     await machine.run(f"docker image inspect {image}")
 
 
+def test_the_tutorial_asks_uv_for_the_python_that_the_project_needs() -> None:
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f"--python {version} " in block(TUTORIAL, "uv venv")
+
+
 async def test_a_private_image_costs_one_copy_and_a_unit_pulls_at_boot_during_an_outage(lab: Lab) -> None:
     hub = await lab.add_registry("docker.io", Login("me", "secret", token_server=f"https://{lab.gateway}"))
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The manual's page "See it work on two nodes" and its other examples do what they show."""
+"""The example of two machines in the tutorial, and the manual's other examples, do what they show."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """A cluster that imitates EKS: its node groups, the tutorial on it, and workloads that outlive their nodes."""
 
 import asyncio
+import json
 import os
 import shutil
 import time
@@ -15,10 +16,12 @@ from tests.k8s.cluster.cluster import START_S_MAX, TUTORIAL, code_block
 from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import SLEEP, ZONE
 from tests.k8s.tools import ROOT, helm_program
-from tests.k8s.tutorial import AUTOSCALER_VALUES, PROVIDER_VALUES, PULL_SECRET, PULL_SECRET_VALUES, with_additions
+from tests.k8s.tutorial import AUTOSCALER_VALUES, PULL_SECRET, PULL_SECRET_VALUES, with_additions
+from tests.lab.credential_provider import CredentialProvider
 from tests.lab.process import CommandError, run
 from tests.waiting import until
 
+ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
 IMPATIENT = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 1}
 LASTING = {"skvaller": "lasting"}
 PROVIDERS, PROVIDER = "/etc/eks/image-credential-provider", "ecr-credential-provider"
@@ -27,20 +30,24 @@ COPIES_S_MAX = 480
 
 
 async def follow_tutorial(cluster, company, directory, **more_values):
-    """Fill in the tutorial's values with all additions, run its commands, and return what the check prints."""
-    url, additions = (
-        f"https://{cluster.plane.address}:{API_PORT}",
-        (PROVIDER_VALUES, PULL_SECRET_VALUES, AUTOSCALER_VALUES),
-    )
+    """Fill in the tutorial's values with the guides' additions, run its commands, and return what the check prints."""
+    url = f"https://{cluster.plane.address}:{API_PORT}"
+    additions = PULL_SECRET_VALUES, AUTOSCALER_VALUES
     values = (
         with_additions(code_block(TUTORIAL, "Install", 0).replace("regcred", "company"), url, *additions) | more_values
     )
     del values["image"]  # the packaged chart names its own
     (directory / "values.yaml").write_text(yaml.safe_dump(values))
     await unpack_released_chart(f"{cluster.registry.name}/skvaller", directory / "k8s")
-    await cluster.follow(TUTORIAL, "Create the namespace", directory)
+    await cluster.plane.kubectl("apply", "--filename", directory / "k8s" / "namespace.yaml")  # for the Secret
     await give_login(cluster, company, directory)
-    return await cluster.follow(TUTORIAL, "Install", directory, block=1)
+    return await install_and_check(cluster, directory)
+
+
+async def install_and_check(cluster, directory):
+    """Run the tutorial's commands that apply `values.yaml`, and return what its outage check prints."""
+    await cluster.follow(TUTORIAL, "Install", directory, block=1)
+    return await cluster.follow(TUTORIAL, "Run the outage check", directory)
 
 
 async def give_login(cluster, company, directory):
@@ -92,6 +99,13 @@ async def replace_worker(cluster, provider, proxy, *images, taint=""):
     await until_running(cluster.plane, fresh, *images)
     await cluster.plane.kubectl("delete", "node", dead.name)
     return fresh
+
+
+def create_provider(ecr, directory):
+    """A credential provider that knows the registry's password, with the kubelet's configuration beside it."""
+    provider = CredentialProvider(directory, {ecr.name: (ecr.login.username, ecr.login.password)}, PROVIDER)
+    provider.path.with_name("config.json").write_text(json.dumps(provider.kubelet_config()))
+    return provider
 
 
 async def boot_cloud_node(cluster, provider, group):

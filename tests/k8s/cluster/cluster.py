@@ -161,7 +161,7 @@ class Cluster:
 
     async def follow(self, page: str, heading: str, directory: Path, block: int = 0, **variables: str) -> str:
         """Run a code block from below a heading of the manual, unchanged, and return its output."""
-        [function] = re.findall(r"(?m)^skvaller\(\).*", code_block(TUTORIAL, "Install", 1))
+        [function] = re.findall(r"(?m)^skvaller\(\).*", code_block(TUTORIAL, "Verify", 0))
         environment = {
             **variables,
             "KUBECONFIG": str(self.plane.kubeconfig),

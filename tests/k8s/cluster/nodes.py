@@ -229,15 +229,20 @@ def _replace(text: str, pattern: str, new: str) -> str:
 
 async def publish_pause(registry: Registry, directory: Path) -> None:
     """Push the sandbox image to the registry."""
+    await publish_sleeper(registry, PAUSE, directory)
+
+
+async def publish_sleeper(registry: Registry, name: str, directory: Path, *programs: Path) -> None:
+    """Push an image whose entrypoint sleeps. Further programs make its layer differ from that of the sandbox image."""
     container = (await run("buildah", "from", "scratch")).strip()
     try:
-        for path, file in _programs(SLEEP):
+        for path, file in _programs(SLEEP, *programs):
             await run("buildah", "copy", "--quiet", container, file, f"/{path}")
         await run("buildah", "config", "--entrypoint", json.dumps([str(SLEEP), "infinity"]), container)
-        await run("buildah", "commit", "--quiet", container, f"oci:{directory}:pause")
+        await run("buildah", "commit", "--quiet", container, f"oci:{directory}:sleeper")
     finally:
         await run("buildah", "rm", container)
-    await registry.push(directory, "pause", PAUSE)
+    await registry.push(directory, "sleeper", name)
 
 
 async def publish_runnable(registry: Registry, name: str, layer_bytes: Sequence[int], directory: Path) -> Image:

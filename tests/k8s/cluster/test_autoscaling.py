@@ -1,7 +1,6 @@
-"""The tutorial and the guide "New nodes", on nodes that imitate EKS. All registries' names lead to the lab."""
+"""The tutorial and the guide "Autoscaling", on nodes that imitate EKS. All registries' names lead to the lab."""
 
 import asyncio
-import json
 import re
 import shutil
 from dataclasses import replace
@@ -10,11 +9,12 @@ import pytest
 
 from tests.k8s.chart_objects import yaml
 from tests.k8s.cluster.cloud import (
+    ECR,
     IMPATIENT,
-    PROVIDER,
     boot_cloud_node,
     create,
     create_cronjob,
+    create_provider,
     create_pull_secret,
     follow_tutorial,
     label_late,
@@ -29,13 +29,10 @@ from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import publish_runnable
 from tests.k8s.tools import CHART
 from tests.lab import Login
-from tests.lab.credential_provider import CredentialProvider
 from tests.lab.images import HERE
 from tests.lab.lab import FIRST_PORT
 from tests.lab.process import CommandError
 from tests.waiting import until
-
-ECR = "000000000000.dkr.ecr.test-1.amazonaws.com"
 
 pytestmark = pytest.mark.timeout(5400)  # the first test builds the image
 
@@ -45,8 +42,7 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
 ):
     cluster = await start_cluster(0, as_installed=False)
     plane, ecr = cluster.plane, await lab.add_registry(ECR, Login("AWS", "short-lived", "basic"))
-    provider = CredentialProvider(tmp_path / "provider", {ECR: ("AWS", "short-lived")}, PROVIDER)
-    provider.path.with_name("config.json").write_text(json.dumps(provider.kubelet_config()))
+    provider = create_provider(ecr, tmp_path / "provider")
     proxy, idle, old, new, nightly = [
         await publish_runnable(ecr, name, [MEGABYTE], tmp_path / name.replace(":", "-"))
         for name in ("kube-proxy:1", "idle:1", "web:1", "web:2", "nightly:1")
@@ -106,7 +102,7 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         each["restartCount"] for each in (await cluster.agents())[lasting.name]["status"]["containerStatuses"]
     )
 
-    # The tutorial's optional steps also cover a registry that refuses a kubelet without a password.
+    # The guide's optional steps also cover a registry that refuses a kubelet without a password.
     optional = {"startupTaint": TAINT, "config": '[registries."*.dkr.ecr.*.amazonaws.com"]\nrefused = "keep"\n'}
     with (tmp_path / "values.yaml").open("a") as values:
         yaml.safe_dump(optional, values)

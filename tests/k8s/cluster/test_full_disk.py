@@ -9,12 +9,12 @@ import pytest
 
 from tests.integration.containerd.pinning import leased
 from tests.k8s.chart_objects import yaml
-from tests.k8s.cluster.cluster import MEGABYTE, START_S_MAX, TUTORIAL, code_block
+from tests.k8s.cluster.cluster import AGENT, MEGABYTE, START_S_MAX, code_block
 from tests.k8s.cluster.control_plane import API_PORT
 from tests.k8s.cluster.nodes import DISK_BYTES, publish_runnable
 from tests.k8s.image import build_image, export_image
 from tests.k8s.tools import CHART
-from tests.k8s.tutorial import AUTOSCALER_VALUES, with_additions
+from tests.k8s.tutorial import AUTOSCALER_VALUES, pasted_values, with_additions
 from tests.lab.disk import fill_disk, used_percent
 from tests.lab.process import CommandError
 from tests.lifecycle.versions import V0_9
@@ -186,9 +186,9 @@ async def burst(node, percent, percent_per_s):
 def tutorial_values(cluster):
     """The tutorial's values for an autoscaler, with the lab's addresses. The lab's registry needs no login."""
     url, registry = f"https://{cluster.plane.address}:{API_PORT}", cluster.registry
-    return with_additions(code_block(TUTORIAL, "Install", 0), url, AUTOSCALER_VALUES) | {
-        "image": {"repository": f"{registry.name}/skvaller"},
-        "registries": [{"name": registry.name, "url": registry.url}],
+    pasted = pasted_values("eks", f"{registry.name}/{AGENT}", has_provider=False)
+    return with_additions(pasted, url, AUTOSCALER_VALUES) | {
+        "registries": [{"name": registry.name, "url": registry.url}]
     }
 
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 import aiohttp
 import pytest
 
-from tests.k8s.cluster.cloud import COPIES_S_MAX, slowly
-from tests.k8s.cluster.cluster import AGENT, MEGABYTE, METRICS_PORT, START_S_MAX, TUTORIAL
+from tests.k8s.cluster.cloud import COPIES_S_MAX, install_and_check, slowly
+from tests.k8s.cluster.cluster import AGENT, MEGABYTE, METRICS_PORT, START_S_MAX
 from tests.k8s.cluster.nodes import SLEEP, publish_runnable
 from tests.k8s.tools import ROOT
 from tests.k8s.tutorial import pasted_values
@@ -56,9 +56,9 @@ async def test_one_helm_command_covers_each_team_and_a_secret_that_does_not_work
         await node.node.collect_garbage()
 
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
-    (tmp_path / "values.yaml").write_text(pasted_values("eks", f"{cluster.registry.name}/{AGENT}", "regcred, vendor"))
-    await cluster.follow(TUTORIAL, "Create the namespace", tmp_path)
-    assert "4 of 4 running and listed images" in await cluster.follow(TUTORIAL, "Install", tmp_path, block=1)
+    values = pasted_values("eks", f"{cluster.registry.name}/{AGENT}", "regcred, vendor", has_provider=False)
+    (tmp_path / "values.yaml").write_text(values)
+    assert "4 of 4 running and listed images" in await install_and_check(cluster, tmp_path)
 
     # The old password stays valid at the registry, so only the rotation can end its grant.
     await write_secret(plane, registry, "shop", "old", "first-word")
