@@ -9,6 +9,8 @@ and the runtime uses the registry. Pushed names have no registry, so a running a
 memory, and a starting one renews the runtimes' certificates (`mirror.config.runtimes.stale_certificates`).
 
 The file has mode 0600, and the certificate never expires.
+
+An agent without `epoch_file` has no key file, so the runtimes' files name it by `http`.
 """
 
 from __future__ import annotations
