@@ -1,4 +1,4 @@
-"""Runs the commands of "See it work on two nodes" on two Docker hosts, and then the examples of other pages.
+"""Runs the commands of "See one machine pull from another" on two Docker hosts, and then the examples of other pages.
 
 `python -m tests.integration.install.two_nodes` writes their output into the pages.
 """
@@ -55,7 +55,7 @@ async def follow_pages(lab: Lab) -> Session:
             )
         await first.run(f"{SKVALLER} install --restart-containerd --reload-docker")
         await join(second, first, "--restart-containerd --reload-docker")
-        await follow("getting-started/two-nodes.md")
+        await follow("getting-started/machines.md")
         await follow("troubleshooting.md")
 
         for machine in machines.values():

@@ -94,7 +94,7 @@ async def test_pods_start_from_one_copy_and_during_an_outage_and_the_uninstall_r
     assert all(node.name in members and f"zone-{node.name}" in members for node in cluster.nodes)
 
     # The manual's commands work as they are written.
-    metrics = await cluster.follow("getting-started/kubernetes.md", "Verify", tmp_path, block=2)
+    metrics = await cluster.follow("guides/platforms.md", "Read the metrics through the API server", tmp_path)
     assert "skvaller_gossip_members_normal 2.0" in metrics
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
     await cluster.follow("guides/maintenance.md", "Save your values", tmp_path)
