@@ -1,7 +1,7 @@
 """Builds the TLS contexts for registries, peers and the Kubernetes API.
 
 The agent should accept the CAs that containerd accepts. So it does not use `ssl.create_default_context`, which refuses
-a CA without key usage or key identifiers.
+a CA without key usage or key identifiers. The trusted certificate may be a root, an intermediate or the server's own.
 
 Go also reads every file in the directories of `SSL_CERT_DIR`, whereas OpenSSL finds only files that are named by their
 hash. The agent follows Go, so that a pod can use the trust store of its node, whatever the distribution.

@@ -1,7 +1,8 @@
 """Serves the pushed blobs of this node, and finds the damaged ones.
 
 A blob is hashed again when it is read, if its file has changed or was last hashed more than `CHECKED_S` ago. `scrub`
-hashes all blobs.
+hashes all blobs. Only the runtime verifies a layer above 8 MB on its way, so pulls of such a layer can fail for up to
+`CHECKED_S` after it was damaged.
 
 A damaged blob is deleted, and this node's copies of the images that need it are marked as broken. The node then no
 longer counts as a holder of those images, so ordinary replication repairs them.

@@ -13,7 +13,7 @@ A pull by digest finds two more kinds of images (`Repositories.can_pull`):
 - An image that 0.2.0 stored, whatever its repository. That release kept no record when an image was copied by digest.
 
 Blobs belong to no repository. A client that finds a blob skips the upload, and the blob then stays as part of the image
-that the client pushes.
+that the client pushes. An index may likewise list a manifest of another repository.
 """
 
 from __future__ import annotations

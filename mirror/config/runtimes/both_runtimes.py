@@ -4,6 +4,8 @@ Each runtime has its own caches, and a cache may give a tag another image than t
 of hosts for each registry, which is that of its *main* runtime. Where the other runtime lists other hosts, the agent
 answers it with 404, so that it asks those itself. Where they list the same, the agent serves both, and also takes the
 other's scheme and certificates for a registry if the main runtime has no settings for it.
+
+The main runtime is Docker if `docker_socket` is set, and otherwise containerd, as on a node with a kubelet.
 """
 
 from __future__ import annotations
