@@ -14,7 +14,7 @@ from tests.lab.requirements import skip_or_fail
 
 ROOT: Final = Path(__file__).parent.parent.parent
 CHART: Final = ROOT / "k8s" / "chart"
-HELM_VERSIONS: Final = {4: "4.2.0", 3: "3.22.0"}
+HELM_VERSIONS: Final = {4: "4.3.3", 3: "3.22.2"}
 """The helm versions that are built with Go, by major version. Both are in common use."""
 KUBE_VERSION: Final = "1.35.0"
 """The Kubernetes that charts are rendered for and objects are validated against."""
