@@ -15,10 +15,10 @@ def add(commands: Commands[argparse.ArgumentParser]) -> None:
     demo = commands.add_parser(
         "demo",
         help="run a demo with a registry and four agents on this machine",
-        description="Start a registry with a new image and four agents on loopback; pull on three, the last time with "
-        "the registry stopped; have the fourth fetch the image before it is pulled. Nothing but Python is needed.",
+        description="Start a registry and four agents on loopback, and pull a public and a private image through them. "
+        "Then stop the registry, and pull both again. Nothing but Python is needed.",
     )
-    demo.add_argument("--once", action="store_true", help="exit after the pulls, with 0 if every digest was right")
+    demo.add_argument("--once", action="store_true", help="exit after the pulls, with 0 if every check passed")
     demo.set_defaults(run=_run)
 
 

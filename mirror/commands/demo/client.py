@@ -1,14 +1,14 @@
 """A client that pulls an image like a container runtime, and records where each object came from.
 
 It sends requests in the same order as containerd. A HEAD request resolves the tag. Then it downloads the manifest, the
-configuration and the layers by digest, three layers at a time. Every object is hashed as it arrives.
+configuration and the layers by digest, three layers at a time. Every object is hashed as it arrives. The client
+sends its credentials only after a challenge.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import unquote
@@ -18,6 +18,7 @@ import aiohttp
 from mirror.core.content.http_response import reason
 from mirror.core.oci import MANIFEST_BYTES_MAX, OCI_MANIFEST, Digest, Kind
 from mirror.p2p.peers.headers import HOLDER_HEADER, SOURCE_HEADER
+from mirror.upstream.challenge import Challenge
 
 if TYPE_CHECKING:
     from mirror.core.oci import Repository, Tag
@@ -29,6 +30,10 @@ SILENCE_MAX_S: Final = 30.0
 
 class PullError(Exception):
     """An object could not be downloaded. The agents keep the objects that arrived before it."""
+
+
+class TagRefusedError(PullError):
+    """The agent answered the request for the tag with an error, so nothing was downloaded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +49,6 @@ class Fetched:
     name: str
     digest: Digest
     size: int
-    duration_s: float
     source: str
     holder: str
     right: bool
@@ -71,15 +75,19 @@ class ProgressObserver(Protocol):
         ...
 
 
-async def pull(agent_url: str, repository: Repository, tag: Tag, progress: ProgressObserver) -> list[Fetched]:
+async def pull(
+    agent_url: str, repository: Repository, tag: Tag, progress: ProgressObserver, credentials: str | None = None
+) -> list[Fetched]:
     """Pull an image through the agent at `agent_url`, and return its manifest, configuration and layers.
+
+    `credentials` is a Basic Authorization header, or None for an anonymous pull.
 
     Raises `PullError` if a request fails. A wrong digest or size raises no `PullError`, so check each `Fetched.right`.
     """
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=SILENCE_MAX_S, sock_read=SILENCE_MAX_S)
     async with aiohttp.ClientSession(agent_url, timeout=timeout, auto_decompress=False) as session:
         try:
-            return await _Pull(session, repository, progress).run(tag)
+            return await _Pull(session, repository, progress).run(tag, credentials)
         except (aiohttp.ClientError, TimeoutError) as error:
             raise PullError(f"{agent_url}: {reason(error)}") from error
         except ExceptionGroup as group:
@@ -93,8 +101,8 @@ class _Pull:
         self._progress = progress
         self._slots = asyncio.Semaphore(LAYERS_AT_ONCE)
 
-    async def run(self, tag: Tag) -> list[Fetched]:
-        digest, size = await self._resolve(tag)
+    async def run(self, tag: Tag, credentials: str | None) -> list[Fetched]:
+        digest, size = await self._resolve(tag, credentials)
         if size > MANIFEST_BYTES_MAX:
             raise PullError(f"the manifest has {size} bytes, more than {MANIFEST_BYTES_MAX}")
         data = bytearray()
@@ -108,11 +116,24 @@ class _Pull:
             ]
         return [manifest, config, *(layer.result() for layer in layers)]
 
-    async def _resolve(self, tag: Tag) -> tuple[Digest, int]:
-        async with self._session.head(self._path(Kind.MANIFEST, tag), headers={"Accept": OCI_MANIFEST}) as response:
-            if response.status != 200:
-                raise PullError(f"tag {tag}: the agent answered {response.status}")
-            return Digest.parse(response.headers["Docker-Content-Digest"]), int(response.headers["Content-Length"])
+    async def _resolve(self, tag: Tag, credentials: str | None) -> tuple[Digest, int]:
+        path = self._path(Kind.MANIFEST, tag)
+        response = await self._session.head(path, headers={"Accept": OCI_MANIFEST})
+        if response.status == 401 and credentials:
+            self._session.headers["Authorization"] = await self._answer_challenge(response, credentials)
+            response = await self._session.head(path, headers={"Accept": OCI_MANIFEST})
+        if response.status != 200:
+            raise TagRefusedError(f"tag {tag}: the agent answered {response.status}")
+        return Digest.parse(response.headers["Docker-Content-Digest"]), int(response.headers["Content-Length"])
+
+    async def _answer_challenge(self, refusal: aiohttp.ClientResponse, credentials: str) -> str:
+        """Return the Authorization header that a 401 asks for: a token, or else the credentials themselves."""
+        challenge = Challenge.find(refusal.headers.items())
+        if challenge is None:
+            return credentials
+        headers = {"Authorization": credentials}
+        async with self._session.get(challenge.url, headers=headers, raise_for_status=True) as response:
+            return f"Bearer {(await response.json())['token']}"
 
     async def _fetch_described(self, name: str, descriptor: dict[str, str | int]) -> Fetched:
         async with self._slots:
@@ -121,7 +142,6 @@ class _Pull:
     async def _fetch(self, name: str, kind: Kind, digest: Digest, size: int, into: bytearray | None = None) -> Fetched:
         """Download and hash one object. Its bytes are appended to `into`, or discarded if `into` is None."""
         self._progress.begin(name, size)
-        started = time.perf_counter()
         hasher = digest.hasher()
         received = 0
         async with self._session.get(self._path(kind, digest), headers={"Accept": f"{OCI_MANIFEST}, */*"}) as response:
@@ -137,7 +157,6 @@ class _Pull:
             name,
             digest,
             received,
-            time.perf_counter() - started,
             response.headers.get(SOURCE_HEADER, "unknown"),
             unquote(response.headers.get(HOLDER_HEADER, "")),
             hasher.hexdigest() == digest.hex and received == size,

@@ -1,14 +1,14 @@
 """Runs `skvaller demo`, which shows Skvaller on one machine and needs only Python.
 
-The demo starts a registry with a newly built image, and a cluster of four agents, all on loopback. The agents are real
-`skvaller serve` processes. A client then pulls like a container runtime:
+The demo starts a registry with a public and a private image, and a cluster of four agents, all on loopback. The agents
+are real `skvaller serve` processes with the default access control. A client then pulls like a container runtime:
 
-1. On node-a, which downloads the image from the registry.
-2. On node-b, which downloads it from node-a.
-3. On node-c after the registry has stopped. node-c downloads it from node-a and node-b.
-4. On node-d, which has prefetched the image.
-
-Finally, node-a loads a second image that no registry has, and the client pulls that image on node-d.
+1. The public image on node-a, which downloads it from the registry, and on node-b, which downloads it from node-a.
+2. The private image on node-a, with the right password. Then the registry stops.
+3. The public image on node-c, which downloads it from node-a and node-b.
+4. The private image on node-c, with the right password and then with a wrong one. Only the first pull succeeds.
+5. The public image on node-d, which has prefetched it.
+6. An image that no registry has on node-d, after node-a has loaded it.
 
 The module `story` has this sequence and its checks, `scene` starts and stops the processes, `client` pulls, and `view`
 prints.

@@ -1,4 +1,4 @@
-"""Builds the demo's image, starts and stops its registry and agents, and runs `skvaller` commands against them.
+"""Builds the demo's images, starts and stops its registry and agents, and runs `skvaller` commands against them.
 
 The registry is the mirror's own OCI API over an image layout directory. It runs in this process, so that the demo can
 count its requests and bytes and stop it halfway. The agents are separate processes.
@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
 import aiohttp
+from starlette.datastructures import Headers
 from starlette.middleware import Middleware
+from starlette.responses import Response
 
 from mirror.commands.demo.image_builder import build_image
 from mirror.config.settings.settings import ENVIRONMENT_PREFIX
@@ -30,6 +32,7 @@ from mirror.core.oci import Repository, Tag
 from mirror.core.paths import is_file
 from mirror.pull.oci_api.endpoints import create_registry
 from mirror.stores.oci_layout import OciLayout
+from mirror.upstream.challenge import basic_header
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -42,6 +45,10 @@ if TYPE_CHECKING:
 
 REPOSITORY: Final = Repository.parse("registry.example", "demo/python")
 TAG: Final = Tag.parse("{}.{}".format(*sys.version_info[:2]))
+PRIVATE: Final = Repository.parse(REPOSITORY.registry, "demo/private")
+"""The repository that the registry serves only to `USER` with `PASSWORD`."""
+USER: Final = "demo"
+PASSWORD: Final = "sesame"  # noqa: S105 (the demo prints it)
 LOADED: Final = Repository.parse("skvaller.internal", "hello")
 """The repository of the image that the demo pushes with `skvaller load`."""
 LOOPBACK: Final = "127.0.0.1"
@@ -87,6 +94,11 @@ def build_demo_image(layout: Path) -> int:
     return sum(sizes)
 
 
+def build_private_image(layout: Path) -> None:
+    """Build a small image in the repository `PRIVATE`."""
+    build_image(layout, f"{PRIVATE}:{TAG}", {"amd64": [[("secret.txt", b"Only the right password gets this.\n")]]})
+
+
 def _library_files(root: Path) -> list[Path]:
     skipped = {"site-packages", "dist-packages", "__pycache__"}
     return sorted(
@@ -100,7 +112,8 @@ class DemoRegistry:
     """The upstream registry, run in this process. It counts its requests and the bytes that it sends."""
 
     def __init__(self, layout: Path) -> None:
-        app = create_registry(OciLayout(layout, sys.maxsize, guard=DiskGuard()), self, [Middleware(_AddNamespace)])
+        middleware = [Middleware(_RequirePassword), Middleware(_AddNamespace)]
+        app = create_registry(OciLayout(layout, sys.maxsize, guard=DiskGuard()), self, middleware)
         self._server = HttpServer(
             app, LOOPBACK, 0, grace_s=STOP_TIMEOUT_S, observer=None, schemes=ONLY_PLAIN, budget=Budget()
         )
@@ -139,6 +152,21 @@ class DemoRegistry:
             self._server.stop()
             await self._serving
             self._serving = None
+
+
+class _RequirePassword:
+    """Middleware that protects the repository `PRIVATE` with Basic authentication."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        is_private = scope["path"].startswith(f"/v2/{PRIVATE.name}/")
+        if is_private and Headers(scope=scope).get("authorization") != basic_header(USER, PASSWORD):
+            challenge = {"WWW-Authenticate": 'Basic realm="demo"'}
+            await Response(status_code=401, headers=challenge)(scope, receive, send)
+        else:
+            await self._app(scope, receive, send)
 
 
 class _AddNamespace:

@@ -1,18 +1,16 @@
-"""Prints the demo: progress bars on a terminal, plain lines elsewhere, and a table at the end."""
+"""Prints the demo: one line for each check, and on a terminal progress bars that vanish after each pull."""
 
 from __future__ import annotations
 
 import sys
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rich.markup import escape
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
-from rich.table import Table
 
-from mirror.commands.demo.scene import REPOSITORY, TAG
+from mirror.commands.demo.scene import PASSWORD, PRIVATE, REPOSITORY, TAG, USER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -23,25 +21,6 @@ if TYPE_CHECKING:
     from mirror.commands.demo import client
     from mirror.commands.demo.client import Fetched
     from mirror.commands.demo.scene import Agent
-
-
-@dataclass(frozen=True, slots=True)
-class Pulled:
-    """One pull through one node: its objects, its duration, and the load that it put on the registry."""
-
-    node: str
-    objects: Sequence[Fetched]
-    duration_s: float
-    registry_requests: int
-    registry_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class Claim:
-    """A statement about the demo's result. `held` says whether the statement was true."""
-
-    text: str
-    held: bool
 
 
 class View:
@@ -57,47 +36,32 @@ class View:
     @contextmanager
     def pulling(self) -> Iterator[client.ProgressObserver]:
         """Yield an object that displays the progress of one pull."""
-        if not self._console.is_terminal:
-            yield _Lines(self)
-            return
         columns = (TextColumn("  {task.description:<9}"), BarColumn(), DownloadColumn(), TransferSpeedColumn())
-        with Progress(*columns, TextColumn("{task.fields[server]}"), console=self._console) as bars:
+        server = TextColumn("{task.fields[server]}")
+        bars = Progress(*columns, server, console=self._console, transient=True)
+        # Without a terminal the bars are never started, because they would leave an empty line.
+        with bars if self._console.is_interactive else nullcontext():
             yield _Bars(bars)
 
-    def table(self, pulls: Sequence[Pulled]) -> None:
-        """Print the source of each pull, and the load that it put on the registry."""
-        table = Table(title=f"{REPOSITORY}:{TAG}", title_justify="left")
-        for heading in ("node", "served by", "bytes", "ms", "registry: requests", "registry: bytes"):
-            table.add_column(heading, justify="left" if heading in {"node", "served by"} else "right")
-        for pulled in pulls:
-            size = sum(fetched.size for fetched in pulled.objects)
-            servers = ", ".join(sorted({fetched.server for fetched in pulled.objects}))
-            cost = (str(pulled.registry_requests), f"{pulled.registry_bytes:,}")
-            table.add_row(pulled.node, escape(servers), f"{size:,}", _ms(pulled.duration_s), *cost)
-        self._console.print(table)
+    def claim(self, text: str, *, held: bool) -> None:
+        """Print a statement that the demo has checked, and whether it was true."""
+        self.say(f"{'yes' if held else 'NO ':3}  {text}")
 
-    def claims(self, claims: Sequence[Claim]) -> None:
-        """Print each statement that the demo has checked, and whether it was true."""
-        for claim in claims:
-            self.say(f"{'yes' if claim.held else 'NO ':3}  {claim.text}")
+    def objects(self, objects: Sequence[Fetched]) -> None:
+        """Print the source of each object, to explain a check that failed."""
+        for each in objects:
+            self.say(f"     {each.name:<9}{each.size:>12,} bytes  {_served(each)}")
 
     def page(self, agent: Agent) -> None:
         """Print the address of the live page."""
         self.say(f"Watch it: {agent.url}/-/")
 
-    def invite(self, agents: Sequence[Agent], layer: Fetched) -> None:
+    def invite(self, agent: Agent) -> None:
         """Print commands that the user can try while the agents stay up."""
-        last = agents[-1]
-        blob = f"{last.url}/v2/{REPOSITORY.name}/blobs/{layer.digest}?ns={REPOSITORY.registry}"
-        image = f"docker://{last.url.removeprefix('http://')}/{REPOSITORY}:{TAG}"
-        commands = ["status", "members", f"find {REPOSITORY.name}", f"explain {REPOSITORY}:{TAG}", "top"]
-        lines = ["", "The live page of each agent:"]
-        lines += [f"  {agent.name}: {agent.url}/-/   metrics: {agent.metrics_url}/metrics" for agent in agents]
-        lines += ["", "The registry is still stopped, and the agents stay up until Ctrl-C. Try in another terminal:"]
-        lines += [f"  {_program()} {command} --agent {last.url}" for command in commands]
-        lines.append(f"  curl -s -o /dev/null -D - '{blob}'")
-        lines.append(f"  skopeo copy --src-tls-verify=false {image} oci:demo-image:demo")
-        self.say("\n".join(lines))
+        self.say("\nThe agents stay up until Ctrl-C. Try in another terminal:")
+        for command in ("status", f"explain {REPOSITORY}:{TAG}", "top"):
+            self.say(f"  {_program()} {command} --agent {agent.url}")
+        self.say(f"  curl -Iu {USER}:{PASSWORD} {agent.url}/v2/{PRIVATE}/manifests/{TAG}")
 
 
 def _program() -> str:
@@ -106,25 +70,8 @@ def _program() -> str:
     return sys.argv[0] if called.name == "skvaller" else f"{sys.executable} -m mirror"
 
 
-class _Lines:
-    """Displays a pull without a terminal: one line for each finished object."""
-
-    def __init__(self, view: View) -> None:
-        self._view = view
-
-    def begin(self, name: str, size: int) -> None:
-        pass
-
-    def advance(self, name: str, size: int) -> None:
-        pass
-
-    def end(self, fetched: Fetched) -> None:
-        text = f"  {fetched.name:<9}{fetched.size:>12,} bytes {_ms(fetched.duration_s):>8} ms  {_served(fetched)}"
-        self._view.say(text)
-
-
 class _Bars:
-    """Displays a pull on a terminal: one progress bar for each object."""
+    """Displays a pull: one progress bar for each object."""
 
     def __init__(self, bars: Progress) -> None:
         self._bars = bars
@@ -142,7 +89,3 @@ class _Bars:
 
 def _served(fetched: Fetched) -> str:
     return fetched.server + ("" if fetched.right else "  WRONG DIGEST")
-
-
-def _ms(duration_s: float) -> str:
-    return f"{duration_s * 1000:,.1f}"

@@ -9,28 +9,35 @@ import os
 import signal
 import socket
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from rich.console import Console
 
-from mirror.commands.demo import scene
-from mirror.commands.demo.client import Fetched, PullError, pull
+from mirror.commands.demo import scene, story
+from mirror.commands.demo.client import Fetched, PullError, TagRefusedError, pull
 from mirror.commands.demo.image_builder import build_image
 from mirror.commands.demo.scene import (
     IMAGE_BYTES_MAX,
     LAYERS,
+    PASSWORD,
+    PRIVATE,
     REPOSITORY,
     TAG,
+    USER,
     Agent,
     DemoRegistry,
     SceneError,
     build_demo_image,
+    build_private_image,
     running_agents,
 )
-from mirror.commands.demo.story import Pulled, check
+from mirror.commands.demo.story import NODES, Story
 from mirror.commands.demo.view import View
 from mirror.core.oci import Digest
+from mirror.upstream.challenge import basic_header
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -93,6 +100,16 @@ async def test_a_pull_that_misses_an_object_fails(tmp_path: Path) -> None:
         (tmp_path / "blobs" / "sha256" / layer.hex).unlink()
         with pytest.raises(PullError, match="layer 1: the agent answered 404"):
             await pull(registry.url, REPOSITORY, TAG, RecordedProgress())
+
+
+async def test_the_registry_serves_the_private_image_only_for_the_right_password(tmp_path: Path) -> None:
+    build_private_image(tmp_path)
+    async with DemoRegistry(tmp_path) as registry:
+        for credentials in (None, basic_header(USER, "wrong")):
+            with pytest.raises(TagRefusedError, match="401"):
+                await pull(registry.url, PRIVATE, TAG, RecordedProgress(), credentials)
+        objects = await pull(registry.url, PRIVATE, TAG, RecordedProgress(), basic_header(USER, PASSWORD))
+    assert [fetched.right for fetched in objects] == [True] * 3
 
 
 async def test_a_stopped_registry_refuses_connections(tmp_path: Path) -> None:
@@ -177,74 +194,92 @@ async def test_another_program_cannot_take_a_port_before_its_agent_listens(tmp_p
 
 def fetched(server: str, name: str = "layer 1") -> Fetched:
     source, _, holder = server.partition(" ")
-    return Fetched(name, Digest.of(name.encode()), 10, 0.001, source, holder, right=True)
+    return Fetched(name, Digest.of(name.encode()), 10, source, holder, right=True)
 
 
-def good_pulls() -> list[Pulled]:
-    """The pulls of a successful demo."""
-    by_peers = [fetched("peer a"), fetched("peer b")]
-    return [
-        Pulled("a", [fetched("upstream"), fetched("upstream")], 1.0, 3, 20),
-        Pulled("b", [fetched("peer a"), fetched("peer a")], 1.0, 1, 0),
-        Pulled("c", by_peers, 1.0, 0, 0),
-        Pulled("d", [fetched("store"), fetched("store")], 1.0, 0, 0),
-    ]
+def good_pulls() -> dict[str, list[Fetched] | PullError]:
+    """The results of a successful demo's pulls, in their order."""
+    return {
+        "a": [fetched("upstream"), fetched("upstream")],
+        "b": [fetched("peer node-a"), fetched("peer node-a")],
+        "a private": [fetched("upstream")],
+        "c": [fetched("peer node-a"), fetched("peer node-b")],
+        "c private": [fetched("peer node-a")],
+        "c wrong password": TagRefusedError("503"),
+        "d": [fetched("store"), fetched("store")],
+        "d loaded": [fetched("store")],
+    }
 
 
-def test_all_claims_hold_when_all_is_well() -> None:
-    assert [claim.held for claim in check(good_pulls())] == [True] * 6
+async def tell(monkeypatch, tmp_path, pulls, registry_bytes=20) -> tuple[list[str], str]:
+    """Run the story with these results of its pulls. Returns the claims that failed, and the whole output."""
+    monkeypatch.setattr(story, "pull", AsyncMock(side_effect=pulls.values()))
+    for step in ("known_everywhere", "notice_outage", "prefetch", "load", "knows_loaded"):
+        monkeypatch.setattr(story, step, AsyncMock())
+    agents = [SimpleNamespace(name=name, url="", check_alive=Mock()) for name in NODES]
+    out = io.StringIO()
+    told = Story(agents, SimpleNamespace(bytes=registry_bytes, stop=AsyncMock()), View(Console(file=out, width=100)))
+    await told.run(tmp_path)
+    failed = [line.removeprefix("NO   ") for line in out.getvalue().splitlines() if line.startswith("NO ")]
+    assert told.has_failed == bool(failed)
+    return failed, out.getvalue()
+
+
+async def test_all_claims_hold_when_all_is_well(monkeypatch, tmp_path) -> None:
+    failed, printed = await tell(monkeypatch, tmp_path, good_pulls())
+    assert failed == []
+    assert printed.count("yes  ") == 9
 
 
 @pytest.mark.parametrize(
     ("place", "objects", "broken"),
     [
-        (0, [replace(fetched("upstream"), right=False), fetched("upstream")], 0),
-        (0, [fetched("upstream"), fetched("peer b")], 1),
-        (1, [fetched("peer a"), fetched("upstream")], 2),
-        (2, [fetched("peer a"), fetched("peer a")], 3),
-        (2, [fetched("peer a"), fetched("store")], 3),
-        (3, [fetched("store"), fetched("peer a")], 4),
+        ("a", [fetched("upstream"), fetched("peer node-b")], "node-a got the public image"),
+        ("b", [fetched("peer node-a"), fetched("upstream")], "node-b got it"),
+        ("a private", [fetched("store")], "node-a got the private image"),
+        ("c", [fetched("peer node-a"), fetched("peer node-a")], "node-c got the public image"),
+        ("c", [fetched("peer node-a"), fetched("store")], "node-c got the public image"),
+        ("c private", [replace(fetched("peer node-a"), right=False)], "node-c got the private image"),
+        ("c wrong password", [fetched("store")], "node-c did not get the private image"),
+        ("d", [fetched("store"), fetched("peer node-a")], "node-d had the public image"),
+        ("d loaded", [replace(fetched("store"), right=False)], "node-d got an image"),
     ],
 )
-def test_a_wrong_source_or_digest_breaks_its_claim(place: int, objects: list[Fetched], broken: int) -> None:
-    pulls = good_pulls()
-    pulls[place] = replace(pulls[place], objects=objects)
-    assert [number for number, claim in enumerate(check(pulls)) if not claim.held] == [broken]
+async def test_a_wrong_source_or_digest_breaks_its_claim(monkeypatch, tmp_path, place, objects, broken) -> None:
+    (failed,), _ = await tell(monkeypatch, tmp_path, good_pulls() | {place: objects})
+    assert failed.startswith(broken)
 
 
-def test_a_byte_that_the_registry_sent_twice_breaks_a_claim() -> None:
-    pulls = good_pulls()
-    pulls[1] = replace(pulls[1], registry_bytes=1)
-    assert [number for number, claim in enumerate(check(pulls)) if not claim.held] == [5]
+@pytest.mark.parametrize(
+    ("place", "error"), [("c private", TagRefusedError("503")), ("c wrong password", PullError("no connection"))]
+)
+async def test_a_refused_right_password_or_a_silent_agent_fails_the_demo(monkeypatch, tmp_path, place, error) -> None:
+    with pytest.raises(PullError, match=str(error)):
+        await tell(monkeypatch, tmp_path, good_pulls() | {place: error})
+
+
+async def test_a_byte_that_the_registry_sent_twice_breaks_a_claim(monkeypatch, tmp_path) -> None:
+    failed, _ = await tell(monkeypatch, tmp_path, good_pulls(), registry_bytes=21)
+    assert failed == ["the registry sent each byte once: 20 bytes"]
+
+
+async def test_wrong_bytes_stand_out(monkeypatch, tmp_path) -> None:
+    objects = [replace(fetched("upstream"), right=False), fetched("upstream")]
+    failed, printed = await tell(monkeypatch, tmp_path, good_pulls() | {"a": objects})
+    assert failed == ["node-a got the public image from the registry"]
+    assert printed.count("WRONG DIGEST") == 1
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_the_view_names_every_object_and_its_server(terminal: bool) -> None:
+def test_only_a_terminal_shows_every_object_and_its_server(terminal: bool) -> None:
     out = io.StringIO()
-    view = View(Console(file=out, force_terminal=terminal, width=100))
+    view = View(Console(file=out, force_terminal=terminal, force_interactive=terminal, width=100, _environ={}))
     with view.pulling() as progress:
         progress.begin("layer 1", 10)
         progress.advance("layer 1", 10)
         progress.end(fetched("peer a"))
-    assert "layer 1" in out.getvalue()
-    assert "peer a" in out.getvalue()
-    assert ("\x1b[" in out.getvalue()) == terminal
-    view.table(good_pulls())
-    view.claims(check(good_pulls()))
-    assert "peer a, peer b" in out.getvalue()
-    assert out.getvalue().count("yes") == 6
-
-
-@pytest.mark.parametrize("terminal", [True, False])
-def test_wrong_bytes_stand_out(terminal: bool) -> None:
-    out = io.StringIO()
-    pulls = good_pulls()
-    wrong = replace(fetched("upstream"), right=False)
-    pulls[0] = replace(pulls[0], objects=[wrong])
-    view = View(Console(file=out, force_terminal=terminal, width=120))
-    with view.pulling() as progress:
-        progress.begin("layer 1", 10)
-        progress.end(wrong)
-    view.claims(check(pulls))
-    assert "WRONG DIGEST" in out.getvalue()
-    assert "NO   every object had the right digest" in out.getvalue()
+    if terminal:
+        assert "layer 1" in out.getvalue()
+        assert "peer a" in out.getvalue()
+    else:
+        assert out.getvalue() == ""
