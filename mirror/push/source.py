@@ -67,7 +67,8 @@ class Registries:
         Build tools push through a port-forward, and deploy the name that they pushed to, such as
         `localhost:PORT/skvaller.internal/app`. So a prefix like `localhost:PORT/` is removed in two cases:
 
-        - `skvaller.internal` follows it. PORT can then be any port.
+        - `skvaller.internal` follows it. PORT can then be any port. For another port than the agent's, that needs
+          containerd 1.7 and a running agent.
         - PORT is the agent's own. Another port may belong to a real registry, which may well have a repository named
           `docker.io/library/busybox`.
         """
