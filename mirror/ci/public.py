@@ -168,5 +168,5 @@ def _errors_for_jobs(request: Request) -> Iterator[None]:
     except UnavailableError as error:
         if is_caused_by(error, OverQuotaError):
             limit = f"toomanyrequests: the pull rate limit of {request.repository.registry} is reached"
-            raise OverQuotaError(f"{limit}; log in, or give the job agents a login (job_auth_file)") from error
+            raise OverQuotaError(f"{limit}; log in, or give the job agents credentials (job_auth_file)") from error
         raise

@@ -55,7 +55,7 @@ def _invalidate(options: argparse.Namespace) -> int:
     if ":" in name.rpartition("/")[2]:
         print(f"{name} will be resolved again at its next pull, on all nodes")
     if digest:
-        print(f"{digest} is recalled: for 24 hours, nodes serve it only if its registry still has it")
+        print(f"{digest} is blocked: for 24 hours, nodes serve it only if its registry still has it")
         print(f"Within that time, remove it from the nodes that `skvaller find {digest[:19]}` lists.")
     return 0
 

@@ -97,8 +97,8 @@ class DockerPuller:
                 if url not in self._own_urls and await login.at(Endpoint(url)) != real:
                     host = read_host(url)
                     login.ticket.advice[host] = (
-                        f"Docker would send the login to its mirror {host} too. "
-                        f'To allow that, add the same login for "{host}" to the auth file'
+                        f"Docker would send the credentials to its mirror {host} too. "
+                        f'To allow that, add the same credentials for "{host}" to the auth file'
                     )
                     login.ticket.is_with_runtime = True
                     return [login, None]
@@ -120,7 +120,7 @@ def reason(text: str, *, has_login: bool, described: str = WITH_FILE) -> str:
         return f"the registry refuses it {described}"
     return (
         "the registry refuses it without credentials, so it is private or does not exist. Prefetching does not use "
-        "Docker's own login: copy ~/.docker/config.json to /etc/skvaller and name the copy in registry_auth_file"
+        "Docker's own credentials: copy ~/.docker/config.json to /etc/skvaller and name the copy in registry_auth_file"
     )
 
 

@@ -104,7 +104,7 @@ class LoginFiles:
         """Correct the reason for a job's failure. A job cannot see that the agent has added a login to its requests."""
         anonymous = f"refuses it {WITHOUT_LOGIN}"
         setting = self._find_setting(parse_image_name(image)[0], has_own_file=False) if anonymous in reason else ""
-        return reason.replace(anonymous, f"refuses the agent's login in {setting}") if setting else reason
+        return reason.replace(anonymous, f"refuses the agent's credentials in {setting}") if setting else reason
 
     def _find_setting(self, repository: Repository, *, has_own_file: bool) -> str:
         registry = repository.registry

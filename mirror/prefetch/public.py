@@ -51,7 +51,7 @@ class PublicImages:
         self.check_rules(repository, reference)
         endpoint = self._endpoint(repository.registry)
         if endpoint.headers or endpoint.client_certificates:  # the agent's requests would not be anonymous
-            raise NotFoundError(f"{repository.registry} is asked with credentials of the operator")
+            raise NotFoundError(f"{repository.registry} is configured with headers or a client certificate")
         await self.check_exists(repository, reference)
 
     async def check_exists(

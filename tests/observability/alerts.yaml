@@ -289,7 +289,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, reason: no_lasting_copy}
             exp_annotations:
-              summary: 2 images have no copy on a lasting node.
+              summary: 2 images have no copy on a permanent node.
               description: >-
                 A rollback, a CronJob or a new node may lack its image in a registry outage. `skvaller images --at-risk`
                 on any node names the images and nodes, with the remedies. See docs/guides/outages.md#check-the-cover.

@@ -38,19 +38,19 @@ def test_the_other_columns_leave_space_for_long_names(table):
     ("results", "unservable", "text"),
     [
         ([], 0, "Not checked"),
-        ([], 3, "Not covered"),
-        (["covered", "covered"], 0, "Covered"),
-        (["covered", "covered"], 3, "Not covered"),
+        ([], 3, "At risk"),
+        (["covered", "covered"], 0, "Passed"),
+        (["covered", "covered"], 3, "At risk"),
         (["covered", "copying"], 0, "Copying"),
         (["incomplete", "copying"], 0, "Incomplete"),
-        (["incomplete", "not_covered"], 0, "Not covered"),
+        (["incomplete", "not_covered"], 0, "At risk"),
     ],
 )
 def test_the_cover_is_the_worst_result_of_any_agent_and_green_only_after_a_check(tmp_path, results, unservable, text):
-    [panel] = [each for each in FIRST_SCREEN if each["title"] == "Outage cover"]
+    [panel] = [each for each in FIRST_SCREEN if each["title"] == "Outage check"]
     shown = panel["fieldConfig"]["defaults"]["mappings"][0]["options"]
     [value] = [value for value in shown if shown[value]["text"] == text]
-    assert (shown[value]["color"] == "green") == (text == "Covered")
+    assert (shown[value]["color"] == "green") == (text == "Passed")
     series = {f'skvaller_cover_check{{instance="{node}", result="{each}"}}': 1 for node, each in enumerate(results)}
     series['skvaller_unservable_running_images{instance="worker"}'] = unservable
     test = {

@@ -56,7 +56,7 @@ async def test_unknown_cover_says_so_and_why(tmp_path, screenshots):
         assert reason in await skvaller(agent, "images", "--at-risk")
         assert "`" not in await visit.shows("#cover-notes", f"{reason} Run skvaller doctor there")
         await visit.look(screenshots, "cover-unknown")
-        await visit.page.click("text=cover not checked")
+        await visit.page.click("text=outage check incomplete")
         await visit.shows("#running", f"the containers of 1 node are unknown.*{reason}")
 
 
@@ -121,14 +121,14 @@ async def test_the_only_holder_of_an_image_loses_its_containerd_its_agent_and_it
         await agrees("only one node.*Prefetch it on a second node", 0)
 
         await node.containerd.stop()
-        assert "all healthy" not in await visit.shows("#tiles", f"{node.name} without runtime.*cover not checked")
+        assert "all healthy" not in await visit.shows("#tiles", f"{node.name} without runtime.*outage check incomplete")
         note = f"These nodes could not be checked: {node.name}."
         assert note in await agrees("could not be checked", 3)
         await visit.shows("#cover-notes", note)
         assert f"containerd does not respond on {node.name}." in await other.command("status")
         await visit.look(screenshots, "containerd-stopped")
         await node.start()
-        await visit.shows("#tiles", "all healthy.*covered in an outage")
+        await visit.shows("#tiles", "all healthy.*work in an outage(?!;| for now)")
 
         await holder.process.stop()
         await visit.shows("#tiles", f"{node.name} stopped.*0 of 1.*1 at risk")
@@ -143,7 +143,7 @@ async def test_the_only_holder_of_an_image_loses_its_containerd_its_agent_and_it
         await until(remembers)
 
         await drop(node)
-        await visit.shows("#tiles", "nothing to cover")
+        await visit.shows("#tiles", "nothing to check")
         assert (await check(other))[0] == 0
 
 
@@ -156,7 +156,7 @@ async def test_the_cover_of_containers_on_containerd_is_that_of_the_command(lab,
         await create_container(runner, one, app.name)
         await visit.page.click("#tab-images")
         await visit.shows("#running", f"{app.name}.*\t{runner.name}\t{runner.name}, {holder.name}\tCan be pulled\\.")
-        await visit.shows("#tiles", "covered in an outage")
+        await visit.shows("#tiles", "work in an outage(?!;| for now)")
         summary = await visit.page.locator("#running .about").first.inner_text()
         assert summary in await agents[1].command("images", "--at-risk")
         await visit.look(screenshots, "containerd-covered")

@@ -53,15 +53,15 @@ async def test_listed_images_and_gaps_in_the_spare_copies_are_shown(tmp_path, sc
         await visit.page.click("#tab-images")
         await visit.until("document.querySelectorAll('#running tbody tr').length === 2")
         listed, running = await visit.page.locator("#running tbody tr").all_inner_texts()
-        assert "listed for a workload" in listed
-        assert "No lasting node has a copy" in running
+        assert "needed by a workload" in listed
+        assert "No permanent node has a copy" in running
         assert "<b>${IMAGE}</b>" in await visit.text("#running")
-        for text in ("kB on <i>system</i>", "the only lasting node", "not checked: registry.test/migrate:1"):
+        for text in ("kB on <i>system</i>", "the only permanent node", "not checked: registry.test/migrate:1"):
             assert text in await visit.text("#running")
         await visit.until("document.querySelector('#prefetching').textContent.includes('r.test/command:1')")
         assert "r.test/copies:1" not in await visit.text("#prefetching")
         headings = await visit.page.locator("#view-images h2").all_inner_texts()
-        assert headings == ["Running and listed images", "Prefetching", "Pulled tags"]
+        assert headings == ["Running and workload images", "Prefetching", "Pulled tags"]
         await visit.look(screenshots, "spare-copies")
         await visit.page.fill("#image-text", "shop")
         await visit.until("document.querySelectorAll('#running tbody tr').length === 1")

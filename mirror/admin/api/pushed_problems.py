@@ -15,7 +15,10 @@ def pushed_problems(view: Mapping[str, Any]) -> Iterator[str]:
     """Describe the problems in the local API's list of pushed images."""
     for image in view["images"]:
         if image.get("lost"):
-            yield f"{image['name']} is lost: no running node has a copy. Start a holder, load it again, or remove it."
+            yield (
+                f"{image['name']} is lost: no running node has a copy. "
+                "Start a node that has it, load it again, or remove it."
+            )
         if len(image["holders"]) < image["copies_wanted"]:
             for node, reason in list(image["declined"].items())[:REASONS_MAX]:
                 yield f"{node} cannot take a copy of {image['name']}: {reason}"

@@ -55,9 +55,9 @@ def lasting_hints(lasting: Mapping[str, Collection[str]]) -> Iterator[dict[str, 
         if len(names) == 1:
             yield {
                 "hint": "one_lasting_node",
-                "what": f"{some_names(names)} is the only lasting node for {platform}, so any second copy is made "
+                "what": f"{some_names(names)} is the only permanent node for {platform}, so any second copy is made "
                 "again whenever its node is replaced.",
-                "remedy": "Choose two lasting nodes in two zones, each with space for all images.",
+                "remedy": "Choose two permanent nodes in two zones, each with space for all images.",
             }
 
 

@@ -80,7 +80,7 @@ async def with_allowed_space(needed: Mapping[str, Any], ask: AskSpace) -> dict[s
         others = needed["lasting_nodes"]["count"] - len(known)
         if others:
             known.append(f"an unknown amount on {others:,} more")
-        summary += f" The lasting nodes allow {', '.join(known)}."
+        summary += f" The permanent nodes allow {', '.join(known)}."
     # These nodes refuse a copy although they allow enough for the images whose size is known.
     if short := [name for name, (size, on_xfs) in answers.items() if on_xfs and (size or 0) >= needed["needed_bytes"]]:
         summary += (
@@ -92,7 +92,7 @@ async def with_allowed_space(needed: Mapping[str, Any], ask: AskSpace) -> dict[s
         summary = f"{summary} {pushed}" if needed["needed_bytes"] or needed["unsized_images"] else pushed
     if count := needed["pushed_left_out"]:
         summary += (
-            f" Pushed images that no workload needs and that do not fit on every lasting node: {count:,}. To keep "
+            f" Pushed images that no workload needs and that do not fit on every permanent node: {count:,}. To keep "
             "them, run `skvaller drain` on each node before you delete it."
         )
     return {**needed, "allowed_bytes": allowed, "summary": summary}

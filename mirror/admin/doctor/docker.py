@@ -213,7 +213,7 @@ def _check_protected(engine: Engine, agent: Agent) -> Iterator[Finding]:
             "docker",
             Level.HINT,
             f"Docker pulls the private images of {', '.join(protected)} directly from the registry.",
-            'Docker sends its login only to the registry, and the agent adds none with authorize = "upstream".',
+            'Docker sends its credentials only to the registry, and the agent adds none with authorize = "upstream".',
         )
 
 

@@ -21,11 +21,11 @@ def check_logins(facts: NodeFacts) -> Iterator[Finding]:
             yield Finding(
                 "login",
                 Level.HINT,
-                f"Every pod and process on this node can pull whatever the agent's login may pull from {hosts}.",
+                f"Every pod and process on this node can pull whatever the agent's credentials may pull from {hosts}.",
                 f"The agent uses {setting}. Pods still need their pull secrets while it is down.{only_caches}",
                 with_chart_values(
                     "Use a read-only account that sees only the images that all pods may have. If pods have pull "
-                    "secrets, move the login to prefetch_auth_file, which opens nothing."
+                    "secrets, move the credentials to prefetch_auth_file, which opens nothing."
                 ),
             )
         if hosts := ", ".join(scopes["protected"]):
@@ -34,7 +34,7 @@ def check_logins(facts: NodeFacts) -> Iterator[Finding]:
             yield Finding(
                 "login",
                 Level.WARNING,
-                f"{setting} is set, but the agent finds no login in that file.",
+                f"{setting} is set, but the agent finds no credentials in that file.",
                 "Nodes may have to download private layers from the registry themselves.",
                 'The file must contain {"auths": {"HOST": {"username": "...", "password": "..."}}}, because the agent '
                 "does not run credential helpers. On a plain machine, `skvaller install --dry-run` says if the service "

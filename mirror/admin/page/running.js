@@ -6,7 +6,7 @@ import { filterFor } from "./filter.js";
 import { table } from "./table.js";
 
 const ROWS = 100;
-const LISTED = { setting: "listed in the settings", current: "listed for a workload", guessed: "named in an argument", earlier: "listed for a rollback" };
+const LISTED = { setting: "named in the settings", current: "needed by a workload", guessed: "named in an argument", earlier: "needed for a rollback" };
 const HEADS = [{ text: "Image", kind: "name" }, { text: "Platform", kind: "key" }, "Runs on", "Served by", { text: "Without the registry", kind: "why" }];
 
 function verdict(image) {
@@ -22,7 +22,7 @@ function row(image) {
   return [
     [image.name.split("@")[0], image.digest && element("p", { class: "mono why", title: image.digest }, shortDigest(image.digest))],
     image.platform.replace("linux/", ""),
-    namesText(image.running_on) || (LISTED[image.listed] ?? "listed"),
+    namesText(image.running_on) || (LISTED[image.listed] ?? "workload image"),
     namesText(image.holders) || (image.covered ? "several nodes together" : "–"),
     verdict(image),
   ];
@@ -64,7 +64,7 @@ export function showRunning(place, report, filter) {
     report.total && !found.length ? "No matching images." : "",
   ];
   const more = found.length > ROWS ? element("p", { class: "empty" }, `The filter searches ${countText(found.length - ROWS, "more image")}.`) : "";
-  const title = report.listed ? "Running and listed images" : "Running images";
+  const title = report.listed ? "Running and workload images" : "Running images";
   redraw(place, element("h2", {}, title), ...notes.filter(Boolean).map((text) => element("p", { class: "about" }, ...sentences(text))),
     report.command ? element("p", { class: "about" }, "To restore the images while the registry is up, run ", element("code", {}, report.command)) : "",
     found.length ? table(title, HEADS, found.slice(0, ROWS).map(row)) : "", more);

@@ -10,7 +10,7 @@ export function showTiles(place, { status, savings, cover }, rates) {
     tile("Nodes alive", status, nodes),
     tile("Saved on this node", savings, ({ here }) => savedHere(here, status.value?.recent_fallbacks)),
     tile("Saved in the cluster", savings, savedInCluster),
-    tile(cover.value?.listed ? "Running and listed" : "Running images", cover, covered),
+    tile(cover.value?.listed ? "Workload images" : "Running images", cover, covered),
     tile(`To the runtime${now}`, status, () => ({ figure: `${sizeText(rates.runtime)}/s`, remark: `${sizeText(rates.peers)}/s to other nodes` })),
     tile(`Downloads${now}`, status, (each) => ({ figure: numberText(each.transfers), remark: `${each.uploads} of ${countText(each.upload_slots, "upload")}` })),
     tile("Objects known", status, ({ index }) => ({ figure: numberText(index.keys), remark: index.owners_behind ? `${index.lag_seconds.toFixed(1)} s behind` : "up to date" })),
@@ -57,11 +57,11 @@ function covered({ result, joining, total, covered: pullable, unchecked, copying
   const view = "cover";
   const figure = `${numberText(pullable - transient)} of ${numberText(total)}`;
   const atRisk = total - pullable - unchecked + transient;
-  if (result === "incomplete" && !pullable) return { figure: "Unknown", remark: "cover not checked", kind: "unsure", view };
-  if (result === "incomplete") return { figure, remark: `covered; ${unchecked ? `${numberText(unchecked)} unchecked` : "check incomplete"}`, kind: "unsure", view };
-  if (result === "copying") return { figure, remark: `covered; copying ${numberText(copying)}`, view };
-  if (result !== "covered") return { figure, remark: atRisk ? `covered; ${numberText(atRisk)} at risk` : "covered for now", kind: "bad", view };
-  if (gaps.some((each) => each.level === "warning")) return { figure, remark: "covered for now", kind: "bad", view };
-  if (joining) return { figure, remark: "covered; still joining the cluster", kind: "unsure", view };
-  return total ? { figure, remark: "covered in an outage", view } : { figure: "0", remark: "nothing to cover" };
+  if (result === "incomplete" && !pullable) return { figure: "Unknown", remark: "outage check incomplete", kind: "unsure", view };
+  if (result === "incomplete") return { figure, remark: `work in an outage; ${unchecked ? `${numberText(unchecked)} unchecked` : "check incomplete"}`, kind: "unsure", view };
+  if (result === "copying") return { figure, remark: `work in an outage; copying ${numberText(copying)}`, view };
+  if (result !== "covered") return { figure, remark: atRisk ? `work in an outage; ${numberText(atRisk)} at risk` : "work in an outage for now", kind: "bad", view };
+  if (gaps.some((each) => each.level === "warning")) return { figure, remark: "work in an outage for now", kind: "bad", view };
+  if (joining) return { figure, remark: "work in an outage; still joining the cluster", kind: "unsure", view };
+  return total ? { figure, remark: "work in an outage", view } : { figure: "0", remark: "nothing to check" };
 }

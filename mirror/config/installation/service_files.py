@@ -105,7 +105,7 @@ def advice(files: Sequence[NamedFile], program: Path, flags: Mapping[str, str | 
     for file in files:
         causes.append(f"the service cannot read {file.path} ({file.setting}): {why_unreadable(file.path)}.")
         if file.setting in {"registry_auth_file", "cache_auth_file"}:
-            causes.append("Every user of this machine will be able to pull with its logins, so prefer a read-only one.")
+            causes.append("Every user of this machine will be able to pull with it, so prefer a read-only account.")
         if file.setting in OF_RUNTIMES:
             steps.append(f"# Move {file.path} to another directory, and change {file.setting}.")
             continue

@@ -283,7 +283,7 @@ async def test_a_file_that_the_service_cannot_read_is_refused_but_stops_no_upgra
 
         said = await machine.run("chown nobody /etc/skvaller/theirs.json && skvaller install")
         assert "warning: the service cannot read /etc/skvaller/theirs.json" in said
-        assert "finds no login" in said
+        assert "finds no credentials" in said
 
         drop_in = machine.path("/etc/systemd/system/skvaller.service.d/override.conf")
         drop_in.parent.mkdir()

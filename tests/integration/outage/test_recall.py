@@ -1,4 +1,4 @@
-"""After the steps of docs/guides/maintenance.md#block-an-image, no node can pull an image, however pods had named it."""
+"""After the steps of docs/guides/maintenance.md#block-an-image, no node can pull an image, however pods named it."""
 
 import asyncio
 
@@ -31,7 +31,7 @@ async def test_a_recalled_image_needs_its_registry_at_once_and_leaves_the_nodes_
         platform = f"{bad[1].pinned.partition('@')[0]}@{bad[1].manifest()}"
 
         async def is_platform_recalled():
-            return "was recalled" in await other.command("explain", platform)
+            return "is blocked" in await other.command("explain", platform)
 
         await until(is_platform_recalled)
         await all_agree(cluster.agents)

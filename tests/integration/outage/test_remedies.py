@@ -171,7 +171,7 @@ async def lasting_node_without_copies(site):
 TABLE = [
     (Cause.NOT_FOUND, missing_tag, "push it again"),
     (Cause.NOT_FOUND, preloaded_image, "add it to the rule `exclude`"),
-    (Cause.REFUSED, no_login, "a login in prefetch_auth_file"),
+    (Cause.REFUSED, no_login, "credentials in prefetch_auth_file"),
     (Cause.PULL_LIMIT, pull_limit, "Wait until the limit recovers"),
     (Cause.FAILED, invalid_manifest, "Correct the error that the agent's log there names"),
     (Cause.DISK_FULL, full_disk, "Free or add disk space there.* to 75 and .* to 70"),
@@ -250,9 +250,11 @@ async def test_the_check_and_the_log_name_a_refused_login_and_a_corrected_one_is
         await site.agent.command("prefetch", "--restore", running.name, f"--secret-file={site.node.directory}/secret")
     await asyncio.sleep(3)  # some counts of the copies
     printed = "\n".join(risk_lines(await site.agent.ask("running")))
-    assert printed.count("refuses the agents' login") == 2, printed
-    assert not re.search("needs a login|disk space", printed)
-    assert "no spare copy: the registry refuses the agent's login in registry_auth_file" in site.agent.process.log()
+    assert printed.count("refuses the agents' credentials") == 2, printed
+    assert not re.search("needs credentials|disk space", printed)
+    assert (
+        "no spare copy: the registry refuses the agent's credentials in registry_auth_file" in site.agent.process.log()
+    )
     assert "without credentials" not in site.agent.process.log()
 
     site.log_in()

@@ -71,7 +71,7 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
     check, *_ = await asyncio.gather(
         follow_tutorial(cluster, company, tmp_path), *(label_late(cluster, each) for each in cluster.nodes)
     )
-    assert "6 of 6 running and listed images" in check
+    assert "6 of 6 running and workload images" in check
     assert all(f"/team/{unchecked}" in check for unchecked in ("shop:typo", "sensor:1", "migrate:1")), check
     assert all(each.objects() <= lasting.node.content() for each in (proxy, old, idle, shop, report))
     try:

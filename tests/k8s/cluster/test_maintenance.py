@@ -68,7 +68,7 @@ async def test_a_new_worker_runs_every_image_in_an_outage_after_new_lasting_node
     await until_running(plane, worker, rollback)
     await plane.kubectl("set", "image", "deployment/shop", f"main={shop.name}")
     await until_running(plane, worker, shop)
-    assert "6 of 6 running and listed images" in await follow_tutorial(cluster, company, tmp_path, push=PUSH)
+    assert "6 of 6 running and workload images" in await follow_tutorial(cluster, company, tmp_path, push=PUSH)
 
     # With three workers, all three copies of a pushed image can be on workers.
     workers = [await boot_cloud_node(cluster, provider, "workers") for _ in "ab"]

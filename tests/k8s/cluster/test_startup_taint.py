@@ -26,7 +26,7 @@ async def test_the_taint_is_removed_with_push_on_and_again_when_it_is_added_late
     await plane.kubectl("taint", "node", node.name, f"{TAINT}:NoSchedule")
     await until_untainted(cluster, node)
     await until_logged(cluster, node, "taint", ": removed\n", times=2)
-    await until_logged(cluster, node, "agent", "this is a lasting node")
+    await until_logged(cluster, node, "agent", "this is a permanent node")
     assert "late-zone" in await cluster.command(node, "members")
     assert {each["restartCount"] for each in (await containers(cluster, node)).values()} == {0}
 

@@ -58,7 +58,7 @@ async def test_one_helm_command_covers_each_team_and_a_secret_that_does_not_work
     (tmp_path / "k8s").symlink_to(ROOT / "k8s")
     values = pasted_values("eks", f"{cluster.registry.name}/{AGENT}", "regcred, vendor", has_provider=False)
     (tmp_path / "values.yaml").write_text(values)
-    assert "4 of 4 running and listed images" in await install_and_check(cluster, tmp_path)
+    assert "4 of 4 running and workload images" in await install_and_check(cluster, tmp_path)
 
     # The old password stays valid at the registry, so only the rotation can end its grant.
     await write_secret(plane, registry, "shop", "old", "first-word")

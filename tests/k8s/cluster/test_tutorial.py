@@ -119,4 +119,4 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
         await install_and_check(cluster, tmp_path)
     values = (tmp_path / "values.yaml").read_text()
     (tmp_path / "values.yaml").write_text(values.replace("workloadSecrets: []", "workloadSecrets: [company]"))
-    assert "2 of 2 running and listed images" in await install_and_check(cluster, tmp_path)
+    assert "2 of 2 running and workload images" in await install_and_check(cluster, tmp_path)

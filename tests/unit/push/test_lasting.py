@@ -63,7 +63,7 @@ async def test_push_nodes_overrides_the_lasting_nodes_and_a_single_copy_raises_t
         assert (await keeper.push("v1", b"layer")).status == 201
         code, printed = await check(keeper, capsys, NAME)
         assert code == 1
-        assert "No lasting node takes pushed images" in printed
+        assert "No permanent node takes pushed images" in printed
         [space] = json.loads((await keeper.send("GET", "/-/api/running")).body)["space"]
         assert space["missing_copies"] == {"n0": 1}, "an image that no workload needs counts too"
         assert keeper.metric("pushed_images_under_replicated") == 1
@@ -116,4 +116,4 @@ async def test_the_warning_precedes_a_shortage_and_the_check_counts_the_images_t
         assert list(map(str, lasting.replica.directory.extra)) == [NAME]
         assert json.loads((await lasting.send("GET", "/-/api/pushed")).body)["used_percent"]["n0"] == 82
         await until(holds_all)
-        assert "do not fit on every lasting node: 1. To keep them, run `skvaller drain`" in await report()
+        assert "do not fit on every permanent node: 1. To keep them, run `skvaller drain`" in await report()

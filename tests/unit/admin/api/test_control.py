@@ -115,7 +115,7 @@ async def test_invalidate_recalls_a_digest_and_invalidates_only_a_tag_that_is_wr
     assert await command("invalidate", f"{name}@{digest}", "--agent", agent.url) == 0
     assert ([tag for _, tag in agent.cluster.invalidated], agent.cluster.recalled) == (tags, [digest])
     printed = capsys.readouterr().out
-    assert (f"{digest} is recalled" in printed, "resolved again" in printed) == (True, bool(tags))
+    assert (f"{digest} is blocked" in printed, "resolved again" in printed) == (True, bool(tags))
 
 
 @pytest.mark.parametrize("image", ["sha256:" + "0" * 64, "UPPER/case", ""])

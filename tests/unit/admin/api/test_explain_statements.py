@@ -73,7 +73,7 @@ async def explain(history, failure, *, shows=True, gone=False, recalled=False, i
         (RegistryState.DOWN, OutageError("down"), {}, "a pull that needs this object fails"),
         (RegistryState.DOWN, OutageError("down"), {"tags": Tags.NEVER}, "does not get this digest"),
         (RegistryState.DOWN, OutageError("down"), {"is_open": False}, "only clients that the registry accepted"),
-        (RegistryState.DOWN, OutageError("down"), {"recalled": True}, "this image was recalled"),
+        (RegistryState.DOWN, OutageError("down"), {"recalled": True}, "this image is blocked"),
         (RegistryState.CUT_OFF, OutageError("down"), {}, "asks it directly"),
     ],
 )

@@ -300,7 +300,7 @@ async def test_waiting_after_an_installation_ends_only_with_the_last_copy(scene)
     scene.answer = answer
     code, out, progress = await scene.run("images", "--at-risk", "--wait")
     assert (code, steps) == (0, [])
-    assert out.endswith("\n2 of 2 running and listed images can be pulled without their registry.\n")
+    assert out.endswith("\n2 of 2 running and workload images can be pulled without their registry.\n")
     assert f"Waiting for copies of {JOB}." in progress
     for line, text in zip(progress.splitlines(), ("joining", "not arrived yet", "1 of 2", "being made"), strict=True):
         assert text in line
@@ -347,7 +347,7 @@ async def test_a_restore_onto_a_worker_succeeds_only_if_the_operator_chose_it(sc
     job = scene.build(JOB)
     scene.fetch = lambda _, node: "no space" if node == "me" else scene.add("holder", stored(job))
     result, out, _ = await scene.run("prefetch", "--restore", JOB, "--nodes", nodes)
-    assert (result, "me: no space" in out, "No lasting node" in out) == (code, bool(code), bool(code))
+    assert (result, "me: no space" in out, "No permanent node" in out) == (code, bool(code), bool(code))
 
 
 async def test_the_alert_ends_with_its_gap_and_a_new_gap_counts_from_zero(scene):
@@ -470,13 +470,13 @@ async def test_the_needed_space_counts_a_shared_layer_once_and_one_lasting_node_
     scene.add("a", scene.manifests.combine(JOB, scene.app).running())
     scene.space = {"me": 5_000_000}
     out = (await scene.run("images", "--at-risk"))[1]
-    assert "needs 3.0 kB. The lasting nodes allow 5.0 MB on me." in out
-    assert "me is the only lasting node" in out
+    assert "needs 3.0 kB. The permanent nodes allow 5.0 MB on me." in out
+    assert "me is the only permanent node" in out
     scene.configure(prefetch_copies_nodes=("me", "worker"))
     scene.list_workloads(["r.test/unknown:1"])
     out = (await scene.run("images", "--at-risk"))[1]
-    assert "needs at least 3.0 kB. The lasting nodes allow 5.0 MB on me, an unknown amount on 1 more." in out
-    assert "only lasting node" not in out
+    assert "needs at least 3.0 kB. The permanent nodes allow 5.0 MB on me, an unknown amount on 1 more." in out
+    assert "only permanent node" not in out
 
 
 @pytest.mark.parametrize("is_dangling", [False, True])
@@ -497,7 +497,7 @@ async def test_a_restore_warns_that_an_unlisted_image_does_not_last(scene, is_li
     scene.list_workloads([JOB] * is_listed)
     scene.fetch = lambda *_: scene.copy(scene.build(JOB))
     code, out, _ = await scene.run("prefetch", "--restore", JOB)
-    assert (code, "Only a listed image lasts" in out) == (0, not is_listed)
+    assert (code, "Newer images displace a restored image" in out) == (0, not is_listed)
 
 
 async def test_without_a_list_a_finished_pod_may_be_a_cronjobs(scene):
@@ -518,7 +518,7 @@ async def test_no_other_node_is_awaited_if_a_second_entry_does_not_fit(scene):
     assert (code, "containerd_pin_bytes_max" in out, "being made" in out) == (1, True, False)
 
 
-@pytest.mark.parametrize(("lasting", "text"), [("*", "being made"), ("me", f"No lasting node for {ARM}")])
+@pytest.mark.parametrize(("lasting", "text"), [("*", "being made"), ("me", f"No permanent node for {ARM}")])
 async def test_an_image_is_checked_for_its_platform_although_its_repository_runs_on_another(scene, lasting, text):
     scene.configure(prefetch_copies_nodes=(lasting,))
     scene.copy(scene.app)
