@@ -1,7 +1,5 @@
 """Writes a host and a port as URLs, seeds and messages need them."""
 
-from __future__ import annotations
-
 
 def host_port(host: str, port: object) -> str:
     """Return `host:port`, with brackets around an IPv6 address."""

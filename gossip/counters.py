@@ -1,7 +1,5 @@
 """A node's statistics: counters, which only grow, and gauges, which are computed on request."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 A bad message from a peer raises nothing to the caller. It is counted and dropped, so `DecodeError` stays internal.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING

@@ -20,8 +20,6 @@ one. Then delete the old line and restart them again.
 the secret. So `ClusterSecret.remark` has a warning.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -16,8 +16,6 @@ port. A `listener` is a machine that subscribes to another one's publish port.
 Bandwidth, queues and CPU time are not modelled, except as a busy event loop (`Machine.turn_s`).
 """
 
-from __future__ import annotations
-
 import copy
 import random
 from dataclasses import dataclass

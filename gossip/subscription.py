@@ -1,7 +1,5 @@
 """Lets tasks wait for changes of a node: for a condition (`Waiters`), or for the next event (`Subscription`)."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from typing import TYPE_CHECKING, Self

@@ -1,7 +1,5 @@
 """The version of Skvaller. It is written out here, because `importlib.metadata` would slow an agent's start by 5 %."""
 
-from __future__ import annotations
-
 
 def installed_version() -> str:
     """The version, as in `pyproject.toml`."""

@@ -5,8 +5,6 @@ peer address of each descriptor when the connection is accepted. That event arri
 the connection by then, the client is reported without an address.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stores a node's epoch counter in a file, so that each restart begins a higher epoch."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Final
 

@@ -25,8 +25,6 @@ The subscriber test and the greeting test run only after a refusal, because a wo
 connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

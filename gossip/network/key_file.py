@@ -11,8 +11,6 @@ The format is:
     magic, the epoch counter (8 bytes), a hash of the rest (16 bytes), then each key after its length (2 bytes)
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

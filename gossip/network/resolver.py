@@ -4,8 +4,6 @@ If no DNS server responds, a lookup takes up to a minute and cannot be cancelled
 lookups would delay other work and the exit of the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -4,8 +4,6 @@ Without a ZAP handler, a CURVE server accepts every client that knows its public
 that prove that they have one of the cluster's key pairs.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import TYPE_CHECKING, Final
 

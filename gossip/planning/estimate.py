@@ -7,8 +7,6 @@ The costs are seconds, measured on one core of a small cloud machine. On other m
 estimates still show which share of a run is done.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

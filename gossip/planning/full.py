@@ -1,7 +1,5 @@
 """Runs a scenario in `gossip.simulation`, with a real replica for each node."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

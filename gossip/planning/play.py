@@ -1,7 +1,5 @@
 """Starts a run of a scenario, with real replicas or, for a large cluster, with the reduced model."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from gossip.planning.full import FullRun

@@ -3,8 +3,6 @@
 The SVG is generated directly, because a plotting library would be larger than all other dependencies together.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

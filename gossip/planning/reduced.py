@@ -13,8 +13,6 @@ also omits the immediate repair of a gap on a connection, so another neighbour o
 loss. Heartbeats and rounds between equal states are counted as traffic without being simulated.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from functools import partial

@@ -10,8 +10,6 @@ accusers are *confirmations*, which shorten it. A node whose timeout expires dec
 once. A node that learns of that by gossip hides it after a grace period, or when its own timeout expires.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from functools import partial

@@ -7,8 +7,6 @@ In a large rollout, only a sample of the changes is measured and counted. Two no
 pairs.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any

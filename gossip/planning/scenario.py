@@ -6,8 +6,6 @@ Up to `FULL_NODES_MAX` nodes run in the *full* model, in which each is a real re
 *reduced* model (`gossip.planning.reduced`), which has no pauses, stalls or partitions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Renders a report as text tables."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -18,8 +18,6 @@ Otherwise eight members would send everything eight times. A member that is disc
 through `gossip.protocol.anti_entropy`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final

@@ -15,8 +15,6 @@ and as cheap as buffering, even on networks that reorder or lose messages.
 Invariant: every gap is in the set of a known member.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final

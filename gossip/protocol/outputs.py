@@ -1,7 +1,5 @@
 """The actions that a replica returns to its driver, which must carry them out in order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ each hop would take a whole pause. With random ones, an update follows the neigh
 arrives in half the time.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """The state that the parts of one replica share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

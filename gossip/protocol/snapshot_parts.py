@@ -12,8 +12,6 @@ neither event loop is blocked for longer. The size of a part is therefore measur
 time to process one key of a snapshot.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 

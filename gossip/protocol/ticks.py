@@ -4,8 +4,6 @@ Heartbeats that arrive together wake the receiver once, and waking costs more th
 depend on this: a machine with a wrong clock only causes extra wake-ups.
 """
 
-from __future__ import annotations
-
 
 def next_tick(now: float, period_s: float) -> float:
     """Return the next multiple of `period_s` that is at least half a period after `now`."""

@@ -10,8 +10,6 @@ Invariants: sequence numbers ascend and lie between 1 and `version`, keys are di
 keys' hashes (`audit_of`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from array import array

@@ -1,7 +1,5 @@
 """The types that an owner's set shares with its cells."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 Addition = tuple[int, bytes]

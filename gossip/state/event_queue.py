@@ -11,8 +11,6 @@ Invariant: when `pop` returns None, applying all events so far gives exactly the
 `HolderQueue` those of them that hold its key.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

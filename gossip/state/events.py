@@ -11,8 +11,6 @@ follow this sequence, which starts again if the member comes back:
 the key, and leaves it when it removes the key.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

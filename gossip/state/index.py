@@ -14,8 +14,6 @@ would otherwise be most of the cost of adding a holder.
 Invariants: a key's slots are distinct and ascending, every key has a holder, and a free id has no key.
 """
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from bisect import bisect_left

@@ -6,8 +6,6 @@ slot to its member, or to None if the member does not have this rank. Changes ar
 which takes a few microseconds for each changed member.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from itertools import islice
 from typing import TYPE_CHECKING, Final

@@ -35,8 +35,6 @@ Sources: Bieniusa et al., "An optimized conflict-free replicated set" (arXiv 121
 "Delta state replicated data types" (arXiv 1603.01529).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from dataclasses import dataclass

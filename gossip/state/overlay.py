@@ -10,8 +10,6 @@ A small cluster is a full mesh, because rings would save only a few links.
 Source: the K rings of Rapid (Suresh et al., arXiv 1803.03620), without its consensus.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final

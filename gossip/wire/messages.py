@@ -30,8 +30,6 @@ For applications, sent to one member:
 - `Question`: a request with an opaque payload. The response is `Answer`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -17,8 +17,6 @@ A *state transfer* sends the snapshots of many owners, in messages called *parts
 each key once, and its pieces refer to the keys by number.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate, chain
 from operator import sub
 from typing import TYPE_CHECKING, Final

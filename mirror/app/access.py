@@ -1,7 +1,5 @@
 """Creates the parts that decide who may pull (`mirror.pull.access`)."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The third such edge is the store, which `mirror.app.agent` opens. Tests replace the three edges, and nothing else.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import dataclass

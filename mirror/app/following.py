@@ -1,7 +1,5 @@
 """Creates the parts of prefetching that the sources need, because they watch the pulls of pods."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.prefetch.following import RolloutFollower

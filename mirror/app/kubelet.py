@@ -4,8 +4,6 @@ The last answer is saved. An agent that restarts while the kubelet or the API se
 pins at the platform's levels.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Connects the test pulls of the outage check to this node's runtime."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import TYPE_CHECKING

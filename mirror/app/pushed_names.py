@@ -1,7 +1,5 @@
 """Recognizes the repositories that take pushes, for the parts that exist before `mirror.app.push` is connected."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.p2p.cluster.keys import is_advertised

@@ -1,7 +1,5 @@
 """Makes sure that the runtimes accept a starting agent, even if its key was lost while it was down."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

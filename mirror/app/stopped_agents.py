@@ -1,7 +1,5 @@
 """Connects the memory of nodes without an agent to the network, and to Kubernetes if the agent may read Nodes."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

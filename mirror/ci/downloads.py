@@ -14,8 +14,6 @@ The right to run one download is a *download slot*, which the code calls a *turn
 Downloads from members and downloads from registries have separate slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace

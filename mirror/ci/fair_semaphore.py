@@ -3,8 +3,6 @@
 A permit is called a *turn*. The next turn goes to the waiting client that currently holds the fewest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from contextlib import asynccontextmanager

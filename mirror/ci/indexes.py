@@ -16,8 +16,6 @@ for other reasons, such as an outage. If only some are, the index is served, bec
 in an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -3,8 +3,6 @@
 Jobs pull public images from the *mirror port*. They push images to the *push port*, and pull those from it too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NoReturn
 from urllib.parse import parse_qs

@@ -5,8 +5,6 @@ repository, kind and digest. The key has a day rather than a time, so that all a
 only once a day.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 

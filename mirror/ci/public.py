@@ -15,8 +15,6 @@ The client's credentials are dropped, and the registry's refusal becomes a 404 w
 falls back to the registry, with its own login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 The *mirror port* is the listener on which a job agent serves public images to CI jobs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Lets CI jobs share a request and its response, so that the registry's load does not grow with the number of jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ has confirmed that object to an anonymous client (`Request.confirmed_public`), s
 private. If the account does not work, the agent downloads anonymously.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from dataclasses import replace

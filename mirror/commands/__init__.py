@@ -9,8 +9,6 @@ its help says otherwise, that is 0 for success, 1 for a failure and 2 for wrong 
 Read `serve.py` first.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """`skvaller help` and `skvaller version`. Users of docker and kubectl expect them as commands, not only as flags."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """`skvaller completion`: generate a shell completion script from the argument parser."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`skvaller invalidate` withdraws a tag or an image on all nodes. `skvaller mirroring` operates the kill switch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.admin.api.client import AgentError, add_agent_option, control_agent

@@ -1,7 +1,5 @@
 """`skvaller doctor`: check that pulls on this node go through the mirror, and say what to fix."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import asdict

@@ -4,8 +4,6 @@
 The order of the commands in `--help` is defined in `overview`.
 """
 
-from __future__ import annotations
-
 from mirror.commands import (
     completion,
     configure,

@@ -1,7 +1,5 @@
 """`skvaller find`: which nodes have an image or a digest."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from mirror.commands import Commands

@@ -1,7 +1,5 @@
 """Helpers for the kinds of flag that several commands have: settings and durations."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING, Any
 

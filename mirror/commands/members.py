@@ -1,7 +1,5 @@
 """`skvaller members`: the cluster, as this machine's agent sees it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from mirror.commands.asking import add_view_command

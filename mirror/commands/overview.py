@@ -1,7 +1,5 @@
 """The parts of `--help` that are kept in one place for all commands: the grouped list of commands, and examples."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """An argument parser with short error messages that suggest the intended command or flag."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import TYPE_CHECKING, Any, NoReturn

@@ -1,7 +1,5 @@
 """Declares `skvaller load`, `images`, `save`, `remove` and `token`, and implements `token`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.commands import Commands, images, load, remove, save

@@ -1,7 +1,5 @@
 """Helpers for the commands that handle pushed images: listing them, finding the push token, and mapping names."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

@@ -3,8 +3,6 @@
 They exist only in the cluster, so the runtime must not fall back for them. Each maps to the agent's URL.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.config.runtimes.docker import is_registry

@@ -1,7 +1,5 @@
 """`skvaller remove`: remove pushed images by name, repository, pattern or age."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -1,7 +1,5 @@
 """`skvaller save`: write pushed images to an archive."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

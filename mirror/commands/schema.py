@@ -1,7 +1,5 @@
 """`skvaller schema`: print the JSON schema of the settings file."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@
 environment. The last choice is the secret file that this machine's agent is configured with.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 This module has the flags, the progress display and the output. The simulation itself is in `gossip.planning`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """Releases a node's spare copies and pinned layers after an uninstall, which would otherwise stay until they expire."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 `gossip` has the same function, but importing that package loads ZeroMQ, which most commands do not need.
 """
 
-from __future__ import annotations
-
 
 def host_port(host: str, port: object) -> str:
     """Return `host:port`, with brackets around an IPv6 address."""

@@ -1,7 +1,5 @@
 """Owns the tasks that outlive the call that started them. The event loop itself keeps only weak references to tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Any

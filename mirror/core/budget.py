@@ -15,8 +15,6 @@ memory, the parallel ranges, and `mirror.p2p.transfers.in_memory`.
 Connections are outside the budget too. Each open one with TLS takes 100 to 200 kB.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

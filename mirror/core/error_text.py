@@ -3,8 +3,6 @@
 aiohttp is slow to import, so its exceptions are recognized by their names and attributes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -8,8 +8,6 @@ status.
 Only the registry knows that an object does not exist. So in an outage the agent answers 503 instead of 404.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from enum import Enum

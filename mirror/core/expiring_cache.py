@@ -1,7 +1,5 @@
 """Bounded maps whose entries expire on the event loop's clock, which a simulation replaces."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@
 - XFS frees a deleted file in the background, and btrfs at its next commit, up to 30 seconds later.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

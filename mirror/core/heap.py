@@ -3,8 +3,6 @@
 Free memory that the heap keeps saves the kernel from mapping new pages for each chunk of a download.
 """
 
-from __future__ import annotations
-
 import ctypes
 from typing import Final
 

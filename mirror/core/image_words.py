@@ -7,8 +7,6 @@ tools, and `kubectl` prints such a broken name on one line with all the others.
 A bare number is skipped, because it is a count from `uniq -c`. An image with such a name needs its tag or registry.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import chain
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@
 process (`mirror.core.new_certificate`).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import ssl

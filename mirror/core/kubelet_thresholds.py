@@ -1,7 +1,5 @@
 """Parses the disk thresholds in a kubelet's configuration. It drops the rest, which can contain a password."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Writes a small file with one entry on each line."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -5,8 +5,6 @@ the socket, and still tries to send the handshake's last message. The caller get
 the failed write needs no traceback. This affects every https request with aiohttp, such as those for a Lease.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Any
 

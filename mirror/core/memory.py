@@ -4,8 +4,6 @@ The group's own figure for its usage is no help, because it includes the page ca
 any limit, and the kernel reclaims it when necessary.
 """
 
-from __future__ import annotations
-
 import mmap
 from math import inf
 from pathlib import Path

@@ -6,8 +6,6 @@ trusts nothing else. It is valid at any date, so a node's wrong clock does no ha
 Source: RFC 5280 section 4.1.2.5 (the date that means "no expiry").
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import UTC, datetime
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """A condition variable without a lock, for tasks of one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 

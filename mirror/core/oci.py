@@ -7,8 +7,6 @@ Sources: OCI distribution-spec 1.1 ("Pull", grammar of <name> and <reference>), 
 "Digests"), RFC 9110 section 14 (Range).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

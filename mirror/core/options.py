@@ -3,8 +3,6 @@
 Each `read_...` function takes a string and returns a value, or raises a ValueError that says what is allowed.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Recognizes a key or certificate that was pasted in place of its file's path, so that no message repeats it."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ These functions raise `OSError` instead, so that a lack of permission or a faili
 directory or a first start.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Strips comments, blank lines and a byte order mark from simple text files, such as lists of seeds."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

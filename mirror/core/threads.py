@@ -5,8 +5,6 @@ work, and another thread runs the work later. By then the caller may have closed
 descriptor number may belong to another file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -4,8 +4,6 @@ Waking up costs more CPU time than a typical periodic check. Gossip's heartbeats
 are sent, and arrive from other nodes, at the same moments.
 """
 
-from __future__ import annotations
-
 import time
 
 from gossip.protocol.ticks import next_tick

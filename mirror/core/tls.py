@@ -7,8 +7,6 @@ Go also reads every file in the directories of `SSL_CERT_DIR`, whereas OpenSSL f
 hash. The agent follows Go, so that a pod can use the trust store of its node, whatever the distribution.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -5,8 +5,6 @@ bytes of other blobs that the agent has sent so far. If the runtime bypasses the
 is complete.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from mirror.core.content.image_objects import image_objects

@@ -13,8 +13,6 @@ configuration*: the job opens a write for the image's configuration and sends no
 lacks can be locked, so a job that unpacks writes the configuration last.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from contextlib import AsyncExitStack, aclosing

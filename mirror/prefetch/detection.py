@@ -20,8 +20,6 @@ container. A rollback to a private image by digest is followed only if the agent
 This module does no I/O: the time and the state of the cluster are arguments.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Keeps prefetch jobs from filling the disk: before a download, and while it runs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Computes how full a disk is, so that prefetching can stop well before a kubelet starts to delete images."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.core.disk import Disk

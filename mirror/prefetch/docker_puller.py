@@ -3,8 +3,6 @@
 Only running containers count as use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

@@ -10,8 +10,6 @@ A paused job finishes the layer that it is unpacking, but starts no other. Its d
 the job's own image.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 

@@ -11,8 +11,6 @@ still has to pull it with its own credentials.
 This module does no I/O: the clock is passed in, and a callback wakes the worker.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Final

@@ -12,8 +12,6 @@ mechanisms make its pull wait:
   the layer is unpacked, the unpacking stalls, the job ends or the agent dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

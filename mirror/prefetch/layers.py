@@ -1,7 +1,5 @@
 """Lists the objects of an image for this node's platform. A node that holds all of them has a complete copy."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 

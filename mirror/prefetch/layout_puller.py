@@ -4,8 +4,6 @@ The puller requests the image through the agent's client listener, as a runtime 
 the agent serves this way, if it has space for them.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.core.content.image_objects import image_objects

@@ -6,8 +6,6 @@ node leads, and then asks that leader whether it is downloading. If the leader c
 on to request the blob. The coordinator then makes it a follower, unless the leader has stopped in the meantime.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ sooner. So this module compares the logins of each image: a file may be rewritte
 renew another registry's token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

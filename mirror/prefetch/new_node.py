@@ -12,8 +12,6 @@ the registry is down, it stages the digest that most nodes run.
 This module does no I/O: the time and the state of the cluster are arguments.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 

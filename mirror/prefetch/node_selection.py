@@ -1,7 +1,5 @@
 """Selects nodes for `skvaller prefetch --nodes`, and the lasting nodes, which get spare copies first."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 

@@ -16,8 +16,6 @@ replaced first. These limits apply to each repository, so that wrong predictions
 This module does no I/O: time is an argument.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ The check is an anonymous request to the registry. An image is treated as privat
 registry the operator's headers or client certificate.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

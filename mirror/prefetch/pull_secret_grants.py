@@ -6,8 +6,6 @@ repository that some node stores, runs or lists (`mirror.pull.access.password_ch
 Only agents in pods take part. Elsewhere the outage check passes with any grant, and this password may be no client's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

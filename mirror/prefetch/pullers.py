@@ -1,7 +1,5 @@
 """The interface through which the worker fetches images. See `runtime_puller`, `docker_puller` and `layout_puller`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from mirror.core.disk import NoSpaceError

@@ -18,8 +18,6 @@ happens to the lease depends on how the attempt ends:
 This module loads gRPC, so agents import it only when they need it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -11,8 +11,6 @@ old image. There are two checks of the new image:
   unconfirmed update does that request have the pod's own Authorization header.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ Docker pulls an image whether or not it is signed, so the agent can safely tell 
 clients never get that answer, because a signature checker would take an empty list to mean "unsigned".
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

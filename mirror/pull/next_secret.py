@@ -17,8 +17,6 @@ With `refused = "keep"`, even a valid password gets the last known image in thes
 Source: Kubernetes, pkg/kubelet/kuberuntime/kuberuntime_image.go (`PullImage`).
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING, Final
 

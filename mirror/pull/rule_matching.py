@@ -9,8 +9,6 @@
 5. The rule `*`.
 """
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 

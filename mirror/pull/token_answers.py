@@ -6,8 +6,6 @@ client decides by itself whether to repeat a POST as a GET.
 A token that the agent issues itself is just a Basic header in another form.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -29,8 +29,6 @@ Source: distribution's "Token Authentication Specification" and "OAuth2 Token Au
 internal/netpolicy.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

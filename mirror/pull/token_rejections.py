@@ -4,8 +4,6 @@ containerd sends a password in a POST, and repeats a rejected POST as a GET. Man
 lock an account after a few failed logins. Only requests with a login are remembered.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from typing import TYPE_CHECKING, Final

@@ -16,8 +16,6 @@ A response holds its share while its chunks are in memory. Once they come from a
 one, so a client that stalls there holds none. A stalled relay gives its share back when the listener disconnects it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ A push or a removal is *confirmed* once enough nodes have stored it (`mirror.pus
 An archive that is piped or compressed is first written to a *temporary copy* on disk (`mirror.push.archives`).
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager
 from functools import partial

@@ -14,8 +14,6 @@ Something is *confirmed* when enough such nodes have it. Usually that means two,
 `mirror.push` describes the whole push.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace

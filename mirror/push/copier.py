@@ -5,8 +5,6 @@ then reports that it is *ready*. If it cannot make a copy, it *declines*, so tha
 a copy that is not part of a running push, for example one that replaces a lost copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass

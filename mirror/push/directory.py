@@ -8,8 +8,6 @@ space. `mirror.push.collector` may end that period early or give the image a new
 the wall clock, so it begins again when the agent restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -9,8 +9,6 @@ repeated. `DELETE` makes it keep copies again. Both respond with:
   stopped keeping copies, because the other nodes have to learn of that.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from starlette.requests import Request

@@ -20,8 +20,6 @@ an image in many ways. A node that advertises only some of its images may use an
 while there is such a node (`Expiry.misses_uses`).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from dataclasses import replace

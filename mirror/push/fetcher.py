@@ -8,8 +8,6 @@ stores of nodes that have pulled it. A push must not use those stores, or it wou
 pushed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing, suppress

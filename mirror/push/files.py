@@ -16,8 +16,6 @@ The directory may be on a slow network volume. File calls therefore run in `File
 does not need.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

@@ -14,8 +14,6 @@ The exception applies only once the repository has had the subject (`Image.is_at
 before its subject, and cosign can keep signatures in a repository of their own, where the subject never appears.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

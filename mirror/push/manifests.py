@@ -8,8 +8,6 @@ must be exact and unique: containerd's JSON decoder ignores case, so it could se
 Source: OCI image-spec 1.1, manifest.md, image-index.md and descriptor.md.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any, Final

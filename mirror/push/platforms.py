@@ -1,7 +1,5 @@
 """Gossips the platforms of this node's pushed images, so that any node can list them without reading a manifest."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING

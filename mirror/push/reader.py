@@ -8,8 +8,6 @@ A damaged blob is deleted, and this node's copies of the images that need it are
 longer counts as a holder of those images, so ordinary replication repairs them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

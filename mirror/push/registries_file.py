@@ -6,8 +6,6 @@ the names here, and `skvaller configure` reads them. A registry stays listed for
 it, also after its images are removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -16,8 +16,6 @@ Blobs belong to no repository. A client that finds a blob skips the upload, and 
 that the client pushes. An index may likewise list a manifest of another repository.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Copies pushed images into an archive, with all their platforms and referrers."""
 
-from __future__ import annotations
-
 import io
 from typing import TYPE_CHECKING, Any
 

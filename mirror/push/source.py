@@ -14,8 +14,6 @@ A pull of a pushed name follows three rules:
 - A client gets a manifest only from a repository that has it. `mirror.push.repositories` lists the exceptions.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase

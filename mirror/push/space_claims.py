@@ -1,7 +1,5 @@
 """Decides which extra copies of a lasting node (`mirror.push.lasting`) give up their space to the running task."""
 
-from __future__ import annotations
-
 import math
 from contextvars import ContextVar
 from typing import Final, NamedTuple

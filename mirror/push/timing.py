@@ -1,7 +1,5 @@
 """The durations of replication, and the clock that measures them."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ It is derived from the cluster secret, and authorizes only operations on pushed 
 prefetching them, pulling them from the push port for CI jobs, and draining a node.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ the registry's token server. So with push on, every token request comes to the a
 one with the push token gets an anonymous token.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

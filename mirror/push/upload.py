@@ -1,7 +1,5 @@
 """Writes one pushed blob into the directory of the setting `push_dir`, and hashes it while it is written."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -3,8 +3,6 @@
 A *variant* is one image manifest of an image: that of a platform, an attestation or an artifact. Nothing here does I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Functions for files that are named by digest, `blobs/sha256/<hex>`, as in containerd and in an OCI layout."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

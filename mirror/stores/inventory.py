@@ -5,8 +5,6 @@ can be missing too: containerd does not fetch a layer that it has already unpack
 it deletes the layers that it did fetch.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Decides which blobs an OCI layout keeps: the most recently used ones, within a size limit. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 

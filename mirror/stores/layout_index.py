@@ -7,8 +7,6 @@ Source: OCI image-spec 1.1, image-layout.md ("index.json file") and annotations.
 format of `org.opencontainers.image.ref.name`. The agent writes the full name, `registry/repository:tag`.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Watches an OCI layout directory with inotify. Without inotify, it lists the directory every `RESCAN_INTERVAL_S`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

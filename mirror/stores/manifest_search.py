@@ -4,8 +4,6 @@ A store keeps no media types, and may have many thousands of objects. So the sea
 the first manifest.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Tells a store's reader when the origins of objects need to be read or recorded (`mirror.p2p.cluster.links`)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

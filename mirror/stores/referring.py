@@ -6,8 +6,6 @@ directory's small files, which takes about 10 µs per file if they are in the pa
 Source: OCI image-spec 1.1, manifest.md (`subject`).
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

@@ -3,8 +3,6 @@
 A store hashes only those objects, so a pull that works at its first attempt costs no hashing.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from cachetools import FIFOCache

@@ -1,7 +1,5 @@
 """The record that a store keeps for each tag, and the events that follow from a change of those records."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

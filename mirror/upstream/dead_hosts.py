@@ -3,8 +3,6 @@
 A slow server still accepts connections and acknowledges requests at once, because its kernel does that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import sys

@@ -10,8 +10,6 @@ refusal, so the cluster would lose the mirror and gain nothing.
 Source: containerd 2.4.4's docs/destination-policy.md.
 """
 
-from __future__ import annotations
-
 import errno
 from enum import Enum
 from ipaddress import IPv6Address, ip_address, ip_network

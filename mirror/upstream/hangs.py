@@ -15,8 +15,6 @@ A slow server may count each request with a wrong password as a failed login. So
 followed by only one other, shortly before the server would count as hung: its witness, or else a repetition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from functools import partial

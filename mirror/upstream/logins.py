@@ -9,8 +9,6 @@ A password is not assigned to an endpoint. The runtime chooses it by the image's
 the same one to the registry and to its caches. `mirror.upstream.mirrors` decides which mirrors get credentials at all.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from typing import Final

@@ -5,8 +5,6 @@ connections to a distant server spend most of their time waiting for first bytes
 It gains nothing if the server is near, or if the reader or the CPU limits the download.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@ registry. The token follows the redirect if all of these hold:
 - The redirect does not lead from https to http.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

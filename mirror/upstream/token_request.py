@@ -4,8 +4,6 @@ Source: distribution's "Token Authentication Specification" (GET) and "OAuth2 To
 core/remotes/docker/authorizer.go (`doBearerAuth`).
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

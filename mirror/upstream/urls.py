@@ -7,8 +7,6 @@ with `urljoin`.
 Source: RFC 9110 sections 4.2 (http and https URIs), 4.3.1 (origin) and 10.2.2 (Location).
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ network namespace, and its agent is limited by a control group. The clients beha
 (`tests.benchmark.herd_client`) and are not limited. Needs root and the lab's tools. Exits with 1 if a budget is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -7,8 +7,6 @@ and containerd runs outside it. The pod spins on every core, also during the dir
 lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

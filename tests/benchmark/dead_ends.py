@@ -11,8 +11,6 @@ An image has 12 small layers. Figures are medians of all rounds. The pull before
 includes the effect of the machine's other work. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -3,8 +3,6 @@
 Many kernels lack netem. So each node gets a pair of TUN devices, and this module's program passes the packets on.
 """
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import os

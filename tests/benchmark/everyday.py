@@ -10,8 +10,6 @@ server and its blob store is delayed. Before a pull, the registry closes all con
 time is that of the agent on the pulling node.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

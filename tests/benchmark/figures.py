@@ -3,8 +3,6 @@
 A figure over its budget is marked, but is not an error, because the machine may be slow or busy.
 """
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 from typing import TYPE_CHECKING

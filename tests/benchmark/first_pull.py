@@ -16,8 +16,6 @@ With `--pins` real runtimes discard layers, and agents pin each layer before the
 that pin a layer only when its file appears. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -7,8 +7,6 @@ best of several rounds, in the thread's CPU time, which reduces the effect of th
 shows how fast the machine is.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

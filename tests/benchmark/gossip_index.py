@@ -7,8 +7,6 @@ Each member holds a sample of the keys, whose popularity follows Zipf's law. So 
 most have a few. Each call is timed separately, with a clock that itself costs about 0.05 us.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

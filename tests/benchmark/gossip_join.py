@@ -12,8 +12,6 @@ an upper bound on how long the code blocks the loop. Objects from before the joi
 as in the agent.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -13,8 +13,6 @@ to join, so the minimum time for that is shown separately. On its own machine a 
 takes about two minutes, and gives up after six.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

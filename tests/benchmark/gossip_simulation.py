@@ -16,8 +16,6 @@ Simulated time shows what the protocol does, and leaves out the time that nodes 
 and `stalls` each take about a quarter of an hour.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

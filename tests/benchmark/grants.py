@@ -4,8 +4,6 @@ Each repository has a lasting password, and more short-lived ones than it has sp
 all the keys that a large cluster shares. The baseline is the same agent without grants.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -10,8 +10,6 @@ It starts at START (Unix time in seconds) and prints one line of JSON: the pull'
 of fallbacks (`aside`), and the longest time that the mirror took to respond or fail.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

@@ -1,7 +1,5 @@
 """Plots the share of nodes that have the image over time, as SVG, with one line per scene."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 WIDTH, HEIGHT = 860, 420

@@ -31,8 +31,6 @@ which are simulated, and `herd_flows` describes the network model. Nodes need CP
 start together do so within 100 ms.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -7,8 +7,6 @@ CPU is the process's user and kernel time, which stays accurate on a busy machin
     python -m tests.benchmark.idle [--agents N] [--seconds N]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -6,8 +6,6 @@ It runs on the ordinary cluster, with TLS, containerd 2 and default settings. Th
 nodes, and the figures are medians. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

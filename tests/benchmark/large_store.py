@@ -8,8 +8,6 @@ agent has become idle. The sides take turns, each with a copy of the same databa
 Needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import compileall

@@ -11,8 +11,6 @@ It then times the claim itself, alternating between an open connection and a new
 claims rarely, and the cluster has more members than it probes in the 30 s for which a connection is kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import http.client

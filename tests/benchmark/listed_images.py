@@ -6,8 +6,6 @@ of its own. CPU is the process's user and kernel time. This needs root.
     python -m tests.benchmark.listed_images [--names N] [--counts N]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

@@ -6,8 +6,6 @@ It serves from the image layout in LAYOUT. With a peer's URL it relays everythin
 The port serves both TLS and plain HTTP.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from pathlib import Path

@@ -12,8 +12,6 @@ The clients have their own core, so that the figures do not include their waits 
 and two cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Skvaller and Spegel behind one interface, so that `tests.benchmark.versus` can give both the same work."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

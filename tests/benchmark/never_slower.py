@@ -12,8 +12,6 @@ chart's CPU request. The registry has TLS in those conditions, because decryptin
 Needs root, nginx and the lab's tools. Exits with 1 if a condition misses its budget.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

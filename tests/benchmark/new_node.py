@@ -11,8 +11,6 @@ from the timestamps in its logs. It needs what `tox -e k8s-cluster` needs.
     python -m tests.benchmark.new_node [--rounds N] [--against COMMIT] [--ready SECONDS] [--preloaded]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

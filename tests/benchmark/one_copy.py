@@ -10,8 +10,6 @@ With `--slow`, each of those nodes in turn gets a tenth of the rate, until the o
 An agent's memory is the peak of its resident set plus its files in memory. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """Builds images of ordinary size from this machine's programs, so that unpacking costs what it really does."""
 
-from __future__ import annotations
-
 import random
 import zlib
 from functools import cache

@@ -7,8 +7,6 @@ the figures are the agents' waits. Each outage has its own registry name. All ru
 and share their images' layers. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -7,8 +7,6 @@ turns, and `--against` adds the agents of a commit. With encryption, the client 
 figures of downloads are medians. Needs root, curl and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

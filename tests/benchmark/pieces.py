@@ -7,8 +7,6 @@ direction. Their clients are curl. For each speed and method it prints two media
 F/u (the layer's time over one link), and the CPU of all agents per GB delivered. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -9,8 +9,6 @@ containerd's settings and skopeo's options are read from the guide. igzip and mk
 and are not installed. Needs root, the lab's tools, Go for the newest containerd, and a kernel with EROFS.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -11,8 +11,6 @@ because they share this machine's disk. The baseline is a simultaneous pull on a
 root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

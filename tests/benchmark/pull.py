@@ -7,8 +7,6 @@ the link to the registry to `--mbit`, like a site's uplink. Nodes reach each oth
 round runs both pulls, one after the other. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

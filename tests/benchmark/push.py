@@ -4,8 +4,6 @@ curl sends the same file to both, in turns, as one PUT. Both hash it and sync it
 upload; the copy to a second node comes on top of it. Memory is the growth of the agent's peak resident set.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -4,8 +4,6 @@ Four agents run on this machine. The names are tags of different images in one r
 agent that holds none of them. With `--signed`, every second name is the signature of an image.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ The CPU figure covers both the server and the relay. The client is curl. `no rel
 source nginx directly. Needs root, curl, go and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import subprocess

@@ -17,8 +17,6 @@ All nodes share this machine's cores and unpack at the same time. That slows the
 cluster. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hashlib

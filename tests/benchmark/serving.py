@@ -5,8 +5,6 @@
 The agent is complete, with its rules, metrics and log. Needs root, gcc and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from pathlib import Path

@@ -16,8 +16,6 @@ one repository for every `OBJECTS_PER_REPOSITORY` objects, in one of `VERSIONS` 
 nodes have the same version, which is the worst case.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """Runs a few real agents on loopback, each with a containerd content directory but no containerd."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import secrets

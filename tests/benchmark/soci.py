@@ -7,8 +7,6 @@ mirror in its own settings. Four nodes pull the same image one after the other, 
 its layers the registry sent. Needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -6,8 +6,6 @@ which needs root. containerd itself does not run, since the agent needs only its
     python -m tests.benchmark.start [--objects N] [--cpu PART]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hashlib

@@ -6,8 +6,6 @@ The agent requests the blob once and spools it, while Go fetches it once per rea
 relays a peer's bytes without the spool. The CPU figure is that of the fetching side. Needs root, gcc, go and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import time

@@ -11,8 +11,6 @@ Skvaller runs twice: with its defaults, and with `encrypt = false`. The figures 
 and the lab's tools, and fetches containerd 2.1. For Spegel, which rejects that version, it builds the newest with Go.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """The contract between a gossip node and its transport. Any other implementation must pass these tests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

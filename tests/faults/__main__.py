@@ -3,8 +3,6 @@
 python -m tests.faults [--seed N] [--way PART-OF-A-NAME] [--site PART-OF-A-NAME] [--tries N]
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

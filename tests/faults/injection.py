@@ -4,8 +4,6 @@ A *call site* is a line in `mirror/` that calls the kernel or a thread pool, dir
 wraps those calls. It records which sites are reached, and fails the n-th call at one of them.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import errno
 import fcntl

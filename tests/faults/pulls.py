@@ -1,7 +1,5 @@
 """The ways to pull a blob. Each of them must survive any single fault."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import ExitStack, aclosing

@@ -3,8 +3,6 @@
 python -m tests.faults.roll_out CASE
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

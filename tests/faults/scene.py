@@ -2,8 +2,6 @@
 containerd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

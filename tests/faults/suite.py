@@ -4,8 +4,6 @@ Each way of pulling first runs without a fault, which shows the call sites that 
 is injected in `TRIES` ways of pulling that the seed selects, at the first call or a later one.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """No single failed system call fails a pull, produces a wrong byte, or leaks a resource."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

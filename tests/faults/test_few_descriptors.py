@@ -1,7 +1,5 @@
 """With a low limit on open files, 300 simultaneous pulls all succeed, if necessary by falling back to the registry."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import sys

@@ -1,7 +1,5 @@
 """An agent survives a period in which no thread accepts its work, and catches up afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor

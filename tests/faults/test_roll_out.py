@@ -1,7 +1,5 @@
 """In any order of arrival at a rollout, every node gets the right bytes, and the registry sends them once."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A request that times out at any of its waits leaves nothing behind in a real agent, and the next pull succeeds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import count

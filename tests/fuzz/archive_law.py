@@ -1,7 +1,5 @@
 """The property that `skvaller load` must satisfy for any input, and a generator of damaged archives to test it with."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

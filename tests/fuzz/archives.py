@@ -6,8 +6,6 @@ Without options it runs for a minute. An input is either a raw archive or the se
 `tests.fuzz.archive_law`. A failure prints the path of its input. Pass that path as the only option to repeat it.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import tempfile

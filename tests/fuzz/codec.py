@@ -8,8 +8,6 @@ the payload are replaced. The codec may raise only `DecodeError`. A message that
 Pass that path as the only option to repeat it.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import tempfile

@@ -4,8 +4,6 @@ A request is passed to the ASGI app as uvicorn would pass it, in front of a sour
 may reach the source. The response must follow the specification: the right bytes, or an OCI error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

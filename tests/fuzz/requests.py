@@ -7,8 +7,6 @@ a valid request with one part replaced. The property is in `tests.fuzz.request_l
 input. Pass that path as the only option to repeat it.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from importlib import import_module

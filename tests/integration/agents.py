@@ -1,7 +1,5 @@
 """Starts real agents on the lab's nodes as an operator would, and waits for them to reach a given state."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs and controls a faulty server (`tests.integration.bad_server`) on a machine of the lab."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace

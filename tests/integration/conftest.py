@@ -1,7 +1,5 @@
 """Provides the `lab` fixture, orders the test files, and reports the lab's logs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """The oras client, from PATH or fetched once."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

@@ -5,8 +5,6 @@
 Prints the SHA-256 of each body in hexadecimal, one per line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import sys

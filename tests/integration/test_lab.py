@@ -1,7 +1,5 @@
 """Tests the lab itself, which the other integration tests depend on."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -7,8 +7,6 @@ only once it is listed there, so that the runtime's request comes first and meet
 requests next to that file, so that the fault can wait for it. It prints one `Ending` per digest, as JSON.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import socket

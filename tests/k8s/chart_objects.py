@@ -1,7 +1,5 @@
 """Renders the chart, and picks objects, containers and mounts from the result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The chart's default values, and how helm merges others into them. They need no helm."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import yaml

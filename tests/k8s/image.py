@@ -4,8 +4,6 @@ Images and their layers stay in a storage of their own in the tests' cache. Only
 ends with the hash of the build's inputs, so all processes share one build of the same sources.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

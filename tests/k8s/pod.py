@@ -5,8 +5,6 @@ DaemonSet. The parts that need a cluster are substituted: the Secret's file, the
 seeds' addresses for a DNS name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Writes the files that are generated from the chart and from k8s/values: `python -m tests.k8s.render_manifests`."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 from textwrap import indent
 from typing import Final

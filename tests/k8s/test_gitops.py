@@ -1,7 +1,5 @@
 """The chart as GitOps tools use it: rendered and applied whole, with values from a repository."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

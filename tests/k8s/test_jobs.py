@@ -1,7 +1,5 @@
 """The chart's job agents."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any, Final
 

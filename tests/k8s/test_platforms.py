@@ -1,7 +1,5 @@
 """The value `platform`, and which of its node's files the agent sees."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The chart's values for pushed images."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The cluster secret when the chart is upgraded: helm looks the old one up in the Kubernetes API."""
 
-from __future__ import annotations
-
 import base64
 import json
 import threading

@@ -1,7 +1,5 @@
 """Finds the programs that these tests need. Debian has no helm, so that is fetched or built once, and cached."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ the code and the Python of the test run. The boot stops at basic.target, so none
 time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

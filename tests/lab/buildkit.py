@@ -5,8 +5,6 @@
 That builds it once from the Go module proxy, which takes minutes, and keeps it in the user's cache directory.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Fetches or builds test tools once, and keeps them in the user's cache directory until someone deletes them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Limits a process's CPU, tasks or memory with Linux cgroups (v1 or v2)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

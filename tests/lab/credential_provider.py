@@ -1,7 +1,5 @@
 """A stand-in for the kubelet's credential provider, for agents and for real kubelets. It contacts nothing."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node's own disk. It is in a sparse file, so only the bytes that a test writes use space on this machine."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

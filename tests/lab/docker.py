@@ -7,8 +7,6 @@ The engines are Debian's packages, which are downloaded once and never installed
 data root and no name server. Docker Hub's names resolve to the lab's gateway, where `docker_hub` listens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Watches and slows down a node's download of one layer."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """One HTTPS server of a hosted registry. It counts what it sends, and can fail for all clients or only for agents."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import asynccontextmanager, contextmanager

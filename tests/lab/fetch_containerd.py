@@ -9,8 +9,6 @@ one there to update it. The names refer to the origin, because the versions behi
 The choice is the first containerd on PATH, because containerd finds its shim there, and child processes inherit it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

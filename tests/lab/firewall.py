@@ -1,7 +1,5 @@
 """Drops packets that arrive at a node."""
 
-from __future__ import annotations
-
 from tests.lab import Node
 
 

@@ -1,7 +1,5 @@
 """Runs a real forward proxy that requires a login, Squid or Tinyproxy, as in a company network."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import asynccontextmanager
 from pathlib import Path

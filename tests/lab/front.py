@@ -1,7 +1,5 @@
 """The HTTP proxy in front of a lab registry. It records every request, and issues tokens if the registry uses them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

@@ -8,8 +8,6 @@
 Each part has `requests`, `bytes_sent()` and `async with part.failing(failure, agent_only=False)`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

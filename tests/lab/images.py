@@ -1,7 +1,5 @@
 """Builds test images whose layers hold seeded random bytes."""
 
-from __future__ import annotations
-
 import json
 import platform
 import random

@@ -1,7 +1,5 @@
 """`Lab`, which owns a test network and the nodes and registries on it, and stops them all at the end."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING

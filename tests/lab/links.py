@@ -1,7 +1,5 @@
 """Limits the rate of a node's link."""
 
-from __future__ import annotations
-
 from tests.lab.node import Node
 from tests.lab.process import run
 

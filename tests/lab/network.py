@@ -5,8 +5,6 @@ however the run ends. All names and addresses contain that number, so the next r
 what a crashed run left behind.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A node of the lab: a network namespace, a containerd, and the clients that pull images on it."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -3,8 +3,6 @@
 It is built once from the Go module proxy and kept in the user's cache directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 from contextlib import asynccontextmanager

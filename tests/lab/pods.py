@@ -1,7 +1,5 @@
 """Creates pods and containers on a lab node through CRI, as a kubelet does."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

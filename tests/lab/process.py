@@ -1,7 +1,5 @@
 """Starts, stops, kills and pauses programs during a test, and keeps their output for the report."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Records the TCP payload between two nodes, as a switch's port mirror would."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs a real docker-registry, public or private, behind a proxy (the front) that counts the bytes it sends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ If something is missing, the test is skipped with a message that says what to in
 it fails instead, because a skipped test would go unnoticed there.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 It uses those of `tests.lab.fetch_containerd`, which are fetched first if needed. Arguments are passed on to pytest.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

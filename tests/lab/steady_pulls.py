@@ -1,7 +1,5 @@
 """Pulls new images on nodes all the time, while a test replaces their agents."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """An agent that gets SIGTERM leaves the cluster, finishes its uploads, and receives no new requests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 `python -m tests.manual_pages.metrics` updates the table in `docs/reference/metrics.md`.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

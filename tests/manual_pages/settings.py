@@ -3,8 +3,6 @@
 `python -m tests.manual_pages.settings` writes them.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import MISSING
 from pathlib import Path

@@ -3,8 +3,6 @@
 `python -m tests.manual_pages.values` writes them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -4,8 +4,6 @@ A change counts as noticed only if a test fails in the present run. An outdated 
 for example after an edit to a support module or to a caller. Delete its directory then.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 

@@ -7,8 +7,6 @@ Some statements stay as they are, because they guard nothing: assertions, and th
 first assignment to a name, because without it the next use would merely crash.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import hashlib

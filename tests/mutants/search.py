@@ -1,7 +1,5 @@
 """Searches for a test that fails with each change, and passes without it. Such a test is the change's killer."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor, as_completed

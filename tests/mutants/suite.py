@@ -1,7 +1,5 @@
 """Collects the quick tests once, and runs any of them in a forked child, with or without a change."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The checked-in dashboard matches its generator, and the alert rules pass their promtool tests."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

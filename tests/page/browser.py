@@ -1,7 +1,5 @@
 """Opens the live page in a headless Chromium, and records errors and requests to other origins."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import asynccontextmanager, suppress

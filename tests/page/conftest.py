@@ -1,7 +1,5 @@
 """Provides the option that keeps screenshots, and a lab that does not disturb other tests' browsers."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

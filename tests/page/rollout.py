@@ -3,8 +3,6 @@
 `python -m tests.page.rollout` runs the rollout and writes the picture, an SVG that is animated by CSS alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """A throttled registry and a large layer, so that a download by many nodes lasts long enough to be observed."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The live page in a real browser: ten real agents that pull, and a thousand simulated ones."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Pushed images on the live page."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from unittest.mock import Mock

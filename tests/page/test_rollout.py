@@ -1,7 +1,5 @@
 """The README's picture is small and self-contained, and has a version without animation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from xml.etree import ElementTree
 

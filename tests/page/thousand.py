@@ -3,8 +3,6 @@
 `python -m tests.page.thousand` serves it for viewing in a browser.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

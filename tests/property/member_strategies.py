@@ -1,7 +1,5 @@
 """Hypothesis strategies for members, and for the fields that messages share with them."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from gossip.state.epoch import Epoch

@@ -1,7 +1,5 @@
 """Properties of the codec: decoding inverts encoding, and arbitrary bytes raise only `DecodeError`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import orjson

@@ -3,8 +3,6 @@
 tracemalloc measures how much a second, longer round of random messages adds to what the first round allocated.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import random

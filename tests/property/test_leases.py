@@ -1,7 +1,5 @@
 """A coordinator keeps its guarantees under any sequence of claims, renewals, releases and node failures."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

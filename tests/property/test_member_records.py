@@ -4,8 +4,6 @@ Each generated address is either a loopback address or invalid, and each port is
 reach neither a name server nor another program.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

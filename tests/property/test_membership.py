@@ -1,7 +1,5 @@
 """Properties of the membership that hold for records in any order, duplicated or late."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ run against it in a separate process. An edit that no longer matches the source 
 become an exact copy. `tests.mutants` makes the changes that only drop an operand or negate a condition.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest

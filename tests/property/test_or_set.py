@@ -1,7 +1,5 @@
 """The OR-set satisfies the CRDT laws and agrees with the textbook OR-set, on random histories."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest

@@ -4,8 +4,6 @@ Each mutant is a copy of the packages with one edit. `tests.mutants` makes the c
 remove a `raise`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest

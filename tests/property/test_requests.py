@@ -1,7 +1,5 @@
 """Whatever a client sends, the registry API passes on no invalid request and responds as the specification says."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

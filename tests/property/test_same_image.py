@@ -1,7 +1,5 @@
 """Pods get the last known image in a lasting outage, and in no other trouble. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import pairwise

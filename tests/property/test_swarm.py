@@ -3,8 +3,6 @@
 Whatever is requested, lost and sent, every node gets all pieces, and only from nodes that have more than it does.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

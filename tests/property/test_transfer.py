@@ -1,7 +1,5 @@
 """A state transfer delivers any sets unchanged, in parts of bounded size."""
 
-from __future__ import annotations
-
 import gc
 from typing import TYPE_CHECKING
 

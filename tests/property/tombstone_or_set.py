@@ -3,8 +3,6 @@
 Source: Shapiro et al., "A comprehensive study of convergent and commutative replicated data types", section 3.3.5.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 Tag = tuple[object, ...]

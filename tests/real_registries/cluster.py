@@ -9,8 +9,6 @@ neither. A *setup* is one way to pull one image, and `Cluster.compare` tries all
 4. If a rule is the documented remedy for a refusal, the puller gets the last known image with that rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Provides `--agents` and the fixtures, and prints the table at the end of the run."""
 
-from __future__ import annotations
-
 import pytest
 import pytest_asyncio
 

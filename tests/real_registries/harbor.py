@@ -3,8 +3,6 @@
 It has no portal. Its job service and its scanner are fixed answers of nginx, so a job or a scan starts and never ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

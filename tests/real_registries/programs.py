@@ -3,8 +3,6 @@
 Distribution and zot are built once from the Go module proxy. Harbor is not built here, and must be provided.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

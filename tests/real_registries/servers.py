@@ -3,8 +3,6 @@
 A server's name is its machine's address, so no name is looked up and none can lead outside the lab.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

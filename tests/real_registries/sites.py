@@ -1,7 +1,5 @@
 """Builds the clusters of the tests: a server, the origin behind it, the nodes, and the setups."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING

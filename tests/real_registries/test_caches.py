@@ -1,7 +1,5 @@
 """A real Distribution or zot is a pull-through cache, and it or the registry behind it fails."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.real_registries.cluster import KEEP_DELETED

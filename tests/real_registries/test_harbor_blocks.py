@@ -1,7 +1,5 @@
 """A real Harbor prevents vulnerable images. It lets an index pass, and answers 412 for the platform's manifest."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The parts of a real Harbor hang, one at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.real_registries.sites import ALL

@@ -1,7 +1,5 @@
 """The parts of a real Harbor stop, one at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.real_registries.cluster import KEEP_DELETED

@@ -4,8 +4,6 @@ Each test has a new Harbor, because time changes its answers: it checks the regi
 stores an incomplete index after about seven.
 """
 
-from __future__ import annotations
-
 from tests.real_registries.cluster import KEEP_DELETED, Setup
 from tests.real_registries.sites import MIRROR, PROXY, PROXY_SECRET
 

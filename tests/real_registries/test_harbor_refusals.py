@@ -1,7 +1,5 @@
 """A real Harbor works, and refuses images that a node holds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.real_registries.cluster import KEEP_REFUSED, Setup

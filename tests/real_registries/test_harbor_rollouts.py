@@ -3,8 +3,6 @@
 Harbor passes each request for the tag on to the registry behind it, which may limit them.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.real_registries.cluster import Setup

@@ -1,7 +1,5 @@
 """Two teams have a private project each in a real Harbor. The agents have a login for both, as after the tutorial."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

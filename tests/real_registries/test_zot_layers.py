@@ -4,8 +4,6 @@ The holder has only the manifests and configs, like a node that discards unpacke
 puller, because its request for a manifest would make zot fetch the image for both.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

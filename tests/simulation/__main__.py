@@ -4,8 +4,6 @@ A failing scenario is shrunk by removing steps, and is printed with the command 
 the failures. Without `--seeds` the arguments go to pytest, so that `tox -e simulation` accepts both forms.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import random

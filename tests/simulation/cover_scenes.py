@@ -1,7 +1,5 @@
 """Runs a test in a simulated cluster that keeps spare copies."""
 
-from __future__ import annotations
-
 from tests.simulation.cover_world import MINUTE, world
 from tests.support.simulated_time import run
 

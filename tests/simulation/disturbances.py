@@ -1,7 +1,5 @@
 """Simulated gossip clusters, and the random changes and faults that disturb them."""
 
-from __future__ import annotations
-
 import random
 
 from gossip.simulation import Faults, Simulation

@@ -1,7 +1,5 @@
 """Runs the random scenario of one seed, and shrinks it if it violates an invariant."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Its package is extracted from git and imported next to the current one. The two 
 passes through both codecs, as it does between processes.
 """
 
-from __future__ import annotations
-
 import importlib
 import shutil
 import sys

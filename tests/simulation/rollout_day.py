@@ -13,8 +13,6 @@ pull takes 30 s, and a pod is ready 30 s after its start. All images have the sa
 - CI jobs on four nodes, which pull 300 tags of a repository that a Deployment uses too.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import itertools

@@ -4,8 +4,6 @@ Each seed uses only a few kinds of fault ("swarm testing": Groce et al., ISSTA 2
 kind would mask. A scenario is plain data, so a failing one can be shrunk.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The stage tracks the ground truth: which members run, and which keys each has ad
 fault, every member must agree with it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

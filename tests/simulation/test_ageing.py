@@ -1,7 +1,5 @@
 """A cluster ages untended, and loses its registry and its lasting nodes. A test's name has its seed."""
 
-from __future__ import annotations
-
 import random
 from asyncio import get_running_loop, sleep
 

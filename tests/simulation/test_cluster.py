@@ -1,7 +1,5 @@
 """Simulated clusters keep their invariants under faults, and converge once the network has healed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

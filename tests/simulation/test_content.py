@@ -1,7 +1,5 @@
 """The time and traffic for replicating large sets, at the latencies of real networks."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.simulation import Faults, Simulation

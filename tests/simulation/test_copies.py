@@ -4,8 +4,6 @@ Images go in and out of use, nodes die and come back empty, kubelets delete what
 while the cluster is split in two. A failure names its seed, which reproduces it.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

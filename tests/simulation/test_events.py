@@ -1,7 +1,5 @@
 """Replaying a node's events gives exactly its members or a key's holders, under crashes, partitions and restarts."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

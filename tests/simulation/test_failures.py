@@ -3,8 +3,6 @@
 The limits are those that the package promises for clusters of any size.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A simulated rollout to two hundred nodes meets its budgets in every scene of `tests.benchmark.herd_simulation`."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.p2p.coordination import leases

@@ -1,7 +1,5 @@
 """A cluster of a hundred nodes, which is large enough to use the rings and small enough for every test run."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

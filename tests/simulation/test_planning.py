@@ -1,7 +1,5 @@
 """Runs planning scenarios with real replicas and with the reduced model, which must agree."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

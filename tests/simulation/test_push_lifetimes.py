@@ -4,8 +4,6 @@ The team never cleans up. `pytest tests/simulation/test_push_lifetimes.py -m rel
 prints the numbers of names and bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

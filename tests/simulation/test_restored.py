@@ -1,7 +1,5 @@
 """A node that is restored from a memory snapshot continues an epoch of which the other replicas have seen more."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.simulated_network import Port

@@ -1,7 +1,5 @@
 """In a rolling update, one node stops just when the previous one has started and is fetching the index from it."""
 
-from __future__ import annotations
-
 from gossip.protocol.anti_entropy import PART_S
 from gossip.simulation import Faults, Simulation
 

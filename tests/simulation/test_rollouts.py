@@ -1,7 +1,5 @@
 """A simulated day of rollouts, canaries, versions side by side and CI jobs: most of what nodes fetch is used."""
 
-from __future__ import annotations
-
 from tests.simulation.rollout_day import CI, DAEMON_SETS, SIDE_BY_SIDE, Day
 
 

@@ -1,7 +1,5 @@
 """Random scenarios keep the invariants. `tox -e simulation -- --seeds N` runs more of them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

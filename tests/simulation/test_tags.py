@@ -5,8 +5,6 @@ is one shared index without delay. A stopped agent's keys stay in it until the o
 tests/simulation/test_tags.py -k 7` repeats a seed.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.tag_world import (

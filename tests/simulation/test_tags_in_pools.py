@@ -1,7 +1,5 @@
 """Tags in a cluster whose nodes do not all hear the same: pools list different mirrors, or a partition parts them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

@@ -4,8 +4,6 @@ There is no next version yet. The newer nodes here run the current code with a h
 nodes drop messages of that version. `tests.unit.gossip.wire.test_codec` freezes the bytes of the current version.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Runs a storm, as described in `tests.storm`. Exits with 1 if the mirror failed a pull or served wrong bytes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

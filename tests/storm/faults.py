@@ -4,8 +4,6 @@ Only the registry and uplink faults affect the path from a node's containerd to 
 node too. So every pull that works without the mirror must also work with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

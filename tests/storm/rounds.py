@@ -1,7 +1,5 @@
 """One round of a storm: an image, one or two faults, and a pull on every node that does not have the image."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Sets up the nodes of a storm: several with an agent, and one control node without."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

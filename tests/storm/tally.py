@@ -1,7 +1,5 @@
 """Sums up the results of a storm's rounds."""
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """A registry that serves one object under every name, and records the credentials that it sees."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """Checks that a directory supports extended attributes, which some file systems do not."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

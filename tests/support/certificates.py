@@ -1,7 +1,5 @@
 """Writes the files for TLS between peers."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

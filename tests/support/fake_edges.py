@@ -1,7 +1,5 @@
 """The fakes with which `tests.support.nodes` builds agents: a store, the link to peers, and the registries."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

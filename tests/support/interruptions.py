@@ -1,7 +1,5 @@
 """Interrupts a coroutine at a chosen wait."""
 
-from __future__ import annotations
-
 import types
 from itertools import count
 

@@ -3,8 +3,6 @@
 It knows nothing of the agents. `may_get` is all that a client may get, and `is_covered` what it must get in an outage.
 """
 
-from __future__ import annotations
-
 from tests.support.teams import KEY, Image, Registry, Said
 
 AGENTS_LOGIN = "the agent's login"

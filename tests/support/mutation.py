@@ -1,7 +1,5 @@
 """Makes mutants, which are copies of the code with one bug each, and runs tests against them."""
 
-from __future__ import annotations
-
 import ast
 import os
 import shutil

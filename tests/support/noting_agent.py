@@ -1,7 +1,5 @@
 """One node's tag notes, with a store in a directory and an index in memory."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

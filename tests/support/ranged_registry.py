@@ -1,7 +1,5 @@
 """A registry with one blob, a token server and a blob store that limits each connection. Tests make them misbehave."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Runs real HTTP servers in the test's process: the agent's own server, and one that sends scripted responses."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Stands in for gossip with one index that all agents share without delay."""
 
-from __future__ import annotations
-
 from mirror.p2p.cluster.keys import group_of
 
 

@@ -3,8 +3,6 @@
 Use it for code that does not communicate through sockets. A run that would wait forever fails immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors

@@ -1,7 +1,5 @@
 """Lists the product's modules, without the generated ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]

@@ -1,7 +1,5 @@
 """Runs a generator that does its work in steps to completion."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ The agents have their own wiring, token endpoint and registry client. Only the l
 `Registry.exchange`. A `Client` logs in and pulls as containerd does, but never falls back to the registry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

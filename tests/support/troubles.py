@@ -1,7 +1,5 @@
 """Registry trouble as a point in several dimensions, and a kubelet that pulls through it."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import random

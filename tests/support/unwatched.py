@@ -1,7 +1,5 @@
 """A progress display that shows nothing, for pulls with the demo's client."""
 
-from __future__ import annotations
-
 
 class Unwatched:
     """A `mirror.commands.demo.client.ProgressObserver` that ignores all updates."""

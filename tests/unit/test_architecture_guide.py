@@ -1,7 +1,5 @@
 """The modules, classes and functions that the architecture guide names are there."""
 
-from __future__ import annotations
-
 import re
 from functools import reduce
 from importlib import import_module

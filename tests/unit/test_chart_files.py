@@ -1,7 +1,5 @@
 """Checks the chart's values against their schema and the templates, as far as that is possible without helm."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import fields

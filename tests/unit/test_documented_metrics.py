@@ -1,7 +1,5 @@
 """The page of metrics, the dashboard and the alerts know what an agent exports, all of it and nothing else."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import fields

@@ -4,8 +4,6 @@ That each of them is documented as well is held here for commands and ports; `te
 `test_documented_metrics` and `test_chart_files` do it for the others.
 """
 
-from __future__ import annotations
-
 import re
 from configparser import ConfigParser
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """The cache of test tools stores each tool completely and only once, and the lab chooses its containerd from it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

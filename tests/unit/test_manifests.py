@@ -1,7 +1,5 @@
 """The deployment files use only settings and flags that exist. `tests/k8s` tests the rest of them with helm."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import tomllib

@@ -1,7 +1,5 @@
 """Tests `/livez` and `/readyz` on the agent's client port."""
 
-from __future__ import annotations
-
 import aiohttp
 from starlette.applications import Starlette
 

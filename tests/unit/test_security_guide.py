@@ -1,7 +1,5 @@
 """The tables of who gets what name a test for each of their claims, and no page teaches an unsafe habit."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 

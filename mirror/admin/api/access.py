@@ -8,8 +8,6 @@ itself allows it, because the commands for pushed images need both.
 The live page's static files stay open, so that the page can show the refusal.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import TYPE_CHECKING, Final

@@ -7,8 +7,6 @@ It is for a `skvaller configure` that does not know the agent's settings, and fo
 because a rootless podman needs the certificate too. Only root and the agent's user change the key.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import TYPE_CHECKING

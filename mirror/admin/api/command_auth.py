@@ -7,8 +7,6 @@ Another process can intercept a proof, for example by listening on the agent's p
 command at the same agent until the proof expires. It cannot use the proof for another agent or another command.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.p2p.cluster.members import Target

@@ -14,8 +14,6 @@ registry could name one of these routes as its token server, and the runtime wou
 request with a body is refused too. An error is `{"error": "<one sentence>"}` with status 400 or 403.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Protocol
 

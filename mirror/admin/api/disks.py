@@ -1,7 +1,5 @@
 """Reports the agent's directories whose disk is too full for writing, and the thresholds behind that limit."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.config.settings.store_choice import CONTAINERD, LAYOUT

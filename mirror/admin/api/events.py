@@ -10,8 +10,6 @@ Each event's data is the JSON of the view of that name (`mirror.admin.api.views`
 "Server-sent events" in the HTML standard.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

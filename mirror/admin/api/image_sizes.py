@@ -3,8 +3,6 @@
 GET /-/image-sizes?digest=sha256:...&digest=...   on the peer port: the sizes of images that this node has
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.admin.api.handler import ApiRequestError

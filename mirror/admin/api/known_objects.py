@@ -4,8 +4,6 @@ Objects that passed through this node recently take precedence, because the user
 output. If none of them matches, the whole index is searched.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Reports where the agent logs in on behalf of its clients. The report has neither user names nor passwords."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.threads import in_thread_or_here

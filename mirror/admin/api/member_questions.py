@@ -1,7 +1,5 @@
 """Requests JSON from other members on their peer port, for views that need data which is not gossiped."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol

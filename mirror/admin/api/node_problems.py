@@ -4,8 +4,6 @@ They are not among the agent's own problems, because an agent cannot tell a stop
 autoscaler runs, some node has always left.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.coverage.totals import name_list, some_names

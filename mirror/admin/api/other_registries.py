@@ -3,8 +3,6 @@
 For example, `demo/python` refers to Docker Hub, but the user may have meant `registry.example/demo/python`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.oci import DOCKER_HUB

@@ -6,8 +6,6 @@
 Every local client may ask. It learns and changes only what concerns a password that it has, as with a pull.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

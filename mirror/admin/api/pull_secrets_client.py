@@ -4,8 +4,6 @@ Any local user could take the port of a stopped agent. So the kernel has to conf
 The passwords then go by TLS to the certificate that this program has named, or without one over the same connection.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Words what is wrong with the pushed images, for both `skvaller images` and the live page."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:

@@ -9,8 +9,6 @@ registry resolved a tag to that manifest. It asks by digest, so a tag that has m
 manifest suggests a different registry, but the image may also have been deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

@@ -15,8 +15,6 @@ Figures by source count a layer under the source at which it started. The saving
 really sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import asdict, dataclass, fields
 from itertools import islice

@@ -3,8 +3,6 @@
 A search reads the agent's memory. It contacts another node only for the manifest of a running image without a tag.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from contextlib import suppress

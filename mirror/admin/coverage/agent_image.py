@@ -7,8 +7,6 @@ from a directory that is named after the pod's sandbox, and the CRI lists the co
 advertises the digest that it finds, because agents run different images during an upgrade.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

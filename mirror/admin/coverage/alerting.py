@@ -16,8 +16,6 @@ image that stays at risk. So an image counts only when successive reports have s
 | `list_cut` | The workloads name more images than the list can hold. |
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 

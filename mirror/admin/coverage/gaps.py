@@ -1,7 +1,5 @@
 """Finds *gaps*: the conditions of the whole cluster under which images go without their spare copies."""
 
-from __future__ import annotations
-
 import os
 import time
 from enum import StrEnum

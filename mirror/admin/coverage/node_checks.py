@@ -5,8 +5,6 @@ the outage check asks all nodes. Other reports ask this node, and the nodes that
 A node whose containerd is down says so in gossip, so every report knows of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress

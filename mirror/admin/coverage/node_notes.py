@@ -1,7 +1,5 @@
 """Words what a report says about nodes, for both `skvaller images --at-risk` and the live page."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.coverage.totals import SENTENCE_NAMES_MAX

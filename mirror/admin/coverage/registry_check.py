@@ -10,8 +10,6 @@ That misses a deleted tag whose image still exists. An imported image is reporte
 it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final

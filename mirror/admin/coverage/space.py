@@ -5,8 +5,6 @@
 That figure changes with every write to the disk, so it is requested and not gossiped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, NamedTuple
 

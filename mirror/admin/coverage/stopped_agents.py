@@ -9,8 +9,6 @@ Only the images that no other node runs are reported. A drained node has none, s
 A new agent never learns of members that stopped before it joined. So it asks other agents for what they report.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -11,8 +11,6 @@ A report starts with the images that have no answers yet, and asks again only wh
 cluster it uses earlier answers for some objects.
 """
 
-from __future__ import annotations
-
 import asyncio
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Final, NamedTuple

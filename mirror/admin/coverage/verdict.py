@@ -1,7 +1,5 @@
 """Reduces a report to one result: the exit code of `skvaller images --at-risk`, and the same for the dashboard."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.admin.coverage.gaps import INCOMPLETE_LIST, Gap

@@ -1,7 +1,5 @@
 """Words what the workloads' pod has found out about pull secrets (`mirror.prefetch.cover.secret_findings`)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from mirror.prefetch.cover.secret_findings import SecretProblem

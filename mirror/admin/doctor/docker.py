@@ -8,8 +8,6 @@ it reads no hosts.toml files, or if it treats a whole network as insecure. In th
 Hub's `library/` namespace, where users cannot publish images.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """The result of a check: how serious it is, what was found, why it matters and what to do."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 

@@ -4,8 +4,6 @@ A runtime is safe if it checks the agent's certificate (`mirror.config.runtimes.
 no ordinary user can bind.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit

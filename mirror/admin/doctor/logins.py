@@ -1,7 +1,5 @@
 """Says which images the agent's own logins open to the pods on this node (`mirror.admin.api.logins`)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.admin.coverage.chart_values import with_chart_values

@@ -3,8 +3,6 @@
 `skvaller doctor` does more: it also checks files and other nodes' ports, and runs a test pull.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final

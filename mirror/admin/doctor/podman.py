@@ -1,7 +1,5 @@
 """The doctor's checks of registries.conf, which podman, skopeo, Buildah and CRI-O read."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 

@@ -7,8 +7,6 @@ that, but misses nodes that are down. The remedy is a shell command that deletes
 Source: Spegel, `backupConfig` and `templateHosts`.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import suppress

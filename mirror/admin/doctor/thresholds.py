@@ -1,7 +1,5 @@
 """The doctor's check of which disk thresholds apply under a kubelet, and where they come from."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.admin.doctor.findings import Finding, Level

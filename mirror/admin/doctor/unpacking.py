@@ -3,8 +3,6 @@
 Source: containerd, pkg/archive/compression/compression.go (`gzipDecompress`); the snapshotters' own manuals.
 """
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Final
 

@@ -9,8 +9,6 @@ A user who is not the operator must be able to load the files, to read the refus
 of `mirror.admin.api.access.PATHS`, as `api.js` would.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ a cookie. Scripts cannot read that cookie, and the browser does not send it with
 The connection is not encrypted, so on an untrusted network, put a TLS proxy in front of the page.
 """
 
-from __future__ import annotations
-
 import hmac
 from http.cookies import CookieError, SimpleCookie
 from typing import TYPE_CHECKING, Final

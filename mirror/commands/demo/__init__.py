@@ -1,7 +1,5 @@
 """`skvaller demo`: run a registry and four agents on this machine, and pull an image through them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.commands import Commands

@@ -5,8 +5,6 @@ configuration and the layers by digest, three layers at a time. Every object is 
 sends its credentials only after a challenge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

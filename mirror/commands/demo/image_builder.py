@@ -11,8 +11,6 @@ files are passed as paths.
 Source: OCI image-spec 1.1 (image-layout.md, manifest.md, config.md, layer.md).
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -14,8 +14,6 @@ The module `story` has this sequence and its checks, `scene` starts and stops th
 prints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from typing import Final

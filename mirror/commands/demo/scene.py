@@ -4,8 +4,6 @@ The registry is the mirror's own OCI API over an image layout directory. It runs
 count its requests and bytes and stop it halfway. The agents are separate processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -3,8 +3,6 @@
 Each check is printed as soon as its step ends. The whole output fits on one screen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Prints the demo: one line for each check, and on a terminal progress bars that vanish after each pull."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import contextmanager, nullcontext
 from pathlib import Path

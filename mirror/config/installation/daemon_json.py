@@ -5,8 +5,6 @@ keeps the entry, together with the file's previous text. To undo the change, tha
 file's settings have been edited in the meantime, only the entry is removed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from functools import partial

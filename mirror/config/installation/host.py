@@ -1,7 +1,5 @@
 """Inspects the machine for an installation: its address, the path of this program, and systemd."""
 
-from __future__ import annotations
-
 import grp
 import math
 import os

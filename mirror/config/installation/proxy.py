@@ -7,8 +7,6 @@ override them by setting upper-case variables for the service (`mirror.upstream.
 Source: systemd.exec(5), "EnvironmentFile"; Docker's manual, "Daemon proxy configuration".
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

@@ -11,8 +11,6 @@ record.
 In a dry run (`is_rehearsed`), the methods report their changes without making them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

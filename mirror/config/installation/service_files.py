@@ -5,8 +5,6 @@ lacks the capability to ignore permissions (`mirror.config.installation.units`).
 read, because most of these files hold secrets.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A setting that changes gets a whole new line, so a comment at the end of its old line is lost.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any, Final
 

@@ -13,8 +13,6 @@ The file has mode 0600, and the certificate never expires.
 An agent without `epoch_file` has no key file, so the runtimes' files name it by `http`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import ssl

@@ -6,8 +6,6 @@ process can leave temporary files whose names start with `TEMPORARY_PREFIX`. The
 A *rehearsal* is a dry run: inside `with rehearsal():`, these functions write nothing.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

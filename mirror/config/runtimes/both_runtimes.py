@@ -8,8 +8,6 @@ other's scheme and certificates for a registry if the main runtime has no settin
 The main runtime is Docker if `docker_socket` is set, and otherwise containerd, as on a node with a kubelet.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.pull.policy import OtherRuntime

@@ -13,8 +13,6 @@ Source: containerd, core/remotes/docker/config/hosts.go (`HostDirFromRoot`), int
 (`hostDirFromRoots`), core/transfer/registry/registry.go.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 

@@ -12,8 +12,6 @@ The hidden file `MARK` shows that `skvaller configure` created the combined dire
 `mirror.config.runtimes.containerd` does not call `link`, and configures it like another root.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

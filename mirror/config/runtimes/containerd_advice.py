@@ -1,7 +1,5 @@
 """Tells an operator how to edit containerd's configuration so that it reads hosts.toml files."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

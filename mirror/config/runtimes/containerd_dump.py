@@ -9,8 +9,6 @@ them and fails.
 The dump of containerd 2.0 is incomplete, so with that version the only check is that it accepts the files.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ appears twice. The table's name depends on the versions of containerd and of the
 the table. So `find_edit` tries the possible edits in memory, and returns the first that changes nothing else.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ Docker's socket is not used here, because systemd would start a stopped Docker f
 An agent that starts before dockerd learns the mirrors in its flags at a later reload (`mirror.config.reload`).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from contextlib import suppress

@@ -4,8 +4,6 @@ Requests are HTTP/1.0 and name no API version. An engine then answers in its own
 closing the connection. If the client closes the connection, Docker cancels a running pull.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

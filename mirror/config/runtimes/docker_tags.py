@@ -6,8 +6,6 @@ last known image for the tag may then be older than Docker's. Serving it in an o
 Docker does not record when it pulled an image. So any image that it did not get from the agent may be the newer one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ containerd ignores a whole file for one value of the wrong type, and then uses n
 Source: containerd's core/remotes/docker/config/hosts.go (`parseHostsFile`, `parseHostConfig`, `getSortedHosts`).
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final

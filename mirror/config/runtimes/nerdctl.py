@@ -12,8 +12,6 @@ With the mirror, `nerdctl login` does not notice a wrong password. Only the pull
 Source: nerdctl, pkg/imgutil/dockerconfigresolver/hostsstore.go (`hostDirsFromRoot`).
 """
 
-from __future__ import annotations
-
 import os
 import re
 from functools import partial

@@ -6,8 +6,6 @@ and they use the registry. The first line of our file records how many directori
 Source: containers-certs.d(5).
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ Only the tables of registries.conf that list the agent matter. The client itself
 Source: containers-registries.conf(5) and containers-certs.d(5).
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from itertools import dropwhile

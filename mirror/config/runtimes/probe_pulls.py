@@ -8,8 +8,6 @@ a redirect to the registry instead.
 containerd is asked through its CRI plugin, and Docker through its Engine API.
 """
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Inspects the process of a running runtime through /proc. This usually needs root, and does not work from a pod."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Finds out from the hosts.toml files for which registries this node's runtime asks the agent."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

@@ -8,8 +8,6 @@ the file, so trusting their keys gives them nothing new. It drops every other ce
 copy of the file or with a machine image.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

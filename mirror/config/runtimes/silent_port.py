@@ -5,8 +5,6 @@ the connection and never answers, the pull hangs for minutes. So `skvaller confi
 port.
 """
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_address
 from typing import Final

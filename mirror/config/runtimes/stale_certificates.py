@@ -3,8 +3,6 @@
 After a lost key, the handshake fails. Most pulls then use the registry, but those of pushed names have no other host.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

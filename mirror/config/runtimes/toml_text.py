@@ -1,7 +1,5 @@
 """Formats keys and values as TOML. The standard library can only read that format."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

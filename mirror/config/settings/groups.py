@@ -1,7 +1,5 @@
 """The settings by topic, in the order of `skvaller serve --help` and of the manual."""
 
-from __future__ import annotations
-
 from dataclasses import Field, fields
 from fnmatch import filter as matching
 from typing import Any, Final

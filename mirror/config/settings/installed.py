@@ -1,7 +1,5 @@
 """Finds the files and the client port of the agent on this machine, so that commands need no flags for them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

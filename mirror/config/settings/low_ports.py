@@ -4,8 +4,6 @@ An entry that a platform or the operator writes cannot name the agent's certific
 ordinary user can bind while the agent is down. The usual ports stay open, so that existing entries keep working.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

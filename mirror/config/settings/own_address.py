@@ -5,8 +5,6 @@ address is preferred, because temporary addresses (RFC 8981) expire within days.
 table and sends nothing to the seeds, but it does resolve their host names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

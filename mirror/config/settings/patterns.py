@@ -6,8 +6,6 @@ A pattern can never match in two cases:
 - An earlier pattern *hides* it, by matching everything that it matches. The check reports only the certain cases.
 """
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final

@@ -9,8 +9,6 @@ A separate port for a registry has three advantages. Its `/v2/` returns that reg
 registry's name may include a port. And the client sends the credentials that it has stored for the port.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses a setting that is on for all repositories, off, or on for a list of repository patterns."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

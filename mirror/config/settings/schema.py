@@ -5,8 +5,6 @@ Editors use it to complete and explain keys: run `skvaller schema > skvaller.sch
 that a file exists, or that two ports differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import Field, fields
 from pathlib import Path

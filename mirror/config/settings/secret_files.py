@@ -3,8 +3,6 @@
 For example, a user who can read the cluster secret can join the cluster and pull private images.
 """
 
-from __future__ import annotations
-
 import stat
 from typing import TYPE_CHECKING
 

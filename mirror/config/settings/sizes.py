@@ -3,8 +3,6 @@
 Such a size causes a warning and not an error, because an existing settings file must still load after an upgrade.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Suggests the intended name for a misspelled setting, variable, command, flag or registry."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ tomllib reports a line only for syntax errors. `line_of` finds a key in a valid 
 `key =` lines. For a key inside an inline table, it returns the line of the nearest enclosing key.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from typing import Any, Final

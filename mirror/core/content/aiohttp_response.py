@@ -4,8 +4,6 @@ aiohttp takes 10 MB of memory and a tenth of a second to load. So pulls do not u
 by code that needs it, such as the discovery of seeds through the Kubernetes API or an HTTP page.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import aiohttp

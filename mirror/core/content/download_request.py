@@ -3,8 +3,6 @@
 The stages before them have only the client's `Request`, so they can neither read nor set the state of a download.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Self

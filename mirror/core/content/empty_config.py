@@ -5,8 +5,6 @@ Clients usually do not download this blob, so it may be in no node's store.
 Source: OCI image-spec 1.1, manifest.md ("Guidance for an Empty Descriptor").
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.content.source import Content, part_in_memory

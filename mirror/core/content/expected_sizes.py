@@ -8,8 +8,6 @@ A size applies only within the manifest's own repository, because a manifest in 
 digest with a wrong size.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@
 range, or a length or range that cannot be parsed. `mirror.core.http_client.response` reads the body.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ the registry is down, `mirror.pull.offline_listings` responds instead.
 Source: OCI distribution-spec 1.1, "Content Discovery" ("Listing Tags", "Listing Referrers").
 """
 
-from __future__ import annotations
-
 import re
 from codecs import BOM_UTF8
 from contextlib import suppress

@@ -5,8 +5,6 @@ The caller is responsible for verifying the manifest's bytes. Invalid entries ar
 Source: OCI image-spec 1.1, manifest.md, image-index.md and descriptor.md (`urls`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 

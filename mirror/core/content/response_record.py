@@ -3,8 +3,6 @@
 The HTTP layer reports that, and the steps of the request's trace, to an `Observer`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 

@@ -24,8 +24,6 @@ to open a new connection during the outage, and its pull would fail. So the loop
 A search retries for about `REGISTRY_SILENCE_S`, but only while no source can be reached (`_reopen_patiently`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing

@@ -8,8 +8,6 @@ Every other error fails the pull.
 Source: moby, daemon/containerd/image_pull.go (`referrersForPull`); containerd, core/remotes/docker/referrers.go.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

@@ -2,8 +2,6 @@
 count them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import struct

@@ -8,8 +8,6 @@ A trace's id follows the pull from node to node, in the header `Skvaller-Request
 agent accepts only a short one without special characters.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -14,8 +14,6 @@ In three cases a small blob is streamed too:
   it whole would slow down a chain, because each node would get the blob only after the previous node had all of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace

@@ -6,8 +6,6 @@ work through the agent.
 Source: RFC 9112 sections 6.3 (message body length) and 9.3 (persistence); Go's net/http, `fixLength`.
 """
 
-from __future__ import annotations
-
 import re
 from copy import copy
 from typing import TYPE_CHECKING, Final

@@ -3,8 +3,6 @@
 Source: RFC 9112 section 9.3.1 (retrying requests).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary

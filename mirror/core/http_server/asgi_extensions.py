@@ -34,8 +34,6 @@ if the client has left.
 `REASON` is an extra key of `http.response.start`, with text to append to the status line. Other servers ignore it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 ZERO_COPY_SEND: Final = "http.response.zerocopysend"

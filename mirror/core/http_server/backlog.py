@@ -4,8 +4,6 @@ On a node with little CPU, one iteration can take half a second. If many peers c
 they would time out in the queue. The agent would then spend its CPU on requests whose clients have already left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

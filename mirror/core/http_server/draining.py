@@ -9,8 +9,6 @@ requests under `/v2/` get a 503, and their pulls fall back to the registry. Drai
 expected (`NEXT_RANGE_S`, `LAST_RANGES_S`), or when the listener's grace period is over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Some descriptors stay in reserve for gossip, health probes, responses in progress, and the refusals themselves.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

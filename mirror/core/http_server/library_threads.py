@@ -6,8 +6,6 @@ them. libuv starts its threads at the first DNS lookup. That lookup would happen
 left, so the agent triggers one at startup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

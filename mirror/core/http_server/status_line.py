@@ -7,8 +7,6 @@ this module edits the line that uvicorn writes.
 Source: RFC 9112 section 4; containerd, core/remotes/docker/resolver.go (`Resolve`).
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final

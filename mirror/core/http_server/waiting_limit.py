@@ -5,8 +5,6 @@ At the limit, one request is *evicted*: the oldest of those for the registry tha
 a 503, and its runtime then contacts that registry directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The journal's entry for one response, and its log line."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Exports the gossip node's own counters and gauges as Prometheus metrics. They are read at each scrape."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import fields
 from typing import TYPE_CHECKING, Final

@@ -16,8 +16,6 @@ The journal keeps:
 - the last response for each of the `ENTRIES_MAX` objects and tags that local clients requested most recently.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -7,8 +7,6 @@ its line, escaped and indented, because an exception can contain such text too.
 A record may have `fields` (`extra={"fields": ...}`, a dataclass). The JSON format writes each of them as a key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

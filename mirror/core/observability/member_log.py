@@ -3,8 +3,6 @@
 Members that join or leave cleanly are not logged: an upgrade of N nodes would write N lines on each of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Final

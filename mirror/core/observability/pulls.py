@@ -21,8 +21,6 @@ runtime downloads other images, a pull that failed at a rate limit or a refusal 
 The results are only reported. They never decide how a request is answered.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, deque

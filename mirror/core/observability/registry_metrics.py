@@ -1,7 +1,5 @@
 """Exports the state of each registry (`mirror.core.registry_state`) as metrics."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Final
 

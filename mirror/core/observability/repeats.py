@@ -5,8 +5,6 @@ objects are served again, which is a *repeat*. Without the mirror they would hav
 reported totals subtract the repeats. They also subtract spare copies, which no node would download without the mirror.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from cachetools import FIFOCache

@@ -20,8 +20,6 @@ Unlike the totals, the dashboard's graphs miss what an agent did before its firs
 kind.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple

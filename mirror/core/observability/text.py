@@ -1,7 +1,5 @@
 """Describes sizes, sources and responses in plain words, so that the log and the commands use the same ones."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

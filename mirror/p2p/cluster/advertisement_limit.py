@@ -9,8 +9,6 @@ This module does no I/O. While all keys fit, `changes` examines only the keys th
 keys, which takes a few milliseconds.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from gossip.state.or_set import KEYS_PER_OWNER_MAX

@@ -6,8 +6,6 @@ obstacle only while the copy is missing.
 A key is `C<obstacle><hash>`. The hash is that of an image's digest, or of the full name under which it is listed.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final

@@ -10,8 +10,6 @@ Stored grants also have the forms of 0.16.0: four small numbers, a password's wh
 start as above.
 """
 
-from __future__ import annotations
-
 import hashlib
 from enum import Enum
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ also *adopt* each grant. Gossip needs ten times the table's memory for a key, so
 with the best ranks (`mirror.p2p.cluster.grant_table`): lasting passwords and their refusals, and then new tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from heapq import nlargest

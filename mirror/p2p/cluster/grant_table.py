@@ -5,8 +5,6 @@ answer. Clouds and CI systems issue their short-lived passwords under one user n
 largest group loses its oldest grant, and such passwords displace only each other.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -8,8 +8,6 @@ Every agent keeps all grants that it has seen (`mirror.p2p.cluster.grant_table`)
 (`mirror.p2p.cluster.grants_file`). A few advertise each one (`mirror.p2p.cluster.grant_sharing`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import chain

@@ -6,8 +6,6 @@ that. A file that differs in any way is ignored as a whole: a part of it could h
 Each write has all grants, so a large table is saved less often. Until then, other members advertise what it lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -6,8 +6,6 @@ update is `confirmed` (see `Update`). A *use key* has an image's digest and name
 and explains the notation. All update keys are in one *group*, so that gossip can list them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final

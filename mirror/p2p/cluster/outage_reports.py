@@ -3,8 +3,6 @@
 Reports are only displayed. No pull depends on another node's report, because that node alone may have the problem.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -7,8 +7,6 @@ grants (`mirror.p2p.cluster.grants`), and keep the old hashes usable after the p
 A wrapped key is `z<id of the wrapping key><id of the wrapped key><the wrapped key, encrypted>`.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import TYPE_CHECKING, Final
 

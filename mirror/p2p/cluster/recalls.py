@@ -9,8 +9,6 @@ There are two marks, and both expire:
 `mirror.pull.recalled_images` says what the marks mean for a pull. `now` is Unix time in seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

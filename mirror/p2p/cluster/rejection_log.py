@@ -1,7 +1,5 @@
 """Logs why this node rejects gossip connections, because the other side may be a misconfigured agent."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Final

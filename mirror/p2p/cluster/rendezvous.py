@@ -5,8 +5,6 @@ weight coordinates the object. No agreement protocol is needed. When a member le
 coordinated get a new coordinator (Thaler and Ravishankar, "Using name-based mappings to increase hit rates", 1998).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from hashlib import blake2b

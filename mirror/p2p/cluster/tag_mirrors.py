@@ -7,8 +7,6 @@ Nodes often list a mirror that runs on each of them, on loopback or at their own
 mirror on another member gets that ID too, because the member itself may list it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from hashlib import blake2b

@@ -5,8 +5,6 @@ runtime that got everything from peers has none. So the agent needs a token of i
 download from a slow peer to the registry.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The interface through which a herd downloads from peers, whole or in pieces."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:

@@ -8,8 +8,6 @@ sends the first `FAN_OUT` followers to the leader. It refers `FAN_OUT` later fol
 follower is only referred to one that claimed before it, so no two followers wait for each other.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

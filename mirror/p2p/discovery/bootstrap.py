@@ -12,8 +12,6 @@ the cluster. Gossip spreads any new members that the polling agents find. A clus
 an outage of a seed, a URL, the API server or DNS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

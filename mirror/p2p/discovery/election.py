@@ -10,8 +10,6 @@ whole duration after it has seen the last renewal, so a takeover needs longer th
 be complete within the duration, so the wait is shortened by `MARGIN_S`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A seed source that downloads a list of seeds over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import TYPE_CHECKING, Final

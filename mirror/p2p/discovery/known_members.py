@@ -3,8 +3,6 @@
 The stored addresses are used as seeds only while the agent is alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -5,8 +5,6 @@ a PUT, which Kubernetes allows for Leases. Unlike a POST, a PUT has the object's
 create, get and update can be restricted to this one Lease.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ The agents compete for one Lease. The winner writes its address into it as the h
 through that address.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING

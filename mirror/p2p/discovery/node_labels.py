@@ -7,8 +7,6 @@ The labels are also saved in a file. An agent that restarts while the API server
 lasting node keeps its spare copies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

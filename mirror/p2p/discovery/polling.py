@@ -1,7 +1,5 @@
 """The interface of seed sources that have to be polled: lists that are served over HTTP, and Kubernetes Leases."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, Protocol
 
 from mirror.p2p.discovery.election import RENEW_S

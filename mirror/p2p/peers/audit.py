@@ -5,8 +5,6 @@ runtime's retry is served from another source if there is one, so the retry prov
 runs beside the retry and keeps no bytes. If its download completes, it either blames the holder or clears it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing

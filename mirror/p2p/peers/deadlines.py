@@ -4,8 +4,6 @@
 (`mirror.p2p.peers.health`). `Waits` ends all waits for a peer early once the peer is known to be gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ a failed pull. So a download leaves such a peer only once another source is know
 *dead end* at the registry returns to it. A dead end is a failure that the client cannot get past by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol

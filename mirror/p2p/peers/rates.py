@@ -4,8 +4,6 @@
 download. Once a download has left a slow peer, the rates also keep the next downloads away from that peer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cachetools import FIFOCache

@@ -14,8 +14,6 @@ The wait ends at the first of these events:
 - `WAIT_S` has passed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace

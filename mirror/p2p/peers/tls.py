@@ -9,8 +9,6 @@ connection then tries to read them again, because a lack of file descriptors or 
 to the files.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from contextlib import suppress

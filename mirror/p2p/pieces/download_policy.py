@@ -14,8 +14,6 @@ The *allowance* is the time that an agent adds to its deadlines while its own ev
 (`mirror.p2p.peers.health`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

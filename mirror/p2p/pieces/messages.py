@@ -26,8 +26,6 @@ responses carry no piece:
 With or without a piece, the uploader names other nodes that take part in the exchange, in `Skvaller-Alternatives`.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from itertools import islice

@@ -5,8 +5,6 @@ A node prefers the piece that it has sent least often, so that different pieces 
 is the requester's first missing piece, for which its runtime has waited long.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -7,8 +7,6 @@ The middleware also sees the ordinary requests for a blob, whose response is a *
 one node. If many members ask for a stream of the same blob, it tells them to exchange pieces instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -14,8 +14,6 @@ Once there is a transfer, the local client's response continues from it (`Conten
 `mirror.core.content.resuming`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace

@@ -9,8 +9,6 @@ No pause after a failure or a loss applies to it, because the pause could outlas
 This module does no I/O: time is an argument, and the index is in memory.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ A password is lent only while the registry accepts it for the repository. It sta
 for spare copies use it. Other nodes then copy from this one.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.expiring_cache import expiring_cache

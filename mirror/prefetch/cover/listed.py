@@ -4,8 +4,6 @@ Their names come from the setting `prefetch_copies_images` and from the file tha
 (`mirror.prefetch.cover.workload_list`). If that file vanishes or becomes invalid, its last list still applies.
 """
 
-from __future__ import annotations
-
 import logging
 import stat
 from enum import Enum

@@ -6,8 +6,6 @@ of them downloads one once half of the limit is used. Layers, and manifests that
 Copies of images that are listed by digest can still use more than half, if pods have another account than the agents.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from cachetools import LRUCache

@@ -4,8 +4,6 @@ Only failures name a workload. Images and repositories appear as short hashes, s
 is in it, and nothing derived from one. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ If no node has a running image's manifest, each node that counts copies asks the
 an hour while that fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

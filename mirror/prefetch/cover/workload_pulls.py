@@ -6,8 +6,6 @@ more things: the secrets that a webhook adds, and the images of controllers that
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from enum import Enum, auto
 from sys import intern

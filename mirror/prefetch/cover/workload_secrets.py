@@ -4,8 +4,6 @@ The agent asks the registry as it does for a pod (`mirror.pull.access.password_c
 nothing that those pods would not get. Passwords stay in its memory, and leave it only for that agent.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -1,7 +1,5 @@
 """Remembers the pulls that this node has admitted, and looks up the grants of passwords."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from mirror.core.expiring_cache import expiring_cache

@@ -13,8 +13,6 @@ through a cache that needs its credentials. A base layer that only such reposito
 each of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -4,8 +4,6 @@ A password's first yes may be for an image that every client gets. So the agent 
 withdraws the grant if it is served. In a repository that is known to have such images, the grant waits for that answer.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ While the limit is reached, the agent recognizes no password for that repository
 would show which guess is right. Pulls from a working registry go on, and other repositories and nodes are unaffected.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Final
 

@@ -7,8 +7,6 @@
   that image is refused or deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -9,8 +9,6 @@
 The methods return clients of grants (`mirror.p2p.cluster.grant_clients`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

@@ -11,8 +11,6 @@ If a public repository was refused for a while, and a node holds an image that i
 image for a private one. The repository then stays mixed, and each node downloads its manifests from the registry.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

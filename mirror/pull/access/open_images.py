@@ -3,8 +3,6 @@
 A client that is admitted to such an image must not get the layers of the private ones beside it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

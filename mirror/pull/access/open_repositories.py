@@ -1,7 +1,5 @@
 """Says which repositories are *open*: every client on every node gets their objects, under any name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

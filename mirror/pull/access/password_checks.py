@@ -9,8 +9,6 @@ The requests are those with which a runtime begins a pull, so the usual rules tu
   servers accept every login, so the same follows a few refusals of a password that works nowhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

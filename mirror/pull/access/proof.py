@@ -12,8 +12,6 @@ A registry that answers 403 to the whole cluster, also for `/v2/`, has refused t
 This module has no I/O and no state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple

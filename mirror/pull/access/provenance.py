@@ -13,8 +13,6 @@ A digest that the cluster is just downloading for the first time can start under
 both repositories are public.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ The daily check has the agent's own User-Agent. If a registry refuses that for m
 repository counts as private, and each anonymous pull covers only its own image.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

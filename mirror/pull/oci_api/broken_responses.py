@@ -7,8 +7,6 @@ Otherwise that attempt is the pull's last chance.
 Source: containerd core/remotes/docker/httpreadseeker.go, `maxRetry`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

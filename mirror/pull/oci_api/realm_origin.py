@@ -4,8 +4,6 @@ A client that has come by TLS should send its password by TLS too. Docker and Bu
 another HTTP client, which knows neither the `ca` of hosts.toml nor that a loopback registry is insecure.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from starlette.datastructures import Headers

@@ -11,8 +11,6 @@ If a registry both stalls and answers 503 at random, a yes can cost the pull one
 After a no, the pull waits for up to 5.5 minutes, as it always does with podman and Docker's classic store.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

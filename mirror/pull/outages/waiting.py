@@ -1,7 +1,5 @@
 """Waits for requests to a registry in short steps (`wait_step`), and shares those requests between pulls."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Detects a stream's compression from its first bytes, and decompresses the stream without seeking."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

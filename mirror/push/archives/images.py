@@ -11,8 +11,6 @@ An archive has one of two formats:
 An archive may come from anywhere, so `mirror.push.archives.limits` bounds the work that it can cause.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import posixpath

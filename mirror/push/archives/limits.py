@@ -4,8 +4,6 @@
 container's memory, disk or CPU time.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 COPY_BYTES: Final = 1024 * 1024

@@ -1,7 +1,5 @@
 """Gives random access to the regular files of a tar archive, and follows links to them. Nothing is extracted."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import tarfile

@@ -5,8 +5,6 @@ shrinks again as the layers are sent to the agent (`release`). So the copy and t
 more space than the uncompressed archive.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import tempfile

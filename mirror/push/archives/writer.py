@@ -1,7 +1,5 @@
 """Writes an OCI image layout as a tar stream, with the `manifest.json` that Docker's classic store and podman read."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from typing import IO, TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ It lists images, containers and pods, and pulls images. A pull that fails or tim
 other failure raises `UnavailableError`. This module loads gRPC, so the agent imports it only when needed.
 """
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

@@ -12,8 +12,6 @@ Until a pull reveals the damage, the node advertises the file, and the outage ch
 A staged image is not pinned. Its damaged file can fail pulls for up to an hour.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

@@ -11,8 +11,6 @@ A layer counts as discarded if both of these conditions hold:
   The label is checked because failed and repeated pulls can meet the first condition too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -6,8 +6,6 @@
 These paths are not part of containerd's API. If they change, no file is found, and the agent uses its spool instead.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

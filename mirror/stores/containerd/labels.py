@@ -7,8 +7,6 @@ node that pulled the image by digest has no image record for the tag. containerd
 manifest.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

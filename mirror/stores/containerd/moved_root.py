@@ -6,8 +6,6 @@ directory, the agent is reading the wrong directory: containerd's `root` has mov
 to it. If the setting has a value, or containerd names the same directory, the agent logs a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Final

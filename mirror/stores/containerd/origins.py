@@ -11,8 +11,6 @@ A pull's exact labels follow only once it has ended, but peers need its layers a
 the request with which the runtime asked for the object. Without a request, it is known only to `DefaultPorts`.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import aclosing

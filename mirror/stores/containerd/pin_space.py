@@ -1,7 +1,5 @@
 """Decides how much space pins may take, and whether a spare copy fits. It does no I/O, and time is an argument."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Asks the container runtime for its version, and has it pull an image through the CRI, the API that a kubelet uses."""
 
-from __future__ import annotations
-
 import re
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final

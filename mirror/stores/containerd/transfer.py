@@ -3,8 +3,6 @@
 This module loads gRPC, so the agent imports it only when needed.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import grpc

@@ -12,8 +12,6 @@ This module loads gRPC, so the agent imports it only when needed. A failed call 
 Source: containerd, core/unpack/unpacker.go.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 They run at normal speed, because the kernel's timers decide what a lost packet costs.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.benchmark.slow_motion.governor import MEASURING

@@ -1,7 +1,5 @@
 """A minimal HTTP client on a node's link. Without TLS, it can skip a body without copying it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

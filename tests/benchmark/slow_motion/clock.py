@@ -1,7 +1,5 @@
 """Sets the factor of the slowed clock, which all processes of a run share through `clock.c`."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

@@ -7,8 +7,6 @@ It learns the budget from a *canary*, a process that has an agent's quota and al
 less, a busy agent does too, and the budget is lowered. Each scene prints what the canary got.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

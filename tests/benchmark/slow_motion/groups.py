@@ -1,7 +1,5 @@
 """The control groups (cgroup v1) that limit and count the CPU time of a run."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 The hub routes between the nodes. On a bridge, each ARP request would reach every node, which is N³ packets in all.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

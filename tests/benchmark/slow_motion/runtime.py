@@ -5,8 +5,6 @@ back to the registry if the agent fails a request. It checks the length and the 
 that follow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Plays one scene, as described in `tests.benchmark.tenfold`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

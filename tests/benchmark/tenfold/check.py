@@ -4,8 +4,6 @@ The pulls follow each other, first without the command and then during it. The s
 1.25 times as long as the slowest one before, plus `SLACK_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -3,8 +3,6 @@
 The registry works. This shows how much of a slow mass pull is containerd's own doing.
 """
 
-from __future__ import annotations
-
 import time
 
 from tests.benchmark.figures import figure

@@ -5,8 +5,6 @@ agent does that finds no other source. The slow ones are there first, and stay t
 the holder's image in an outage. That pull and all fast peers must get their bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

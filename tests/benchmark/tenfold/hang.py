@@ -5,8 +5,6 @@ Another node has half of the images. A node without the mirror plays the same sc
 containerd pulls without its transfer service, which cannot handle so many pulls (see the scene `containerd`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from statistics import median

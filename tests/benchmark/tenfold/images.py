@@ -1,7 +1,5 @@
 """Writes private images directly into the registry's storage, because pushing them would take longer than a scene."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

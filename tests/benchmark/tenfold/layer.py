@@ -4,8 +4,6 @@ No pull may fail, and the registry must send about one copy to the five. The sce
 the temporary directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

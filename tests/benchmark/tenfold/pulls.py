@@ -1,7 +1,5 @@
 """Pulls with the team's secret that may fail, and what they cost an agent."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -6,8 +6,6 @@ kubelet's first backoff, and must work then. The first attempt may fail with a 5
 Without the mirror, no pull would work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Runs the scenes one after another on one cluster, and prints their rows of a table."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

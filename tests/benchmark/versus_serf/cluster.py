@@ -1,7 +1,5 @@
 """Starts the members of both sides, records their events, and filters their machines' packets."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

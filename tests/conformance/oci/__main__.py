@@ -13,8 +13,6 @@ The suite, the registry and containerd are Go programs from the module proxy, bu
 directory. This needs root and the lab's tools.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

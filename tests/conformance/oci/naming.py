@@ -6,8 +6,6 @@ The command's `OCI_REGISTRY` points at a loopback proxy, which adds `ns=NAME` to
 all other bytes unchanged. The requests must have no bodies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

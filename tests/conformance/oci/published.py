@@ -1,7 +1,5 @@
 """Builds the test data for the conformance run: small and large images and artifacts, by sha256 and by sha512."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass, field

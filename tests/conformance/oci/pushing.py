@@ -3,8 +3,6 @@
 `python -m tests.conformance.oci.pushing` runs only this. It needs Go, but not root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

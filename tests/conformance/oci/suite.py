@@ -1,7 +1,5 @@
 """The conformance suite's program, and how to read its report."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The CRI client on a real containerd: images, and pulls under a lease."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Pinning on a real containerd that throws layers away once they are unpacked (`discard_unpacked_layers`)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

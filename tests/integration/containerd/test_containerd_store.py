@@ -1,7 +1,5 @@
 """The containerd store on a real containerd: which changes it reports, also after containerd's restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Writing objects into a real containerd beside its own pulls."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

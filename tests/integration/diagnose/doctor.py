@@ -1,7 +1,5 @@
 """Runs `skvaller doctor` on a node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The advice for a missing `config_path`, followed word for word on real files, with a real containerd as the judge."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

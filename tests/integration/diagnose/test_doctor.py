@@ -1,7 +1,5 @@
 """The doctor and its test pull on real nodes, with containerds that are misconfigured on purpose."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The check, `explain` and `doctor` name each setup without outage cover, and their remedy cures it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import asynccontextmanager, suppress
 

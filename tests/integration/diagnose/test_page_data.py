@@ -1,7 +1,5 @@
 """The images and savings that the live page shows, on nodes with containerd."""
 
-from __future__ import annotations
-
 from tests.integration.agents import all_see_image, start_agents
 from tests.lab import Lab
 from tests.waiting import until

@@ -1,7 +1,5 @@
 """`doctor` reports connectivity problems between nodes on both sides, and causes no alarms on healthy nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

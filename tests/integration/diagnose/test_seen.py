@@ -1,7 +1,5 @@
 """Two real agents log their parts of one pull under the same request ID."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`explain`, `top`, `find` and TLS between peers, on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

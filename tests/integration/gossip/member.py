@@ -4,8 +4,6 @@ The node starts immediately. The command `state` returns a line of JSON, and `ad
 the socket is closed, or on SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Helpers for tests with nodes on loopback: settings, a running cluster, and raw ZeroMQ clients."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING

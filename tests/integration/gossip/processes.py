@@ -4,8 +4,6 @@ The processes come from `multiprocessing`'s fork server, which has already impor
 sockets, threads and memory, but saves the half second of CPU that a fresh interpreter takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

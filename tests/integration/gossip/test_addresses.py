@@ -1,7 +1,5 @@
 """Nodes join over IPv4, over IPv6, and over a socket that accepts both. An invalid address harms only its member."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Nodes with an IPv4 and an IPv6 address among nodes that have only one of them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Events and waits on real sockets, the reporting of a node's failure, and the checks of arguments."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The examples on the library's page work as the page says, with a network namespace for each machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """`wait_joined` returns after a join, and otherwise names each seed's problem."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reproduces a bug in libzmq that gossip works around. The test fails once the bug is fixed."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Two nodes with the same name, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

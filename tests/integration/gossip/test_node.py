@@ -1,7 +1,5 @@
 """Nodes on real sockets join, replicate changes and leave."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 The simulations check how soon they do, and `tests.benchmark.gossip_processes` measures it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A running cluster rotates its secret."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace

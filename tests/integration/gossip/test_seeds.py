@@ -1,7 +1,5 @@
 """Nodes join through seeds that are discovered at run time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The socket options take effect, both in libzmq and on the kernel's connections."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

@@ -1,7 +1,5 @@
 """Clients without the secret are refused, and invalid messages are counted and dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Follows the advice for a missing `config_path` word for word, as an operator would."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

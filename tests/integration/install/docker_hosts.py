@@ -1,7 +1,5 @@
 """Two booted machines with Docker, joined into a cluster."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 

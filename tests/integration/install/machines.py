@@ -1,7 +1,5 @@
 """Commands on booted machines, and checks of what they did."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Registry

@@ -4,8 +4,6 @@ Every host has its own image for every tag, so a digest shows which host has ans
 address, and thereby what listens at ports 80 and 443. A booted machine has no name server, and reaches only these.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

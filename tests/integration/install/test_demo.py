@@ -1,7 +1,5 @@
 """`skvaller demo` as a user runs it: real agents, real sockets, and nothing left behind."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`skvaller install` on Docker hosts: real engines with either image store, each on a booted machine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Docker and its BuildKit request tokens from the agent in plain HTTP, but send no registry's login there."""
 
-from __future__ import annotations
-
 import base64
 import sys
 

@@ -1,7 +1,5 @@
 """A real Docker behaves after `skvaller install` as its own settings say, and failures name their cause."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AsyncExitStack
 from functools import partial

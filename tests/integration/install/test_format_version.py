@@ -1,7 +1,5 @@
 """A real containerd reads files of different format versions as the model says, also after `configure --enable`."""
 
-from __future__ import annotations
-
 import subprocess
 import tomllib
 from itertools import product

@@ -1,7 +1,5 @@
 """`skvaller install` on freshly installed machines, each with its own systemd, containerd and root directory."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 

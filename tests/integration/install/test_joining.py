@@ -1,7 +1,5 @@
 """An agent that cannot join logs why, and the agents that refuse it log its address."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.agents import ROUTER_PORT, Agent, all_met

@@ -1,7 +1,5 @@
 """A node with very many objects and little CPU starts like any other."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

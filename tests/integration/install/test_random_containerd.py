@@ -5,8 +5,6 @@ The same containerd before the change is the judge. A failure prints the files, 
 
 # ruff: noqa: T201
 
-from __future__ import annotations
-
 import json
 import random
 import re

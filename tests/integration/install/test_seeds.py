@@ -1,7 +1,5 @@
 """Clusters of agents that form through an address and through a page; `tests/k8s/cluster` has names and a Lease."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import TYPE_CHECKING

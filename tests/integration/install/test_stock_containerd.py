@@ -4,8 +4,6 @@ The configurations are Debian's, and the output of `containerd config default`. 
 socket are changed for the lab. Each node has its own /etc, so all paths in it are the usual ones.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

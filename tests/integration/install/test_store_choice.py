@@ -1,7 +1,5 @@
 """Which store an agent chooses with `store = "auto"`: with containerd, with Docker's containerd, and without one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

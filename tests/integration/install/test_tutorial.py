@@ -1,7 +1,5 @@
 """The tutorial for plain machines and its recipes work as written, on two booted machines with Docker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

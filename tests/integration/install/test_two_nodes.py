@@ -1,7 +1,5 @@
 """The example of two machines in the tutorial, and the manual's other examples, do what they show."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The manual's update from the last release and its rollback, on machines with systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack

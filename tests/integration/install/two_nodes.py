@@ -3,8 +3,6 @@
 `python -m tests.integration.install.two_nodes` writes their output into the pages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import dataclass

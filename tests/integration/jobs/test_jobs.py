@@ -1,7 +1,5 @@
 """Job agents with real clients, each in a network namespace that plays a pod."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

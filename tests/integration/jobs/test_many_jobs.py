@@ -1,7 +1,5 @@
 """Many jobs at once on the ordinary cluster: every job that succeeds without the mirror succeeds with it."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

@@ -1,7 +1,5 @@
 """Images that reach a node without passing its agent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tarfile

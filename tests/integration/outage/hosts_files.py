@@ -4,8 +4,6 @@ A host serves the registry's image or one of its own, or it is broken in a lasti
 A firewall may block the registry, and a host that works may begin to refuse the image.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

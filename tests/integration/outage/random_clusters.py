@@ -4,8 +4,6 @@ The images share layers, and come from an open and a protected registry. Some ho
 pin them. An image reaches a holder by a pull or an import, or its pull fails or is interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

@@ -3,8 +3,6 @@
 Each story has a registry name with its own front and token server, so that many can run at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

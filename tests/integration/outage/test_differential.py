@@ -6,8 +6,6 @@ which is the test's parameter.
 These stories compare single attempts, also behind caches. `test_pods.py` compares pods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Lists of tags on real parts: from the registry, and during an outage page by page from the cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.integration.agents import all_see_tag, start_agents, tag_pages

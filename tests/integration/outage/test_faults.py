@@ -9,8 +9,6 @@ A plain client requests the same layers from the same agent. Its bytes must be r
 after the runtime, so the runtime's request meets the fault, and the two share the running transfer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

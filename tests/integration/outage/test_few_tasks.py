@@ -1,7 +1,5 @@
 """An agent keeps working when it can start no more threads or processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.agents import CLIENT_PORT, Agent

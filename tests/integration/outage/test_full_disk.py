@@ -1,7 +1,5 @@
 """An agent needs no free disk space to start, and a full disk costs the registry nothing extra."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from contextlib import suppress

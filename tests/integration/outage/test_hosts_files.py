@@ -10,8 +10,6 @@ the caches may refuse the image for a while, and at last some or all hosts go do
 A failure prints the file, whose number and seed repeat it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Harbor and zot fail in parts. These imitations repeat the main rows of `tests/real_registries`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

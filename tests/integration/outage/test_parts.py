@@ -4,8 +4,6 @@ If a direct pull works, the mirror gives the same digest. If it fails and a node
 if the token server fails, the second one does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from itertools import product

@@ -4,8 +4,6 @@ The first seed adds every kind of outage that the benchmark measures, and late c
 `tests/property/test_same_image.py` runs many more of these troubles in simulated time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

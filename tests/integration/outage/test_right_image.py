@@ -3,8 +3,6 @@
 `tests/unit/pull/outages/test_slow_twins.py` has many more of these scenes, in simulated time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -5,8 +5,6 @@ Hub through a proxy and trust two CAs. The agents have no proxy and trust one CA
 alone. Every set-up starts after the agents have served the tag's old image.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Starts prefetch jobs, and reads their progress from a node's containerd."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from typing import TYPE_CHECKING, Any

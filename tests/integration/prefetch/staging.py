@@ -1,7 +1,5 @@
 """A stager on a node's containerd, and the snapshots that it creates."""
 
-from __future__ import annotations
-
 from mirror.prefetch.own_client import OwnClient
 from mirror.prefetch.staging import RuntimeStager
 

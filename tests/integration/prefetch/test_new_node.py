@@ -1,7 +1,5 @@
 """A new node fetches the images that most others use before it accepts pods, and images in use get more copies."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Staging beside the pulls of pods, with a real containerd whose gzip waits until the test lets it go on."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Docker hosts follow a rollout too: real engines with either image store."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Nodes follow a rollout: real containerds, registries and agents."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """What prefetching does to a real containerd: snapshots, leases and disks. Its client asks the registry directly."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Nodes with real containerds and agents that pull one image at the same moment."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Pulls an image on all nodes at once, and counts the registry's copies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

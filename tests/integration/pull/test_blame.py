@@ -1,7 +1,5 @@
 """A healthy holder is not blamed for what happens on the node that pulls. Each node has a real containerd."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 

@@ -9,8 +9,6 @@ request of its own: a prefetch, a restore or a report. Each login has its own pa
 The agents also have GKE's credential provider, which answers for every host and is meant for none of these.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

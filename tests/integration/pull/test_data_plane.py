@@ -1,7 +1,5 @@
 """The data path, in its own process, leaks nothing under thousands of clients that abort or read slowly."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 The registry has a private address, to which that containerd follows no challenge and no redirect of the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """The agent fetches small layers from a distant registry before the runtime requests them."""
 
-from __future__ import annotations
-
 from tests.integration.agents import Agent, all_met
 from tests.lab import Lab
 

@@ -1,7 +1,5 @@
 """Several nodes pull the same new image at the same moment, with real containerds and a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Large layers on the ordinary cluster, whose disks leave the spool no space: followers read containerd's own file."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the commands from the guide to models, which shares models as OCI artifacts, with a real oras."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

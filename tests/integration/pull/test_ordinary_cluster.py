@@ -1,7 +1,5 @@
 """Tests pulls on the ordinary cluster, and that the cluster really imposes the conditions that it documents."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.ordinary import LAST_RELEASE, NO_MIRROR, ordinary_cluster

@@ -1,7 +1,5 @@
 """Rollouts in pieces on real containerds, also next to agents without pieces and with a node that sends wrong ones."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import TYPE_CHECKING

@@ -2,8 +2,6 @@
 ones.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.agents import Agent, all_see, start_agents

@@ -1,7 +1,5 @@
 """An agent pulls through a real forward proxy, from a registry that accepts requests only from that proxy."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from contextlib import asynccontextmanager
 from urllib.parse import quote

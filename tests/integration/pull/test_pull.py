@@ -2,8 +2,6 @@
 agent each.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ podman and skopeo know only the mirror, and containerd's fallback address has no
 through the mirror.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Pulls with a slow holder or a starved agent. `tests.benchmark.never_slower` measures the times."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

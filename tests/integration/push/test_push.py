@@ -1,7 +1,5 @@
 """Pushed images with real clients and real containerds."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -4,8 +4,6 @@ The manual lists the intended differences. Two of them matter here: the agent ke
 tag, and it removes referrers with their subject. For a longer run: `PUSH_MODEL_SEED=7 PUSH_MODEL_STEPS=300 pytest ...`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Build, push, run, and again, with real runtimes. Meanwhile the push token stays away from registries."""
 
-from __future__ import annotations
-
 import base64
 import re
 import tomllib

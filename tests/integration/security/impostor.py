@@ -5,8 +5,6 @@
 It answers in TLS with the key in KEY_FILE, or in plain HTTP, as the client begins.
 """
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import ssl

@@ -1,7 +1,5 @@
 """Runs programs as an ordinary user of a node."""
 
-from __future__ import annotations
-
 AS_OTHER_USER = (
     *("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"),
     # The checkout and its Python may be in root's home directory.

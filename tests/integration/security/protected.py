@@ -1,7 +1,5 @@
 """Starts agents that protect a private registry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

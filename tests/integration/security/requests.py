@@ -1,7 +1,5 @@
 """Requests to an agent's client listener, and a registry that authorizes every client."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncGenerator, Sequence

@@ -1,7 +1,5 @@
 """The runtime checks the agent's certificate, and nothing that happens to that certificate costs a pull."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shlex

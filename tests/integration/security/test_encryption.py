@@ -1,7 +1,5 @@
 """What a machine on the nodes' network learns from their transfers, also during an update and a rollback."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Broken and silent handshakes on the client port and the peer port of real agents."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An image can list another team's objects. That opens no more than containerd does without a mirror."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

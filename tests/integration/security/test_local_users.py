@@ -1,7 +1,5 @@
 """An ordinary user of a node, or a pod on the host's network, can neither read nor command its agent."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.agents import CLIENT_PORT, COMMAND, ROOT, start_agents

@@ -2,8 +2,6 @@
 switch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

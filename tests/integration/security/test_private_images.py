@@ -1,7 +1,5 @@
 """Private images stay private despite configuration mistakes, with real containerd and layout stores."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest

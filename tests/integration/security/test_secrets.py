@@ -1,7 +1,5 @@
 """Real agents keep private layers from other projects, and report members that lack a certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Two clusters share a secret and reach each other by mistake. Each has a different registry under the same name."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

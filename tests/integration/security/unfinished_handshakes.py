@@ -5,8 +5,6 @@
 COUNT is the number of connections of each unfinished kind at each port. One more completes its handshake, and idles.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import ssl

@@ -10,8 +10,6 @@ The module k8s.io/kubernetes is not meant to be a dependency. It expects its sta
 repository, which the module lacks, so each is replaced by its published version.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """A cluster of `KubeNode`s with a registry, and what tests do with it: install the chart, deploy pods, add nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Fixtures for a control plane and its nodes on the lab's network, and the hook that stores the tests' durations."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

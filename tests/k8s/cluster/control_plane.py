@@ -3,8 +3,6 @@
 Everything listens on one address. `kubectl` is run as an administrator; other programs get a kubeconfig of their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack

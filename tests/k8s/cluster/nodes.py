@@ -5,8 +5,6 @@ The machines share one file system, so each node has a mount namespace with its 
 watches with the default eviction thresholds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Installs the chart and its job for the workloads on an API server, without waiting for pods."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import TYPE_CHECKING

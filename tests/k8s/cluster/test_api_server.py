@@ -1,7 +1,5 @@
 """The chart, and the agent's use of the Kubernetes API, on a real API server that enforces RBAC."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Job agents on a real pod network, behind a Service of kube-proxy. No plugin here enforces NetworkPolicies."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import permutations
 from pathlib import Path

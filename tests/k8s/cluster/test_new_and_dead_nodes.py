@@ -1,7 +1,5 @@
 """Nodes that join during an outage or die before an uninstall, as they do under an autoscaler."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import pytest

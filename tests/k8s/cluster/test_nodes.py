@@ -1,7 +1,5 @@
 """The chart on nodes with kubelets, from the installation to the uninstall."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

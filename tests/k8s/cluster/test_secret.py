@@ -1,7 +1,5 @@
 """Upgrades and rollbacks by Helm leave the cluster secret alone, on a real API server."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shutil

@@ -3,8 +3,6 @@
 `docs/reference/limits.md` lists them and says what is tested with them.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.lab.registries.amazon import Amazon

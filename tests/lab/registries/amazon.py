@@ -6,8 +6,6 @@ Sources: reports to mayflower/docker-ls and distribution/distribution, and worka
 buildbuddy-io/buildbuddy.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from aiohttp import web

@@ -3,8 +3,6 @@
 Sources: reports to containerd/containerd, and a workaround in google/go-containerregistry.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.lab.registries.imitation import Imitation, refusal

@@ -3,8 +3,6 @@
 Sources: reports to Azure/acr.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from aiohttp import web

@@ -3,8 +3,6 @@
 Sources: the documentation of Docker and of updatecli, which says that only a GET of a manifest counts as a pull.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.lab.registries.imitation import Imitation

@@ -5,8 +5,6 @@ An index is served only if the `Accept` header lists its media type.
 Sources: a workaround in containerd/stargz-snapshotter, and reports to Mic92/niks3.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from aiohttp import web

@@ -6,8 +6,6 @@ are public here, so every client gets a token. A GitLab with local storage redir
 Sources: reports to moby/moby and oras-project/oras.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from aiohttp import web

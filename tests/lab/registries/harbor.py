@@ -4,8 +4,6 @@ The answers are those of Harbor 2.15, which `tests/real_registries` runs. The HE
 to goharbor/harbor about proxy projects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -5,8 +5,6 @@ product may behave differently, and changes over time. Each product's module lis
 reported.
 """
 
-from __future__ import annotations
-
 import base64
 import secrets
 from contextlib import AsyncExitStack

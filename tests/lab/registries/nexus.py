@@ -3,8 +3,6 @@
 Sources: reports to sonatype/nexus-public.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.lab.registries.imitation import OCTETS, Imitation, whole

@@ -3,8 +3,6 @@
 Like many registries, it does not check the objects that a manifest lists.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from aiohttp import web

@@ -5,8 +5,6 @@ The content server is on the registry's own host, as it is by default.
 Sources: reports to pulp/pulp_container, and Pulp 3.123 with pulp-container 2.30 and local storage.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.lab.registries.imitation import Imitation

@@ -6,8 +6,6 @@ Sources: workarounds for quay.io in fluxcd/flux and quay/claircore, and a Quay o
 version quotes the scope, and serves blobs itself.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.lab.registries.imitation import Imitation

@@ -5,8 +5,6 @@ Several ranges in one request are an error.
 Sources: reports to project-zot/zot, and zot 2.1, which `tests/real_registries` runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

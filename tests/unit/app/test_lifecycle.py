@@ -1,7 +1,5 @@
 """The limited waits of an agent's startup."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

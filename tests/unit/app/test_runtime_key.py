@@ -1,7 +1,5 @@
 """A starting agent gives the runtimes its certificate if they expect another, and makes a key only then."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """A job agent's downloads, with real transfers and a peer that the test holds back."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The order in which waiting clients run."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Which indexes a client gets that cannot return to the registry."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

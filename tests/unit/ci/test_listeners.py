@@ -1,7 +1,5 @@
 """What stands between the pod network and a job agent."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The mirror port's rules over days, with a registry whose answers and a clock that the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Which names the mirror port may ask a registry about."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """When a job agent uses the operator's account, with a registry whose tokens the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

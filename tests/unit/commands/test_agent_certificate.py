@@ -1,7 +1,5 @@
 """`configure` reads the agent's certificate from the key file, and trusts a port only if root or this user owns it."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """The command line: errors for mistyped arguments, the help, and output to a closed pipe."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

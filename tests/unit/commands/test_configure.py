@@ -1,7 +1,5 @@
 """`skvaller configure` with a containerd that is installed and not running."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tomllib

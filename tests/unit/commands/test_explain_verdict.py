@@ -1,7 +1,5 @@
 """`explain` ends with the time of the latest pull, its slowest object, and why that was slow."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands warn at once if no node has the named image, and suggest the same name at another registry."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """What `skvaller prefetch` and `top` print."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.cli import make_parser

@@ -1,7 +1,5 @@
 """What a real agent reports of a prefetched image and of a wrong argument, and what it logs when it is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Creating the cluster secret and the seed Lease, against a fake Kubernetes API."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from typing import Any

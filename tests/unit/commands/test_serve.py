@@ -1,7 +1,5 @@
 """The warnings that an agent logs at startup about settings that are valid but probably mistaken."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

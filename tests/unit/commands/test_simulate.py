@@ -1,7 +1,5 @@
 """`skvaller simulate`: its flags, its output, and how it ends."""
 
-from __future__ import annotations
-
 import io
 import json
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """What a running agent takes from the directories of containerd and Docker, and what it says about them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

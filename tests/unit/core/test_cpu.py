@@ -1,7 +1,5 @@
 """The agent reports a shortage of CPU only if its own control group causes it."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

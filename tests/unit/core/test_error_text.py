@@ -1,7 +1,5 @@
 """Error messages contain no error numbers, class names or library internals."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """An agent makes its own certificate, in a child process."""
 
-from __future__ import annotations
-
 import errno
 import py_compile
 import ssl

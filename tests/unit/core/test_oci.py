@@ -1,7 +1,5 @@
 """Parsing names, digests and ranges. Everything that the specification forbids is refused."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """Blocking work either runs in a thread and is awaited, or never starts."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Periodic tasks wake up at the same moments."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.core import ticks

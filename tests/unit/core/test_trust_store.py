@@ -1,7 +1,5 @@
 """The agent reads the system's bundle and the directories of SSL_CERT_DIR as containerd does."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Settings are refused with their name, their value and what is allowed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

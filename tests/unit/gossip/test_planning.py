@@ -1,7 +1,5 @@
 """Scenarios, reports and their rendering, without running a simulation."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The cluster secret and its keys."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from pathlib import Path
 

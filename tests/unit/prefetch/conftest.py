@@ -1,7 +1,5 @@
 """A manual clock for the tests of prefetching."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.manual_clock import Clock

@@ -1,7 +1,5 @@
 """Records of a runtime's requests, as the listener reports them."""
 
-from __future__ import annotations
-
 from mirror.core.content.response_record import ResponseRecord
 from mirror.core.content.source import Content, MemoryBody, Request
 from mirror.core.oci import OCTET_STREAM, Descriptor, Digest, Kind

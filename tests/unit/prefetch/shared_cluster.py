@@ -1,7 +1,5 @@
 """Fake gossip nodes that see each other's keys at once, unless they are on different sides of a partition."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

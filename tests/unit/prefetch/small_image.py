@@ -1,7 +1,5 @@
 """The manifest and the only layer of a small image."""
 
-from __future__ import annotations
-
 import json
 
 from mirror.core.oci import OCI_MANIFEST, Digest

@@ -1,7 +1,5 @@
 """The prefetch jobs for the images that the settings list."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Writing layers into containerd before its own pull, with fakes of containerd and the agent's client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Credentials from a Docker config.json."""
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

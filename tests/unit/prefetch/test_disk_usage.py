@@ -1,7 +1,5 @@
 """Measuring how full the disk with the images is."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

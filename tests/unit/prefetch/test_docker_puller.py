@@ -1,7 +1,5 @@
 """Which image a container of Docker uses. Pulls are in `tests/integration/install/test_docker.py`."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.core.oci import Digest

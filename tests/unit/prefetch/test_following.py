@@ -1,7 +1,5 @@
 """Which pulls are detected as a rollout, which nodes follow it, and how predictions are counted."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

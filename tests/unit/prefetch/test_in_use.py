@@ -1,7 +1,5 @@
 """Finding the images that containers use, and whether an image was on the node before its pod."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The queue of prefetch jobs."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.core.oci import InvalidReferenceError, image_name

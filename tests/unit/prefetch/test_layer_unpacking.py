@@ -1,7 +1,5 @@
 """How long a pod waits for a snapshot that has stopped growing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Listing the objects that make up a complete copy of an image on this platform."""
 
-from __future__ import annotations
-
 import json
 
 from mirror.core.content.platforms import HERE

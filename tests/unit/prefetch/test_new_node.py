@@ -1,7 +1,5 @@
 """Choosing the images that a new node fetches before it accepts pods."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Checking that an image is public, which automatic prefetching requires for a pull."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.core.errors import NotFoundError, RefusedError, UnavailableError

@@ -1,7 +1,5 @@
 """How the puller reports containerd's errors, and names its leases."""
 
-from __future__ import annotations
-
 import grpc.aio
 import pytest
 

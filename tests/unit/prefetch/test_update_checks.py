@@ -1,7 +1,5 @@
 """Which updates a node announces: only those whose image the runtime has accepted and the registry has confirmed."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """How the worker runs prefetch jobs. The puller is a fake, so that it can hang and fail on demand."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

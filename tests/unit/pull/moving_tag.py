@@ -1,7 +1,5 @@
 """A tag, the digests between which it moves, and a node that holds their objects."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from mirror.core.content.source import Content, Request

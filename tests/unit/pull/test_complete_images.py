@@ -1,7 +1,5 @@
 """A client that pulls a whole image from one host gets the manifest only if all of its blobs are available."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

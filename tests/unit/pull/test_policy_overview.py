@@ -1,7 +1,5 @@
 """The overview shows each registry's effective rules, and names the credentials that all clients share."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from mirror.pull.policy import Authorize, Policy, RegistryPolicy

@@ -1,7 +1,5 @@
 """The order of sources, and how a pull survives their failures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -40,12 +38,6 @@ DIGEST = Digest.of(DATA)
 LARGE = random.Random(8).randbytes(10_000_000)
 """Too large to be verified before its first byte is sent."""
 BLOB = Request(REPOSITORY, Kind.BLOB, DIGEST)
-
-
-@pytest.fixture(autouse=True)
-def _forget_missed_holders() -> None:
-    """All copies of `BLOB` share its set of holders that have failed."""
-    BLOB.missed.clear()
 
 
 @pytest.fixture

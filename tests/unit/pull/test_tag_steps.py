@@ -1,7 +1,5 @@
 """What `Tags` tells the outage check, the token servers and the cluster while it resolves a tag. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from dataclasses import replace

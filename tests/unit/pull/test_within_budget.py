@@ -1,7 +1,5 @@
 """Beyond the memory budget, a download falls back to a registry that works, and otherwise waits its turn."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

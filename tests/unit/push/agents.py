@@ -1,7 +1,5 @@
 """Whole agents with push on, in the test's own process, and a client that pushes to them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

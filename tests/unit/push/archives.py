@@ -1,7 +1,5 @@
 """Builds images and archives as tools write them."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

@@ -1,7 +1,5 @@
 """The push API of whole agents: who may push, what is refused, and what a refusal leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """No archive costs more memory, time or disk space than the limits allow."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

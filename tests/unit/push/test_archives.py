@@ -1,7 +1,5 @@
 """Archives as tools write them, and archives that are broken."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Which pushed images the collector deletes, and which it must leave alone. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

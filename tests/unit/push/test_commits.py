@@ -1,7 +1,5 @@
 """When a push or a removal changes a name, and what its client is told. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

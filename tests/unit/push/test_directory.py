@@ -1,7 +1,5 @@
 """Which copies a node keeps on its disk, for how long, and which of them it finds again after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Pushes and removals that overlap with each other, with a cancellation, or with damage to the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`skvaller load`, `save` and `images` against whole agents."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

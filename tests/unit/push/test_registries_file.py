@@ -1,7 +1,5 @@
 """Agents list the registries that have pushed images, so that the runtime never falls back for a pattern's names."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

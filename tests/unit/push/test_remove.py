@@ -1,7 +1,5 @@
 """What `skvaller remove` selects, and what it says."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.admin.api.client import AgentError

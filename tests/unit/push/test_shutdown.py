@@ -1,7 +1,5 @@
 """An agent with push on stops within one grace period, before its supervisor kills it."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

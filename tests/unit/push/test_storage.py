@@ -1,7 +1,5 @@
 """A node's copies under damage, power cuts and disks that cannot be used, and the command that empties a node."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

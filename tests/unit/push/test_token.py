@@ -1,7 +1,5 @@
 """Where a push token is found in a request's headers."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 import pytest

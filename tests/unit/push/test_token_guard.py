@@ -1,7 +1,5 @@
 """The push token never reaches a registry or its token server, and other credentials still do."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """What an index lists and an archive lacks."""
 
-from __future__ import annotations
-
 from mirror.core.oci import Digest
 from mirror.push.variants import Variant, lacking_attestations
 

@@ -1,7 +1,5 @@
 """Writes objects to an image layout, and lists those on its disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

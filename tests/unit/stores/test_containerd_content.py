@@ -1,7 +1,5 @@
 """On a real file system, the events of a content directory always add up to the files that are in it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

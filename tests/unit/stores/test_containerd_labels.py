@@ -1,7 +1,5 @@
 """Notes as labels, at a moment that a real containerd offers only on a slow disk."""
 
-from __future__ import annotations
-
 from mirror.core.oci import Digest
 from mirror.stores.containerd.api.content_pb2 import Info
 from mirror.stores.containerd.labels import NOTE_LABEL, write_notes

@@ -1,7 +1,5 @@
 """Which tags image records stand for, and which events their changes cause."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A store's inventory of an image reports what is really present, whatever the manifests list."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from itertools import combinations

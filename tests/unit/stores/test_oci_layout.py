@@ -1,7 +1,5 @@
 """The image layout store: what it keeps, what it evicts, and the events that it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Recording the origins of an object in an extended attribute of limited size."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

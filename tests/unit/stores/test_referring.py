@@ -1,7 +1,5 @@
 """The manifests of a store that refer to another one are found, and nothing else is."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

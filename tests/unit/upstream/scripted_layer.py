@@ -1,7 +1,5 @@
 """A layer, scripted responses that serve it, and a registry client that reads it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from mirror.core.content.download_request import DownloadRequest

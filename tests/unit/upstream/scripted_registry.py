@@ -1,7 +1,5 @@
 """The requests and headers for a scripted registry, and the agent's client for it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Servers on real sockets that send raw bytes, and the HTTP client that talks to them."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import asynccontextmanager, suppress

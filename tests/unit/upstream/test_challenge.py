@@ -1,7 +1,5 @@
 """Challenges and tokens are parsed, in every form that registries send."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from hypothesis import given

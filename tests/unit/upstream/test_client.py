@@ -1,7 +1,5 @@
 """The client for registries on real sockets: kept connections, redirects, proxies and TLS, on both event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from base64 import b64encode

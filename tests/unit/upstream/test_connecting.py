@@ -1,7 +1,5 @@
 """The agent connects wherever containerd does: the time for each step, and older TLS servers."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import nullcontext

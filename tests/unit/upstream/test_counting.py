@@ -1,7 +1,5 @@
 """Bytes from registries are counted, and each refusal is noted in its request's trace."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.core.content.source import Request, read_all

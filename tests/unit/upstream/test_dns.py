@@ -1,7 +1,5 @@
 """Slow or unresponsive name servers delay at most one pull."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """The backoff after a registry's error, with and without Retry-After."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """`Hangs` alone: which requests it sends, when it gives up, and that it releases every response. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the agent records and reports about registries that fail or are slow."""
 
-from __future__ import annotations
-
 from mirror.core.registry_state import RegistryState
 from mirror.upstream.health import IN_VAIN_S, LATELY_S, WAITED_S, RegistryHealth
 from tests.support.manual_clock import Clock

@@ -1,7 +1,5 @@
 """What the agent asks a registry to find out whether it is cut off, and whether a 404 hides a private repository."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.core.errors import RefusedError

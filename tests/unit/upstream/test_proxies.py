@@ -1,7 +1,5 @@
 """Proxies are chosen by Go's rules, which containerd uses."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 
 import pytest

@@ -1,7 +1,5 @@
 """The settings and the client's request decide whether a whole agent downloads a blob in parallel ranges."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

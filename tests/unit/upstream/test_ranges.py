@@ -3,8 +3,6 @@
 The sockets are real and the clock is simulated, so rates do not depend on the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random

@@ -1,7 +1,5 @@
 """Responses of real registries, caches and proxies that differ from the specification."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The agent passes no host that the runtime would have asked, and applies a host's TLS settings to no other."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

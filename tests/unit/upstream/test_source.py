@@ -1,7 +1,5 @@
 """The registry gets each request as the client sent it, and each of its possible responses has a defined result."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gzip

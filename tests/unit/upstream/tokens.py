@@ -1,7 +1,5 @@
 """Bearer tokens in the form of a JWT, without a valid signature."""
 
-from __future__ import annotations
-
 import base64
 
 import orjson

@@ -8,8 +8,6 @@ and an older protobuf refuses that code. This version records 7.35.1, and pyproj
 Newer versions of protobuf accept the code, up to and including the next major version.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import subprocess

@@ -1,7 +1,5 @@
 """An image, and an explainer whose sources and index a test fills."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

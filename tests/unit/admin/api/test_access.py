@@ -1,7 +1,5 @@
 """The local API answers only the operator, and a command gets in with what its user has."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The kernel names the user who owns the client's socket, or nobody."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

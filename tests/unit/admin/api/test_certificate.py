@@ -1,7 +1,5 @@
 """Every local user may read the agent's certificate, but only root and the agent's user change its key."""
 
-from __future__ import annotations
-
 import json
 import os
 from unittest.mock import AsyncMock

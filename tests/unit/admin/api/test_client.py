@@ -1,7 +1,5 @@
 """Commands report clearly when no agent responds, or when another program does."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

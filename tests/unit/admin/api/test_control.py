@@ -1,7 +1,5 @@
 """The kill switch and tag invalidation: they work for local programs, and not for web pages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

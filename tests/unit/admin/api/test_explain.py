@@ -1,7 +1,5 @@
 """Explaining an image: its objects, their holders, where each would come from and why, and its last request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The list of images, with sizes from this node's store and from members whose responses may be invalid."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

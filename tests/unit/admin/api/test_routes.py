@@ -1,7 +1,5 @@
 """The local API's response to an unknown path."""
 
-from __future__ import annotations
-
 import re
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Adding up the savings of members, including ones that do not respond or send invalid numbers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

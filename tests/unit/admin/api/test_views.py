@@ -1,7 +1,5 @@
 """The views of the local API, and the commands that print them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Fills the views of the local API, and runs the commands that print them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

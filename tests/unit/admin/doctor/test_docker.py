@@ -1,7 +1,5 @@
 """Each way in which a Docker host can be broken has a finding with a remedy, and a healthy one has none."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace

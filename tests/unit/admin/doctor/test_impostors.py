@@ -1,7 +1,5 @@
 """The doctor names each entry that another program could answer, or whose certificate is outdated."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

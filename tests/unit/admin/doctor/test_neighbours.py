@@ -1,7 +1,5 @@
 """The doctor on a node that had Spegel, and on one with CRI-O."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The problems that an agent finds in its own state, without any I/O."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

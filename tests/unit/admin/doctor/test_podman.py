@@ -1,7 +1,5 @@
 """The doctor warns if registries.conf redirects a registry to a host that podman reaches only through a path."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

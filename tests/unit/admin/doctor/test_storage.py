@@ -1,7 +1,5 @@
 """A full disk, pushed images in danger and a registry that only the runtime reaches each give one finding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The live page is shown to another machine only with its token."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The parts of the demo: its client detects errors, and its claims fail when they are not true."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

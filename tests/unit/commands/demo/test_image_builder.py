@@ -1,7 +1,5 @@
 """Checks built images with independent tools: `json`, `tarfile` and `hashlib`."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The mirror is merged into daemon.json, which is later restored byte for byte unless it was edited."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`install` detects its settings again on every run, and keeps those that the operator set."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

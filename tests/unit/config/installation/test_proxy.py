@@ -1,7 +1,5 @@
 """The agent gets the runtime's proxy. `tests/integration/install/test_docker_settings.py` has systemd read the file."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

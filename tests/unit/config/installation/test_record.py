@@ -1,7 +1,5 @@
 """`skvaller install` recognizes its files by their content, and replaces or removes no others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Files that the service cannot read. `tests/integration/install/test_install.py` compares with a real service."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import Path
 

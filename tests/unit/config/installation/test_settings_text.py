@@ -1,7 +1,5 @@
 """Settings are changed line by line, and everything else in the file stays."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.config.installation.settings_text import toml_value, with_settings

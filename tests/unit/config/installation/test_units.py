@@ -1,7 +1,5 @@
 """Quoting in the systemd units. `tests/integration/install/test_install.py` runs the units."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from mirror.config.installation.units import unit_texts

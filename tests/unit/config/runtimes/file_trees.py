@@ -1,7 +1,5 @@
 """Writes a runtime's configuration files, and reads whole directories for comparison."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The agent's key stays while it works, and its certificate goes into a hosts.toml and out again with the block."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import tomllib

@@ -1,7 +1,5 @@
 """With a `config_path` of several directories, `configure` hides nothing and both ways of pulling find the mirror."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

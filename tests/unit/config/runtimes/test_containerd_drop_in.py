@@ -1,7 +1,5 @@
 """Writing, upgrading and removing the drop-in never leaves containerd with files that it rejects."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """containerd 1 gets `config_path` in the operator's own file, so that nothing hides later edits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Docker's own registry settings survive the mirror. `tests/integration/install/test_docker.py` has real engines."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """An outage does not move a tag of Docker's classic image store backwards."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The agent reaches registries as the operator's hosts.toml files say, in every form that containerd supports."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The steps by which the agent's key and podman's copy of its certificate are written, read and removed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Wherever `configure` or `cleanup` is killed, the next run repairs the files, and `cleanup` restores them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

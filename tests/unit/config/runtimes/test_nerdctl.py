@@ -1,7 +1,5 @@
 """nerdctl looks for a registry's directory under another name than containerd does, and finds it through a link."""
 
-from __future__ import annotations
-
 import shutil
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The drop-in for podman's registries.conf repeats the operator's tables, and adds only the mirror."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from dataclasses import replace

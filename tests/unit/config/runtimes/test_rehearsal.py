@@ -1,7 +1,5 @@
 """A dry run writes nothing, and reports the same changes as the real run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

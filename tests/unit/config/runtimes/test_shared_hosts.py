@@ -1,7 +1,5 @@
 """Nodes that mount one directory as their certs.d each keep their certificate in its files."""
 
-from __future__ import annotations
-
 import threading
 import tomllib
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`skvaller configure` never points a runtime at a port that accepts connections and does not answer."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The key file and the runtimes' certificates, as 0.16.0 wrote them. Later releases must understand these texts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`skvaller serve --check`, on a machine that does not have the node's files."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.cli import main

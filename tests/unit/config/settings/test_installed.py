@@ -1,7 +1,5 @@
 """Commands find the agent's port in the machine's settings file."""
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which address is detected, and when it counts as changed. `test_install.py` has a real kernel."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

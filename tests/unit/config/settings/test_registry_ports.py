@@ -1,7 +1,5 @@
 """Ports that each serve one registry: parsing the setting, and the responses on such a port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Detecting secret files that other users can read or change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Settings are read from flags, environment and file, and refused with the reason."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import Path
 

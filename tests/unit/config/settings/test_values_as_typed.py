@@ -1,7 +1,5 @@
 """Values work as people type and paste them, or the message says what to write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A source that reports another size than the manifest is skipped."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

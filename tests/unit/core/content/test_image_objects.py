@@ -1,7 +1,5 @@
 """The walk from an index to the image for this machine."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

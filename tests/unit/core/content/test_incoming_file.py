@@ -1,7 +1,5 @@
 """The bytes that an `IncomingFile` reports as written are right, whatever fails."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Requests for tags and referrers are forwarded to the registry, and the link to the next page points at the mirror."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Parsing the objects that a manifest lists, and skipping invalid entries."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Small objects are verified before their first byte is sent, and so are empty responses."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import nullcontext

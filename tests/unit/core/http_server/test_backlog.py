@@ -1,7 +1,5 @@
 """A server accepts all waiting connections together, although uvloop accepts one in each iteration of its loop."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

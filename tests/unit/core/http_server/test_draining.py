@@ -1,7 +1,5 @@
 """A stopping agent serves the further ranges of running pulls, and sends all other pulls to the registry."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A pull that would use the last file descriptors is refused at once, so that the runtime uses the registry."""
 
-from __future__ import annotations
-
 import gc
 import os
 from contextlib import ExitStack, suppress

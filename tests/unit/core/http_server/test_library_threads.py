@@ -1,7 +1,5 @@
 """The agent leaves enough threads for the libraries that need their own."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """A server does no work while it is idle, sends the current date, and stops promptly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

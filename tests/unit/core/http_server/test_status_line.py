@@ -1,7 +1,5 @@
 """The cause of a 503 is in its status line. `test_docker_settings.py` shows that Docker prints it."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 

@@ -1,7 +1,5 @@
 """The number of waiting requests is limited. Those for the registry with the most waiters are evicted first."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

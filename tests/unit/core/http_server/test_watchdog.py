@@ -1,7 +1,5 @@
 """Real processes that hang on purpose: the watchdog closes their listeners, then ends them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The journal records each response, and writes a log line for it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

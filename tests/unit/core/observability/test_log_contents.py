@@ -1,7 +1,5 @@
 """The log never contains a forged line or a credential."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

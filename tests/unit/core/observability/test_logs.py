@@ -1,7 +1,5 @@
 """The log lines of responses are written in batches, and none is lost or out of order."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging

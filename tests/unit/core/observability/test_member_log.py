@@ -1,7 +1,5 @@
 """The log names members that go down and return, and loopback addresses in a cluster on a network."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

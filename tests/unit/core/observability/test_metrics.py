@@ -1,7 +1,5 @@
 """The metrics that requests on real sockets produce, and the bounds on their labels."""
 
-from __future__ import annotations
-
 import random
 import sys
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A channel handles the calls that aiozmq makes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The key file returns a node's keys after a restart, and is ignored if it is missing or damaged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

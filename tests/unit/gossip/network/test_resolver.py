@@ -1,7 +1,5 @@
 """Resolving host names, including when no DNS server responds."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

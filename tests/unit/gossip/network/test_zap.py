@@ -1,7 +1,5 @@
 """The authentication handler's answers to libzmq (ZeroMQ RFC 27)."""
 
-from __future__ import annotations
-
 import pytest
 import zmq
 from zmq.utils import z85

@@ -1,7 +1,5 @@
 """The failure detector on its own: its probes, suspicions and local health over simulated time."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from math import inf

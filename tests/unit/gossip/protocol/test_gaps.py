@@ -1,7 +1,5 @@
 """`Gaps` decides which member to pull from, and whether to pull a delta or a snapshot."""
 
-from __future__ import annotations
-
 import random
 
 from gossip.protocol.gaps import Gaps

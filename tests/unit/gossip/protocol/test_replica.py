@@ -1,7 +1,5 @@
 """The replica's outputs for given inputs, one situation at a time."""
 
-from __future__ import annotations
-
 import gc
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """The inverted index, compared with a plain dict of sets."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Lookups of holders: their ranks, the limit and the start offset."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, replace
 

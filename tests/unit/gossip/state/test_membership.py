@@ -1,7 +1,5 @@
 """Merging member records, deriving their visibility, and forgetting members."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import permutations
 

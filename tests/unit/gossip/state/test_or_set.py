@@ -1,7 +1,5 @@
 """Specific cases of the OR-set that the property tests do not target."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

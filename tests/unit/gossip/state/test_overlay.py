@@ -1,7 +1,5 @@
 """The overlay of rings that determines each member's neighbours."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 

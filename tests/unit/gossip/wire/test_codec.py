@@ -1,7 +1,5 @@
 """The wire format: an exact example of each message, and the boundaries of its limits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """A fake gossip node, and the facts about tags that are shared through it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which keys are advertised when a store has too many: first the tags, then the newest objects."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Which answers replace a grant, who advertises it, and when it is saved. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

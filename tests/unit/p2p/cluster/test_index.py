@@ -1,7 +1,5 @@
 """How the mirror advertises its store, and how it reads members and holders from the index."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

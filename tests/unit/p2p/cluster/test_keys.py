@@ -1,7 +1,5 @@
 """Encoding and parsing the keys of the index, including arbitrary bytes from other members."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """When a node reads and publishes its links, and what it does at its limit. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tracemalloc

@@ -1,7 +1,5 @@
 """Rejected gossip connections are logged, but not on every attempt."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.p2p.cluster import rejection_log as refusals

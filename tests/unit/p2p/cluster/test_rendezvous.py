@@ -1,7 +1,5 @@
 """Choosing coordinators: all nodes agree, and a member that leaves affects only the objects that it coordinated."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Tag notes under odd input and bad timing. `tests/simulation/test_tags.py` has the ordinary histories."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Sharing facts about tags, and the kill switch, between nodes."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A coordinator whose clock and members a test controls, and a claim for one object."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from mirror.p2p.coordination.leases import AGAIN_S, Leases

@@ -1,7 +1,5 @@
 """A node that feeds events to its plan, and the events and steps that many tests need."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

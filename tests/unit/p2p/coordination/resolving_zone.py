@@ -1,7 +1,5 @@
 """A zone whose nodes resolve tags together at a fake registry, in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, field

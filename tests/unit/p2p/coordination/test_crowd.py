@@ -1,7 +1,5 @@
 """In a large zone, followers are referred to each other, and none goes to the registry while the leader progresses."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

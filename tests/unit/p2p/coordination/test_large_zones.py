@@ -1,7 +1,5 @@
 """Hundreds of nodes claim at the same moment, and each coordinator answers one question after the other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 

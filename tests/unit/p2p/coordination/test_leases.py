@@ -1,7 +1,5 @@
 """The coordinator's decisions, rule by rule."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Messages to and from coordinators survive a round trip, and anything else is refused."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 from hypothesis import example, given

@@ -1,7 +1,5 @@
 """The rows of the plan's table, and what holds for any sequence of events. No clock, no I/O."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Nodes resolve a tag together. The tests run in simulated time, with real coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine

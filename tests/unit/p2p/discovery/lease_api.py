@@ -1,7 +1,5 @@
 """A fake Kubernetes API that has one Lease."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 

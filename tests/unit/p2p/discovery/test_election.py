@@ -1,7 +1,5 @@
 """A candidate decides when it may take or renew a Lease."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -1,7 +1,5 @@
 """An agent stores some members in a file, and also works without the file."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """A quarantine with fake dependencies that a test controls."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from mirror.p2p.cluster.members import Holder, Target

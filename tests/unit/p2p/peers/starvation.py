@@ -1,7 +1,5 @@
 """Makes an agent lag in simulated time, as one does that gets too little CPU."""
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -1,7 +1,5 @@
 """The HTTP client for peers: when it reuses a connection, and how it handles invalid responses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress

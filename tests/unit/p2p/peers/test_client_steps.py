@@ -1,7 +1,5 @@
 """The steps of a request to a peer, and the error of each. The connection is a fake, so no test waits."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock

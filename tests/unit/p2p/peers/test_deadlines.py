@@ -1,7 +1,5 @@
 """A deadline for a peer is on time on an idle agent, and later on one that lags."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What the link to peers sends and closes, and how a pinned key enters the handshake and the MAC."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import replace
 from types import SimpleNamespace

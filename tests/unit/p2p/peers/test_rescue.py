@@ -1,7 +1,5 @@
 """If the registry fails or is silent, the holders are asked again, but only while the pull has no other way."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Uploads stay below the configured rate, and each gets its share."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Requests for pieces survive a round trip, and invalid ones are refused."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

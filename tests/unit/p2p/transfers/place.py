@@ -1,7 +1,5 @@
 """One node's transfers, with their spool and a fake store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Small objects are fetched before the runtime requests them, but only a few."""
 
-from __future__ import annotations
-
 import asyncio
 
 from mirror.core.errors import NotFoundError

@@ -1,7 +1,5 @@
 """A spool disk that hangs delays the running downloads, and never makes a pull hang."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Small objects are shared from memory for a short time, within a size limit."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The only reader of a blob keeps no copy, until another node asks for it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """How the spool shares its space: late nodes find the first byte, and a full disk wastes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

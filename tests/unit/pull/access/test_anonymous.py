@@ -1,7 +1,5 @@
 """Whose answer to an anonymous request applies. The hosts are fakes, and `test_proof.py` has what one answer proves."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """`Access` alone: whom it admits without the registry, and what it records of each answer. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from dataclasses import replace

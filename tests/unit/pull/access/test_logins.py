@@ -1,7 +1,5 @@
 """What a client of a private repository gets for its password: a token, a stand-in or an error. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`PublicRepositories` alone: when it asks the registry, and what it publishes. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import time

@@ -1,7 +1,5 @@
 """A client of the OCI API in front of a registry."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Probes and local objects are served, however many requests wait for a hanging registry."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from collections.abc import Generator

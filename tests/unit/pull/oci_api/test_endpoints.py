@@ -1,7 +1,5 @@
 """What the API does when its source is slow, breaks off, or sends invalid UTF-8."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

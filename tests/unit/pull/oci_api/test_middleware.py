@@ -1,7 +1,5 @@
 """The client port and the peer port each reject the clients that they are not for."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

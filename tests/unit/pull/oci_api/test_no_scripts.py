@@ -1,7 +1,5 @@
 """Nothing that a registry sends can run as a page on the client port, which is the live page's origin."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.core.oci import Digest

@@ -1,7 +1,5 @@
 """The errors with which a registry's certificate is rejected."""
 
-from __future__ import annotations
-
 import ssl
 
 from mirror.upstream.error_responses import OutageError

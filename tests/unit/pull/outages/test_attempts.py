@@ -1,7 +1,5 @@
 """When a pull repeats its request, and when its failures have lasted."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from math import inf
 

@@ -1,7 +1,5 @@
 """The requests that the outage check sends to caches, and what it concludes from their tokens."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Which check of a registry a pull may join."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 
 import pytest

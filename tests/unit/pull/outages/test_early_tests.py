@@ -1,7 +1,5 @@
 """The routine test of a token server runs beside the request that gets the challenge. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`Outages` alone: which probes it sends, how long it waits for them, and what it records. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import ssl

@@ -1,7 +1,5 @@
 """What a runtime's error says about a registry. `tests/integration/outage/test_same_image.py` has the real runtimes."""
 
-from __future__ import annotations
-
 import pytest
 
 from mirror.pull.outages.probes import PullFailure, read_error

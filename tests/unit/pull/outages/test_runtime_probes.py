@@ -1,7 +1,5 @@
 """What the agent answers to the runtime's probe, and what it concludes. The test plays the runtime."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A cache in front of a registry is slow, hangs or is gone, in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Each rule that gives the last known image has a twin: a server that looks the same at first, but works."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

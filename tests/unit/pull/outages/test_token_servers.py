@@ -1,7 +1,5 @@
 """`TokenServers` alone: when it tests a token server, and which pulls wait for that. Time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The table that decides what an outage is. `tests/integration/outage/test_parts.py` has it on real runtimes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Which request a pull joins."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref
