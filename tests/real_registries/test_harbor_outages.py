@@ -25,7 +25,7 @@ async def test_a_lost_database_is_an_outage_that_status_names_and_the_check_stay
         await cluster.compare(f"database {fault}", lost=ALL)
         warnings = await cluster.warnings()
         assert any(" down " in each and "database" in each for each in warnings), warnings
-        assert not any("login" in each for each in warnings), warnings
+        assert not any("login" in each or "credentials" in each for each in warnings), warnings
         await cluster.empty(cluster.puller)
         await cluster.check_cover()
 

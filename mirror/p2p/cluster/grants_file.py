@@ -88,11 +88,13 @@ def read_keys(file: Path) -> Iterator[bytes]:
     except FileNotFoundError:
         return
     except OSError as error:
-        log.warning("%s: %s; private images rely on the grants that other agents know", file, error.strerror)
+        log.warning("%s: %s; private images rely on other agents' cached authorizations", file, error.strerror)
         return
     body = data[:-_SUM_BYTES]
     if not body.startswith(HEADER) or hashlib.sha256(body).digest() != data[-_SUM_BYTES:]:
-        log.warning("%s is damaged or has another version; private images rely on the grants of other agents", file)
+        log.warning(
+            "%s is damaged or has another version; private images rely on other agents' cached authorizations", file
+        )
         return
     start = len(HEADER)
     while start < len(body):

@@ -190,11 +190,11 @@ async def test_containerd_gets_the_same_image_with_and_without_caches_and_logins
         await agent.node.pull(ROUTES["cache with the runtime's login"])
 
         async def status_names_the_cache() -> bool:
-            return "the agent has no login for" in await agent.command("status")
+            return "the agent has no credentials for" in await agent.command("status")
 
         if rounds > 1:  # a bypass is reported only after some seconds
             await until(status_names_the_cache)
-            assert agent.process.log().count("the agent has no login for") == 1
+            assert agent.process.log().count("the agent has no credentials for") == 1
 
 
 @pytest.mark.release

@@ -222,7 +222,7 @@ async def test_failures_have_readable_messages():
         refused, with_login = f"the proxy {proxy.url[7:]} answered 407", proxy.url.replace("//", "//a:b@")
         for url in ("https://registry.test", "http://registry.test"):
             assert await told(url, proxy.url) == f"{refused}: add name:password@ to its URL"
-            assert await told(url, with_login) == f"{refused}: check the login in its URL"
+            assert await told(url, with_login) == f"{refused}: check the credentials in its URL"
 
 
 @pytest.mark.parametrize(

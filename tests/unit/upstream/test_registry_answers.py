@@ -279,7 +279,7 @@ async def test_a_token_of_the_registry_is_not_shown_to_a_cache() -> None:
     async with scripted(cache) as first, scripted(wanting("Bearer b", giving(LAYER))) as registry:
         async with behind(first.url, registry.url) as upstream:
             assert await read(upstream, blob(LAYER, authorization="Bearer b")) == LAYER
-            with pytest.raises(NotFoundError, match="no login"):
+            with pytest.raises(NotFoundError, match="no credentials"):
                 await upstream.open(blob(LAYER, authorization="Bearer b"))
     assert [heard.headers.get("Authorization") for heard in first.heard] == [None, None]
 

@@ -45,7 +45,7 @@ def test_a_joining_agent_is_not_yet_reported_as_alone() -> None:
         ({"refused_by_peers": 3}, "refused 3 requests"),
         (
             {"bypasses": [Cause.CACHE_LOGIN.describe("harbor.test", "")]},
-            "The cache harbor.test refuses the agent for lack of a login",
+            "The cache harbor.test refuses the agent for lack of credentials",
         ),
         ({"settings": {"refused": "line 2"}}, "settings file is refused: line 2"),
         ({"unseen_images": ["reg.example/a:1"]}, "content directory: reg.example/a:1"),

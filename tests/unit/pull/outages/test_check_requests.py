@@ -158,7 +158,7 @@ def test_a_pull_that_needs_one_token_passes_the_check_and_gets_an_image(answers)
 def test_a_pull_that_needs_two_tokens_fails_the_check_until_the_cache_has_the_image(answers, hosts) -> None:
     async def scene(world: World) -> None:
         with_caches(world, *answers)
-        assert f"the caches {hosts} both ask for a login" in await obstacle(world)
+        assert f"the caches {hosts} both ask for credentials" in await obstacle(world)
         assert await world.pull() in {LEFT, 401}
         with_caches(world, *(each.replace("token 404", "token serves") for each in answers))
         assert await obstacle(world) == ""
