@@ -33,7 +33,7 @@ async def test_an_upgrade_that_keeps_the_last_image_serves_a_new_node_and_a_rebo
     await cluster.add_nodes(1, TAINT)
     await cluster.rolled_out()
     assert not any("initContainers" in pod["spec"] for pod in (await cluster.agents()).values())
-    times = await cluster.follow("guides/autoscaling.md", "When the agent wins", tmp_path)
+    times = await cluster.follow("guides/autoscaling.md", "Find out whether pods start first", tmp_path)
     assert re.search(rf"{first.name} +\S+Z +\S+Z", times)
     app = await publish_runnable(cluster.registry, "lib/app:1", [MEGABYTE], tmp_path / "app")
     await cluster.load(app, "skvaller.internal/app:1")
