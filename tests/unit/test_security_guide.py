@@ -10,16 +10,18 @@ PAGE = (ROOT / "docs" / "concepts" / "security.md").read_text()
 PRIVATE_IMAGES = (ROOT / "docs" / "guides" / "private-images.md").read_text()
 WHO_PULLS = PRIVATE_IMAGES.partition("\n## Who can pull what\n")[2]
 TABLES = WHO_PULLS + PAGE.partition("\n## Ports\n")[2].partition("\n## ")[0]
+CREDENTIALS = (ROOT / "mirror" / "upstream" / "__init__.py").read_text()
 ROWS = re.findall(r"^\| .*\|\n(?!\|---)", TABLES, re.MULTILINE)
 
 
 def test_each_row_names_a_test_that_exists() -> None:
     tests = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     assert len(ROWS) > 20
+    assert CREDENTIALS.count("\n- ") == CREDENTIALS.count("`test_") > 10
     for row in ROWS:
         [name] = re.findall(r"<!-- (test_\w+) -->", row)
         assert f"def {name}(" in tests, name
-    for name in re.findall(r"\btest_\w+", PAGE):
+    for name in re.findall(r"\btest_\w+", PAGE + CREDENTIALS):
         assert f"def {name}(" in tests, name
 
 

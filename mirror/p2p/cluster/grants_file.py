@@ -3,6 +3,8 @@
 The file has a line with its version, then each gossip key after one byte with its length, and then the SHA-256 of all
 that. A file that differs in any way is ignored as a whole: a part of it could have a yes without the later refusal.
 
+The file lies beside `epoch_file`, with mode 0600. Its grants survive a rotation of the cluster secret.
+
 Each write has all grants, so a large table is saved less often. Until then, other members advertise what it lacks.
 """
 

@@ -1,5 +1,12 @@
 """Records what the registry's answers to clients prove (`mirror.pull.access.proof`).
 
+| the registry's answer | the password's grant |
+|---|---|
+| 401 for the password as such | is suspended for all repositories of that registry, until one accepts it again |
+| 401, 403 or 404 for all images of the repository | ends for that repository |
+| 403 or 404 for single images, or 404 and a refused list of tags | stays |
+| 403 for everything from one node, also for `/v2/` | stays |
+
 A password's first yes may be for an image that every client gets. So the agent asks for that image anonymously, and
 withdraws the grant if it is served. In a repository that is known to have such images, the grant waits for that answer.
 """
