@@ -292,7 +292,7 @@ tests:
               summary: 2 images have no copy on a permanent node.
               description: >-
                 A rollback, a CronJob or a new node may lack its image in a registry outage. `skvaller images --at-risk`
-                on any node names the images and nodes, with the remedies. See docs/guides/outages.md#check-the-cover.
+                on any node names the images and nodes, with the remedies. See docs/guides/outages.md#run-the-outage-check.
 
   - name: pushed names run out while there is space
     interval: 1m

@@ -62,7 +62,7 @@ def check_igzip(facts: NodeFacts) -> Iterator[Finding]:
             "containerd does not find igzip.",
             "Unpacking takes most of the time of a pull from another node, and igzip speeds it up.",
             "Install it (Debian and Ubuntu: apt install isal) and restart containerd. Further steps are in "
-            "docs/guides/start-pods-sooner.md.",
+            "docs/guides/prefetching.md#unpack-faster.",
         )
 
 

@@ -85,7 +85,7 @@ async def test_the_rule_for_a_refusal_has_its_own_line_and_a_link_to_its_costs()
     _, meaning, rule, _, link, *_ = (await explain(History(RegistryState.UP), RefusedError(403))).splitlines()
     assert meaning.endswith("accepts the client's credentials)")
     assert rule.endswith(f'set refused = "keep" in [registries."{REPOSITORY.registry}"].')
-    assert "docs/troubleshooting.md#if-the-registry-refuses-everyone" in link
+    assert "docs/guides/outages.md#if-the-registry-refuses-everyone" in link
 
 
 @pytest.mark.parametrize("refused", Refused)
