@@ -3,14 +3,11 @@
 A bad message from a peer raises nothing to the caller. It is counted and dropped, so `DecodeError` stays internal.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING
 
 from gossip.addresses import host_port
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class GossipError(Exception):

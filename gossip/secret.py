@@ -24,15 +24,13 @@ import base64
 import hashlib
 import hmac
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from pathlib import Path
+from typing import Final, NamedTuple, cast
 
 import zmq
 import zmq.utils.z85
 
 from gossip.errors import ConfigError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SERVER_KEY_BYTES: Final = 32
 """The size of a CURVE public key."""

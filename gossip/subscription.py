@@ -2,15 +2,12 @@
 
 import asyncio
 import weakref
-from typing import TYPE_CHECKING, Self
+from collections.abc import Callable
+from typing import Self
 
 from gossip.errors import NotRunningError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from gossip.protocol.replica import Replica
-    from gossip.state.events import Event
+from gossip.protocol.replica import Replica
+from gossip.state.events import Event
 
 
 class Waiters:

@@ -12,10 +12,8 @@ the key, and leaves it when it removes the key.
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from gossip.state.membership import Member
+from gossip.state.membership import Member
 
 
 @dataclass(frozen=True, slots=True)
