@@ -780,9 +780,10 @@ async def test_a_broken_index_from_another_program_leaves_the_known_tags_unchang
     async with watching(store) as watcher:
         await watcher.sees(digests, digests)
         (tmp_path / "index.json").write_bytes(b"{")
+        await until(lambda: "is not read" in caplog.text)
         path_of(tmp_path, Digest.of(b"later")).write_bytes(b"later")
         await watcher.sees(digests | {Digest.of(b"later")}, digests)
-    assert "is not read" in caplog.text
+    assert (await store.resolve(asked(Tag.parse("v1"), Kind.MANIFEST))).digest == Digest.of(manifest())
 
 
 # Invariants after every operation
