@@ -20,6 +20,8 @@ CPU = 0.05
 """The share of a core for each agent, as the chart requests it."""
 LISTED_S_MAX = 200
 """It only catches a hang."""
+SCRAPE_INTERVAL_S = 5
+"""Scrapes without a pause would use much of the agent's share of a core."""
 BYTES_EACH_MAX = 1500
 """The memory per object, for the index, the store's own list, and the keys that are not advertised."""
 
@@ -63,6 +65,7 @@ async def test_a_store_of_100_000_objects_delays_no_start_and_wakes_no_watchdog(
         assert full_s < 1.3 * empty_s
 
         async def listed() -> bool:
+            await asyncio.sleep(SCRAPE_INTERVAL_S)
             assert full.process.running, full.process.log()
             return await full.metric("skvaller_gossip_keys") >= ELEMENTS_MAX  # the agent also has a few flags
 
