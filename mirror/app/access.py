@@ -18,13 +18,20 @@ if TYPE_CHECKING:
     from contextlib import AsyncExitStack
 
     from mirror.app.agent import Agent
+    from mirror.prefetch.cover.listed import ListedImages
     from mirror.pull.access.open_repositories import OpenRepositories
     from mirror.pull.outages.detection import Outages
     from mirror.upstream.source import Upstream
 
 
 def create_checks(
-    stack: AsyncExitStack, agent: Agent, upstream: Upstream, outages: Outages, everywhere: OpenRepositories
+    stack: AsyncExitStack,
+    agent: Agent,
+    upstream: Upstream,
+    outages: Outages,
+    everywhere: OpenRepositories,
+    *,
+    listed: ListedImages,
 ) -> tuple[OpenHere, PublicRepositories, StoredRepositories]:
     """Create what is open on this node, and the two checks that find that out. `stack` closes them."""
     provider = create_job_logins(agent, upstream) if agent.settings.prefetch_provider else None
@@ -33,6 +40,7 @@ def create_checks(
     credentials.learn_users(examples(agent.settings.prefetch_provider_images))
     open_here = OpenHere(everywhere, credentials)
     rng = random.Random()  # noqa: S311 (spreads load)
+    last_digest = partial(last_known_digest, agent)
     public = PublicRepositories(
         agent.node,
         AnonymousRequests(upstream, open_here, outages.probes.fetch_token),
@@ -40,10 +48,13 @@ def create_checks(
         open_here,
         rng,
         health=upstream.condition,
-        last_digest=partial(last_known_digest, agent),
+        last_digest=last_digest,
     )
     stack.push_async_callback(public.aclose)
-    return open_here, public, StoredRepositories(upstream, agent.links, open_here, public, rng)
+    stored = StoredRepositories(
+        upstream, agent.links, open_here, public, rng, workload_images=lambda: listed.images, last_digest=last_digest
+    )
+    return open_here, public, stored
 
 
 def create_job_logins(agent: Agent, upstream: Upstream) -> JobLogins:

@@ -4,6 +4,9 @@ That covers images from before the agent, and notices a changed repository withi
 one without a password, and the node's cloud identity. Nodes wait a random time first, and each answer spares the other
 nodes with the same credentials their requests.
 
+A cloud identity's answer applies only to its pool. So a node with one also asks about the workloads' images that only
+other nodes store, such as that of a CronJob which has never run.
+
 The daily check has the agent's own User-Agent. If a registry refuses that for manifests but not for `/v2/`, the
 repository counts as private, and each anonymous pull covers only its own image.
 """
@@ -15,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from mirror.core.content.source import Request
 from mirror.core.errors import RefusedError, SourceError
 from mirror.core.expiring_cache import expiring_cache
-from mirror.core.oci import Kind
+from mirror.core.oci import Kind, parse_image_name
 from mirror.p2p.cluster.grant_clients import ANYBODY
 from mirror.p2p.cluster.grant_table import REPOSITORIES_MAX
 from mirror.pull.access.inquiry import Inquiry
@@ -26,11 +29,11 @@ from mirror.upstream.error_responses import causes
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Hashable, Sequence
+    from collections.abc import Callable, Hashable, Iterable, Sequence
 
     from cachetools import TTLCache
 
-    from mirror.core.oci import Digest, Repository
+    from mirror.core.oci import Digest, Reference, Repository
     from mirror.p2p.cluster.links import Links
     from mirror.pull.access.open_here import OpenHere
     from mirror.pull.access.public import PublicRepositories
@@ -45,11 +48,24 @@ IMAGES_MAX: Final = 16
 
 
 class StoredRepositories:
-    """Keep `run` running."""
+    """Keep `run` running.
+
+    `workload_images` returns full names, and `last_digest` the image that the cluster last knew for a reference.
+    """
 
     def __init__(
-        self, upstream: Upstream, links: Links, open_here: OpenHere, public: PublicRepositories, rng: random.Random
+        self,
+        upstream: Upstream,
+        links: Links,
+        open_here: OpenHere,
+        public: PublicRepositories,
+        rng: random.Random,
+        *,
+        workload_images: Callable[[], Iterable[str]],
+        last_digest: Callable[[Repository, Reference], Digest | None],
     ) -> None:
+        self._workload_images = workload_images
+        self._last_digest = last_digest
         self._upstream = upstream
         self._links = links
         self._open = open_here
@@ -69,20 +85,36 @@ class StoredRepositories:
 
     async def run(self) -> None:
         """Check the repositories whose answers are missing or old, until cancelled."""
+        elsewhere: set[Repository] = set()
         while True:
             self._links.has_new_images.clear()
             await self._public.spread()
+            await self._want_workload_images()
             images = {repository: [digest] for repository, digest in self._wanted.values()}
+            arrived = elsewhere.intersection(self._links.images)
+            elsewhere = set(images).difference(self._links.images)
             images |= {repository: list(digests) for repository, digests in self._links.images.items()}
             for repository in self._rng.sample(list(images), len(images)):  # so that nodes check different ones
                 digests = self._rng.sample(images[repository], len(images[repository]))
                 is_mirrored = self._open.policy().mirrors(repository, digests[0])
                 if is_mirrored and not self._open.everywhere.is_unchecked(repository):
                     await self._review(repository, digests)
+                    # A pod may have pulled the image because its pool has got the permission since it was refused.
+                    if repository in arrived and await self._open.identity_answer(repository) is False:
+                        await self._check_identity(repository, digests[:IMAGES_MAX], age_s_max=0)
                 await asyncio.sleep(0)
             with suppress(TimeoutError):
                 async with asyncio.timeout(REVIEW_S):
                     await self._links.has_new_images.wait()
+
+    async def _want_workload_images(self) -> None:
+        for name in self._workload_images() if self._credentials.provider else ():
+            repository, reference = parse_image_name(name)
+            is_known = repository in self._wanted or repository in self._links.images
+            is_needed = not is_known and self._credentials.has_identity(repository)
+            if is_needed and (digest := self._last_digest(repository, reference)):
+                self._wanted[repository] = repository, digest
+            await asyncio.sleep(0)
 
     async def _review(self, repository: Repository, digests: Sequence[Digest]) -> None:
         first = Request(repository, Kind.MANIFEST, digests[0])
@@ -91,7 +123,7 @@ class StoredRepositories:
             if self._open.age_s(repository) > STORED_S and not self._public.is_checking(repository):
                 await self._public.check(first, further=digests[1:IMAGES_MAX])
             if repository not in self._open:
-                await self._check_identity(repository, digests[:IMAGES_MAX])
+                await self._check_identity(repository, digests[:IMAGES_MAX], age_s_max=STORED_S)
         if repository in self._open:
             return
         clients = [[ANYBODY], *self._credentials.own(repository)]
@@ -114,10 +146,10 @@ class StoredRepositories:
             self._tried[key] = None
         return is_due
 
-    async def _check_identity(self, repository: Repository, digests: Sequence[Digest]) -> None:
+    async def _check_identity(self, repository: Repository, digests: Sequence[Digest], *, age_s_max: float) -> None:
         provider = self._credentials.provider
         identities = await self._credentials.identities(repository)
-        if not (provider and identities) or self._grants.age_s(repository, identities[0]) <= STORED_S:
+        if not (provider and identities) or self._grants.age_s(repository, identities[0]) < age_s_max:
             return
         asked_at = asyncio.get_running_loop().time()
         fact = Fact.NOTHING

@@ -86,8 +86,14 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
     await plane.kubectl("set", "image", "cronjob/report", f"main={next_report.name}")
     await create_cronjob(plane, "nightly", nightly)
     await until_running(plane, worker, new)
-    await replace_worker(cluster, provider, proxy, new)
+    workers = [worker, await replace_worker(cluster, provider, proxy, new)]
     await until_copied(lasting, new, nightly, next_report)
+
+    def has_asked_for_nightly():  # an identity's answer applies only to its own pool
+        clients = {each.client.split()[-1] for each in ecr.exchanges if each.status == 200 and "/nightly/" in each.path}
+        return any(each.node.address in clients for each in workers)
+
+    await until(has_asked_for_nightly, START_S_MAX)
 
     provider.fail()
     with ecr.refusing(503, {}), company.refusing(503, {}):

@@ -74,7 +74,7 @@ async def test_the_outage_guide_covers_workloads_that_are_older_than_the_chart(l
     await cluster.follow(TUTORIAL, "Change settings", tmp_path)
     await cluster.rolled_out()
     assert await starts(cluster, second, "new", new.name)
-    with pytest.raises(CommandError, match="1 of 5 named images"):
+    with pytest.raises(CommandError, match=r"0 of 5 named images.*the pull secrets of 1 are not checked"):
         await check()
     await restore()  # the pods have the agents' password, so none has to pull first
     with pytest.raises(CommandError, match=r"(?s)prefetch.workloadSecrets.*the pull secrets of 5 are not checked"):

@@ -77,7 +77,15 @@ class Checks:
         self.open = self.node.access.open
         parts = {"health": self.upstream.condition, "last_digest": lambda *_: None}
         self.public = PublicRepositories(self.gossip, self, self.links, self.open, rng, **parts)
-        self.stored = StoredRepositories(self.upstream, self.links, self.open, self.public, rng)
+        self.stored = StoredRepositories(
+            self.upstream,
+            self.links,
+            self.open,
+            self.public,
+            rng,
+            workload_images=lambda: (),
+            last_digest=parts["last_digest"],
+        )
 
     async def ask(self, request, *, needs_login, **_):
         self.asked.append(request)

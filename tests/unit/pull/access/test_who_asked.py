@@ -538,6 +538,42 @@ def test_the_outage_check_has_another_pool_ask_with_its_own_identity(login):
     play(scene, "basic", "")
 
 
+async def two_pools_with_a_workload(teams: Teams, login: str):
+    """Only the first pool has the workload's image, and no command runs."""
+    image = teams.registry.push("red/app:1", LAYER, readers=[RED, NEW])
+    flags = {"prefetch_copies": 1, "prefetch_copies_images": f"{image.repository}@{image.digest}"}
+    await teams.start("a", identity=Identity(RED, "first"), **flags)
+    await teams.start("b", identity=Identity(login, "second"), **flags)
+    assert await teams.pull("a", image, RED)
+    await asyncio.sleep(REVIEW_S + SETTLE_S)
+    return image
+
+
+@pytest.mark.parametrize("login", [NEW, BLUE])
+def test_each_pool_asks_once_a_day_for_a_workload_image_that_it_has_never_pulled(login):
+    async def scene(teams: Teams):
+        image = await two_pools_with_a_workload(teams, login)
+        requests = teams.registry.count("HEAD", "/manifests/")
+        await asyncio.sleep(3 * RETRY_S)
+        assert teams.registry.count("HEAD", "/manifests/") == requests
+        teams.registry.trouble = "errors"
+        assert await teams.pull("b", image, None) is (login == NEW)
+
+    play(scene, "basic", "")
+
+
+def test_a_refused_pool_asks_again_once_its_pod_has_pulled_the_workload_image():
+    async def scene(teams: Teams):
+        image = await two_pools_with_a_workload(teams, BLUE)
+        teams.registry.push("red/app:1", LAYER, readers=[RED, BLUE])
+        assert await teams.pull("b", image, BLUE)
+        await teams.start("c", identity=Identity(BLUE, "second"))
+        teams.registry.trouble = "errors"
+        assert await teams.pull("c", image, None)
+
+    play(scene, "basic", "")
+
+
 @pytest.mark.parametrize("has_provider", [True, False])
 def test_the_identity_that_0_16_0_has_stored_applies_until_a_pool_has_its_own_answer(has_provider):
     async def scene(teams: Teams):
