@@ -75,13 +75,17 @@ class StoredRepositories:
         self._rng = rng
         self._wanted: TTLCache[Hashable, tuple[Repository, Digest]] = expiring_cache(RETRY_S, REPOSITORIES_MAX)
         self._mixed: TTLCache[Hashable, None] = expiring_cache(RETRY_S, REPOSITORIES_MAX)
-        self._tried: TTLCache[Hashable, None] = expiring_cache(RETRY_S, 3 * REPOSITORIES_MAX)
+        self._tried: TTLCache[Hashable, None] = expiring_cache(RETRY_S, 4 * REPOSITORIES_MAX)
 
     def want(self, repository: Repository, digest: Digest) -> None:
         """Also ask about an image that only other nodes store, because their answer is for other credentials."""
         if repository not in self._wanted:
             self._wanted[repository] = repository, digest
-            self._links.has_new_images.set()
+            self.wake()
+
+    def wake(self) -> None:
+        """Start the next round now."""
+        self._links.has_new_images.set()
 
     async def run(self) -> None:
         """Check the repositories whose answers are missing or old, until cancelled."""
@@ -122,10 +126,12 @@ class StoredRepositories:
             await self._credentials.refresh(repository)
             if self._open.age_s(repository) > STORED_S and not self._public.is_checking(repository):
                 await self._public.check(first, further=digests[1:IMAGES_MAX])
-            if repository not in self._open:
-                await self._check_identity(repository, digests[:IMAGES_MAX], age_s_max=STORED_S)
         if repository in self._open:
             return
+        # The identity has its own turn, because the node's pool and the provider's user become known after the start.
+        identities = await self._credentials.identities(repository)
+        if identities and self._takes_turn((repository, identities[0])):
+            await self._check_identity(repository, digests[:IMAGES_MAX], age_s_max=STORED_S)
         clients = [[ANYBODY], *self._credentials.own(repository)]
         was_open = any(self._grants.closed_s(repository, each) < ABANDONED_S for each in clients)
         if not (is_mixed := self._open.is_mixed(repository)) and not was_open:

@@ -111,7 +111,8 @@ async def test_the_values_as_pasted_cover_fixed_nodes_and_a_later_login_covers_p
 
     async def is_listed():
         with suppress(CommandError):  # the agent's pod may be restarting
-            return report.name in await cluster.command(first, "images", "--json")
+            lists = [await cluster.command(node, "images", "--json") for node in (first, second)]
+            return all(report.name in each for each in lists)  # each kubelet delivers the list in its own time
 
     await cluster.rolled_out()
     await until(slowly(is_listed), COPIES_S_MAX)

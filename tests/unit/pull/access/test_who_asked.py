@@ -538,6 +538,21 @@ def test_the_outage_check_has_another_pool_ask_with_its_own_identity(login):
     play(scene, "basic", "")
 
 
+@pytest.mark.parametrize("at_start", [None, "another"])
+def test_a_node_asks_with_its_identity_soon_after_it_has_learned_its_pool(at_start):
+    async def scene(teams: Teams):
+        await teams.start("a", identity=Identity(RED, at_start))
+        image = teams.registry.push("red/app:1", LAYER, readers=[RED])
+        assert await teams.pull("a", image, RED)
+        teams.nodes["a"].sources.access.open.credentials.pool = "first"
+        await asyncio.sleep(REVIEW_S + SETTLE_S)
+        await teams.start("b", identity=Identity(RED, "first"))
+        teams.registry.trouble = "errors"
+        assert await teams.pull("b", image, None)
+
+    play(scene, "basic", "")
+
+
 async def two_pools_with_a_workload(teams: Teams, login: str):
     """Only the first pool has the workload's image, and no command runs."""
     image = teams.registry.push("red/app:1", LAYER, readers=[RED, NEW])
