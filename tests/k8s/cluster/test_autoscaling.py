@@ -94,6 +94,7 @@ async def test_after_the_tutorial_a_new_node_runs_a_rollback_and_a_cronjob_while
         return any(each.node.address in clients for each in workers)
 
     await until(has_asked_for_nightly, START_S_MAX)
+    await asyncio.sleep(5)  # the worker has to publish the answer before it loses power
 
     provider.fail()
     with ecr.refusing(503, {}), company.refusing(503, {}):
