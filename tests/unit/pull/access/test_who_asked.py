@@ -93,6 +93,21 @@ def test_an_open_tag_opens_no_other_and_keeps_its_own_cover(style, order):
     play(scene, style)
 
 
+@both_logins
+@pytest.mark.parametrize("by_tag", [True, False])
+@pytest.mark.parametrize(("credential", "reader"), [("key", KEY), ("login", OWN)])
+def test_a_tag_that_needs_the_nodes_credentials_is_not_taken_for_public(style, by_tag, credential, reader):
+    async def scene(teams: Teams):
+        await teams.start("c", **{credential: reader})
+        teams.registry.open_images.append(release := teams.registry.push("red/app:1", b"for all"))
+        assert await teams.pull("a", release, None)
+        build = teams.registry.push("red/app:next", LAYER, readers=[reader])
+        assert await teams.pull("c", build, None, by_tag=by_tag)
+        assert not await gets_layer(teams, "b", None, build)
+
+    play(scene, style, "ab")
+
+
 @all_styles
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_password_that_gets_an_open_tag_gets_no_other_image(style, is_known):
