@@ -9,9 +9,13 @@ AGENTS_LOGIN = "the agent's login"
 
 
 class LastAnswers:
-    """`added` is what a node has added to a request: None, `KEY` or `AGENTS_LOGIN`. `own_login` is the agents'."""
+    """`added` is what a node has added to a request: None, `KEY` or `AGENTS_LOGIN`. `own_login` is the agents'.
 
-    def __init__(self, registry: Registry, own_login: str) -> None:
+    `added_on` returns what the node with a name would add.
+    """
+
+    def __init__(self, registry: Registry, own_login: str, added_on) -> None:
+        self._added_on = added_on
         registry.heard = self._hear
         self._registry = registry
         self._own_login = own_login
@@ -46,7 +50,10 @@ class LastAnswers:
         if said.allows:
             self._allowed(name, data, login, added, is_wrong=said.is_wrong)
             return
-        self._allows[name, login, added] = False
+        # An agent sees no password for a repository that its own login has opened.
+        is_unseen = login and self._added_on(said.node) == AGENTS_LOGIN and self._allows.get((name, None, AGENTS_LOGIN))
+        if not is_unseen:
+            self._allows[name, login, added] = False
         if login is None:
             self._images[name, data, added] = False
             if not said.is_wrong:
