@@ -90,8 +90,10 @@ async def test_containerd_shows_a_prefetchs_password_to_no_other_mirror_even_if_
         assert await reasons(agent, first.name) == ""
         assert all(each.from_agent for each in (*registry.front.requests, *registry.tokens.requests))
 
-        with (agent.node.certs_d / registry.name / "hosts.toml").open("a") as hosts:
-            hosts.write(f'\n[host."{mirror.url}"]\ncapabilities = ["pull", "resolve"]\n')
+        hosts = agent.node.certs_d / registry.name / "hosts.toml"
+        table = f'[host."{registry.url}"]'  # containerd asks only the hosts before the one that has the image
+        other = f'[host."{mirror.url}"]\ncapabilities = ["pull", "resolve"]\n'
+        hosts.write_text(hosts.read_text().replace(table, other + table))
         async with registry.front.failing("refused", agent_only=True):
             assert await reasons(agent, second.name) == ""
         assert second.pinned in await agent.node.images()
