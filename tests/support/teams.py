@@ -100,6 +100,7 @@ class Registry:
     - "hides" answers 404 to a client without permission. "lenient" issues an anonymous token for a wrong password.
     - `readers` has the logins that may pull from each repository, with None if it is public.
     - `trouble` is "", "errors", "refuses", "hangs" or "tokens fail", and `delay_s` the time of each answer.
+    - `password_s` is the further time that the token server takes to check a password.
     - `answers` replaces the answer for each path that ends in one of its keys.
     - `has_claims` makes each token a JWT that lists its permissions.
     - `open_images` are served to anybody, whatever their repository's readers. `readers` can also have a node's `KEY`.
@@ -114,6 +115,7 @@ class Registry:
         self.trouble = ""
         self.has_claims = False
         self.delay_s = 0.01
+        self.password_s = 0.0
         self.readers: dict[str, set[str | None]] = {}
         self.objects: dict[str, dict[str, bytes]] = {}
         self.blocked: dict[str, int] = {}
@@ -161,7 +163,8 @@ class Registry:
         if self.trouble == "hangs":
             await asyncio.sleep(endpoint.head_s or READ_TIMEOUT_S)
             raise OutageError(f"{server} does not answer") from TimeoutError()
-        await asyncio.sleep(self.delay_s)
+        has_password = url.path == "/token" and "Authorization" in headers
+        await asyncio.sleep(self.delay_s + has_password * self.password_s)
         if self.trouble == "refuses":
             raise OutageError(f"{server} does not answer") from ConnectError(_ORIGIN, ConnectionRefusedError())
         sent = {"Authorization": sent_authorization(endpoint, headers), "X-Key": dict(endpoint.headers).get("X-Key")}

@@ -80,6 +80,20 @@ def test_a_slow_registry_refuses_a_revoked_password_and_serves_a_valid_one(delay
     play(scene)
 
 
+@pytest.mark.parametrize("password_s", [1.5, 15])
+def test_a_token_server_that_is_slow_only_for_passwords_is_waited_for_and_its_refusal_counts(password_s):
+    async def scene(teams: Teams):
+        image = await held(teams)
+        teams.registry.password_s = password_s
+        assert await teams.pull("b", image, RED)
+        teams.registry.readers["red/app"] = {BLUE}
+        assert not await teams.pull("c", image, RED)
+        teams.registry.trouble = "errors"
+        assert not await teams.pull("c", image, RED)
+
+    play(scene)
+
+
 def test_a_pull_waits_out_a_hang_once():
     async def scene(teams: Teams):
         image = await held(teams)
