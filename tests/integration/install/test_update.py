@@ -11,6 +11,7 @@ from tests.integration.install.machines import MEGABYTE, SKVALLER, start_contain
 from tests.integration.ordinary import LAST_RELEASE, code_of
 from tests.lab.booted import Booted, booted
 from tests.lab.docker import CLASSIC, CONTAINERD_STORE
+from tests.lab.private_outage import hold_private, only_the_password_works_in_an_outage
 from tests.lab.registry import Login
 from tests.lab.steady_pulls import steady_pulls
 from tests.waiting import until
@@ -70,6 +71,7 @@ async def test_no_pull_fails_in_an_update_and_a_rollback_and_uninstalling_leaves
                 await start_containerd(machine, registry)
         await first.run(f"{SKVALLER} install --restart-containerd")
         await join(second, first, "--restart-containerd")
+        held = await hold_private(nodes[0], private, 3)
 
         for number, is_released in enumerate((False, True, False)):
             async with steady_pulls(nodes, public, private):
@@ -80,6 +82,7 @@ async def test_no_pull_fails_in_an_update_and_a_rollback_and_uninstalling_leaves
             image = await public.publish(f"lib/app:v{number}", [MEGABYTE])
             await asyncio.gather(*(node.pull(image.name) for node in nodes))
             assert sum(map(public.bytes_sent, image.layers())) == image.size()
+            await only_the_password_works_in_an_outage(nodes[1], private, held[number])
 
         for machine in machines:
             await machine.run("skvaller uninstall")
