@@ -19,10 +19,10 @@ from typing import Final
 from tests.lab.cache import BUILD_TIMEOUT_S, cached, conda_install, go_install, installed, run
 from tests.lab.fetch_containerd import NEWEST, fetch, version
 
-KUBERNETES_VERSION: Final = "1.37.2"
+KUBERNETES_VERSION: Final = "1.38.0"
 COREDNS_VERSION: Final = "1.15.0"
 """The versions that are built with Go."""
-OPERATOR_VERSION: Final = "0.85.0"
+OPERATOR_VERSION: Final = "0.96.0"
 """The version of the Prometheus operator."""
 PROGRAMS: Final = ("kube-apiserver", "kubelet", "kube-controller-manager", "kube-scheduler", "kube-proxy")
 JOBS: Final = "2"
