@@ -200,3 +200,23 @@ async def test_without_spare_memory_a_wrong_blob_is_never_completed() -> None:
         await read_all(content.body, 3 * IN_MEMORY_BYTES_MAX)
     with pytest.raises(CorruptError):  # a blob that is already in memory is still verified first
         await open_verified(sending(PartsBody(parts[:2]), 2 * IN_MEMORY_BYTES_MAX), request)
+
+
+async def test_a_clients_own_request_is_verified_too() -> None:
+    request = Request(Repository("registry.test", "lib/app"), Kind.BLOB, Digest.of(b"right"))
+    with pytest.raises(CorruptError):
+        await open_verified(sending(MemoryBody(b"wrong"), 5), request)
+
+
+def test_the_response_for_a_slow_blob_does_not_wait_until_the_source_ends_its_body() -> None:
+    class LingeringBody(SlowBody):
+        async def chunks(self):
+            yield await asyncio.sleep(SIZED_S + 1, self.data)
+            await asyncio.sleep(60)
+
+    async def pull() -> None:
+        async with asyncio.timeout(SIZED_S + 2):
+            content = await open_verified(sending(LingeringBody(b"ab"), 2), asked(Kind.BLOB, Digest.of(b"ab")))
+        assert await read_all(content.body, 2) == b"ab"
+
+    run(pull())

@@ -16,11 +16,11 @@ from gossip import Config
 from mirror.core.oci import Repository
 from mirror.p2p.cluster import grant_sharing, grant_table, grants_file, password_hashes
 from mirror.p2p.cluster import grants as module
-from mirror.p2p.cluster.grant_clients import ANY_IDENTITY, ANYBODY, with_password
+from mirror.p2p.cluster.grant_clients import ANY_IDENTITY, ANYBODY, Form, with_identity, with_password, without_password
 from mirror.p2p.cluster.grant_sharing import OWNERS
 from mirror.p2p.cluster.grants import RENEWAL_S, REVIEW_S, SAVE_S, TAKE_BACK_S, Grants
 from mirror.p2p.cluster.grants_file import HEADER, read_keys, write_keys
-from mirror.p2p.cluster.keys import GRANT, repository_id
+from mirror.p2p.cluster.keys import GRANT, LINK, repository_id
 from mirror.p2p.cluster.password_hashes import PasswordHashes
 from tests.support.fake_edges import FakeGossip
 
@@ -173,6 +173,64 @@ async def test_a_suspension_is_for_one_registry_and_takes_no_space_for_a_guess(c
     assert not other.is_suspended(APP, client(grants, "a guess"))
     other.take_back(APP, ANN)
     assert grants.last(OTHERS[0], ANN)
+
+
+async def test_a_suspended_password_applies_again_everywhere_once_the_registry_accepts_it(cluster):
+    grants = cluster.add()
+    grants.allow(APP, ANN, now())
+    grants.suspend(APP, ANN)
+    assert not grants.has_password(APP, [ANYBODY])
+    await asyncio.sleep(1)
+    grants.allow(OTHERS[0], ANN, now())
+    assert grants.has_password(APP, [ANYBODY])
+
+
+async def test_the_refusal_of_a_nodes_own_credentials_does_not_end_the_yes_for_other_nodes(cluster):
+    grants = cluster.add()
+    refused, other = (without_password(grants.hashes, added) for added in ("revoked", "valid"))
+    for each in refused, other, ANN:
+        grants.allow(APP, each, now())
+    grants.refuse(APP, refused)
+    assert [grants.last(APP, each) for each in (refused, other, ANN)] == [False, True, True]
+
+
+async def test_a_repeated_refusal_of_a_password_does_not_prolong_the_time_to_take_it_back(cluster):
+    grants = cluster.add()
+    grants.allow(APP, ANN, now())
+    grants.refuse(APP, ANN)
+    await asyncio.sleep(TAKE_BACK_S + 1)
+    grants.refuse(APP, ANN)
+    grants.take_back(APP, ANN)
+    assert grants.last(APP, ANN) is False
+
+
+async def test_a_client_that_never_had_a_yes_gets_only_one_refusal_during_a_rotation(cluster):
+    grants = cluster.add(keys=(NEW, OLD))
+    grants.refuse(APP, with_identity(grants.hashes, "pool"))
+    assert grants.answers(APP, Form.IDENTITY) == [(False, 0)]
+
+
+@pytest.mark.parametrize(
+    "knows",
+    [
+        pytest.param(lambda grants: grants.age_s(APP, ANN) == 0, id="its age"),
+        pytest.param(lambda grants: grants.answers(APP, Form.PASSWORD) == [(True, 0)], id="all answers"),
+    ],
+)
+async def test_another_nodes_answer_is_known_at_once(cluster, knows):
+    grants, other = cluster.add(), cluster.add()
+    other.allow(APP, ANN, now())
+    assert knows(grants)
+
+
+async def test_a_new_link_makes_a_node_parse_neither_it_nor_the_known_grants(cluster, monkeypatch):
+    grants, other = cluster.add(), cluster.add()
+    other.allow(APP, ANN, now())
+    assert grants.last(APP, ANN)
+    cluster.members[1].add(LINK + repository_id(APP))
+    monkeypatch.setattr(grant_table.Grant, "parse", parse := Mock(return_value=None))
+    assert grants.last(APP, ANN)
+    assert not parse.called
 
 
 async def test_the_forms_of_0_16_0_stay_for_a_rollback_and_rank_before_new_ones_there(cluster):
@@ -333,6 +391,43 @@ async def test_a_large_table_is_saved_at_a_limited_rate_and_only_refusals_get_ah
         await asyncio.sleep(100)
         assert [key[-1:] for key in cluster.saved[-1]] == [b"n"] * len(OTHERS)
     assert counts == [1, 4]
+
+
+@pytest.mark.parametrize(
+    ("change", "is_urgent"),
+    [
+        pytest.param(lambda grants: grants.suspend(APP, ANN), True, id="a suspension"),
+        pytest.param(lambda grants: grants.refuse(APP, [ANYBODY]), False, id="a refusal without an earlier yes"),
+        pytest.param(lambda grants: grants.allow(APP, ANN, now(), renewal_s=0), False, id="a renewed yes"),
+    ],
+)
+async def test_only_the_end_of_a_yes_is_saved_ahead_of_the_rate(cluster, tmp_path, monkeypatch, change, is_urgent):
+    monkeypatch.setattr(grants_file, "BYTES_PER_S", 1)
+    grants = cluster.add(tmp_path / "grants")
+    for repository in APP, OTHERS[0]:
+        grants.allow(repository, ANN, now())
+    grants.refuse(OTHERS[0], ANN)
+    async with running(grants):
+        change(grants)
+        await asyncio.sleep(SAVE_S)
+        assert len(cluster.saved) == 1 + is_urgent
+
+
+async def test_a_disk_that_fills_up_again_is_reported_again(cluster, tmp_path, monkeypatch, caplog):
+    full = OSError(errno.ENOSPC, "No space left")
+    monkeypatch.setattr(grants_file, "write_keys", Mock(side_effect=[full, 100, full]))
+    file = grants_file.GrantsFile(tmp_path / "grants", list)
+    for _ in range(3):
+        file.changed()
+        await file.save()
+    assert len(caplog.records) == 2
+
+
+async def test_a_failed_write_leaves_nothing_on_a_full_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    with pytest.raises(OSError, match="No space left"):
+        write_keys(tmp_path / "grants", [b"key"])
+    assert not list(tmp_path.iterdir())
 
 
 async def test_a_failed_save_is_repeated_and_leaves_a_file_that_allows_too_little(

@@ -195,3 +195,81 @@ async def test_a_pinned_image_without_a_name_is_found_without_reading_every_obje
     await holder.links.note_unnamed_images(listed)
     assert holder.links.images == {APP: {Digest.of(pinned): None}, OTHER: {named: None}}
     assert holder.store.blob_file.call_count == 3 + 4
+
+
+@pytest.fixture
+def search(holder, monkeypatch):
+    """Stands in for the search of a manifest, and finds a repository's first object."""
+    monkeypatch.setattr(module, "find_manifest", search := Mock(side_effect=lambda objects, _: objects[0]))
+    holder.listed = asyncio.Event()
+    return search
+
+
+@pytest.mark.usefixtures("search")
+async def test_the_search_for_pinned_images_waits_until_the_store_is_listed_and_its_origins_are_read(holder):
+    holder.reads.side_effect = lambda listed: asyncio.sleep(LATER_S, dict.fromkeys(listed, frozenset({APP})))
+    task = asyncio.create_task(holder.links.note_unnamed_images(holder.listed))
+    await asyncio.sleep(LATER_S)
+    pinned = holder.store.put(APP, b"manifest")
+    holder.listed.set()
+    await task
+    assert holder.links.images == {APP: {pinned: None}}
+
+
+@pytest.mark.usefixtures("search")
+async def test_a_pinned_image_that_is_removed_during_the_search_is_not_noted(holder, monkeypatch):
+    pinned = holder.store.put(APP, b"manifest")
+    await asyncio.sleep(LATER_S)
+    monkeypatch.setattr(module, "in_thread", lambda work, *arguments: asyncio.sleep(LATER_S, work(*arguments)))
+    holder.listed.set()
+    asyncio.get_running_loop().call_soon(holder.remove, pinned)
+    await holder.links.note_unnamed_images(holder.listed)
+    assert not holder.links.images
+
+
+async def test_other_tasks_run_while_the_objects_of_pinned_images_are_collected(holder, search, monkeypatch):
+    holder.store.put(APP, b"manifest")
+    await asyncio.sleep(LATER_S)
+    monkeypatch.setattr(module, "STEP_OBJECTS", 1)
+    holder.listed.set()
+    task = asyncio.create_task(holder.links.note_unnamed_images(holder.listed))
+    await asyncio.sleep(0)
+    assert not search.called
+    await task
+    assert search.called
+
+
+async def test_only_the_latest_images_of_a_repository_are_remembered(holder, monkeypatch):
+    monkeypatch.setattr(module, "IMAGES_MAX", 2)
+    first, second, third = (Digest.of(b"%d" % number) for number in range(3))
+    for root in first, second, first, third:
+        holder.links.note_image(APP, root)
+    assert list(holder.links.images[APP]) == [first, third]
+
+
+async def test_a_removed_manifest_is_forgotten_unless_it_is_the_last_one_for_the_remaining_layers(holder):
+    holder.store.put(APP, b"layer")
+    first, last = roots = [holder.store.put(APP, data) for data in (b"first", b"last")]
+    for root in roots:
+        holder.links.note_image(APP, root)
+    await asyncio.sleep(LATER_S)
+    for root in first, last:
+        holder.remove(root)
+        await asyncio.sleep(LATER_S)
+        assert holder.links.images == {APP: {last: None}}
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+async def test_an_image_from_another_port_ends_only_an_origin_that_no_image_has_confirmed(holder, is_confirmed):
+    with_port = Repository("corp.test:5000", APP.name)
+    changes = holder.store.origin_changes
+    digest = holder.store.put(APP, b"manifest")
+    if is_confirmed:
+        changes.add_image(APP, digest)
+    await asyncio.sleep(LATER_S)
+    changes.add_object(digest)
+    await asyncio.sleep(LATER_S)
+    holder.store.came_from[digest].clear()  # the pull's label makes containerd's record unclear
+    changes.add_image(with_port, digest)
+    await asyncio.sleep(LATER_S)
+    assert (holder.seen.has(APP, digest), holder.seen.has(with_port, digest)) == (is_confirmed, True)
