@@ -39,6 +39,10 @@ def test_only_containerd_repeats_a_post_as_a_get(form, statuses):
     assert list(filter(TokenRequest(REALM, (), form).falls_back, range(200, 600))) == statuses
 
 
+def test_the_refusal_of_a_get_is_final_also_for_containerd():
+    assert not TokenRequest(REALM, CONTAINERD).falls_back(401)
+
+
 def test_the_anonymous_request_has_the_service_the_scopes_and_the_user_agent():
     form = (*PASSWORD, ("scope", "one two"), ("service", "s"))
     anonymous = TokenRequest(REALM, (), form, "Basic a", "client").anonymous()
