@@ -177,7 +177,7 @@ class Answers:
             return
         images.remove(request.digest)
         is_for_all = self._open.image_answer(repository, request.digest)
-        if not (is_for_all and images):
+        if not is_for_all:
             del self._unproven[key]
         if is_for_all is False:
             self._grant(request, client)
