@@ -7,12 +7,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from mirror.core.content.trace import RequestTrace
 from mirror.core.errors import NotFoundError, OverQuotaError, RefusedError, SourceError
 from mirror.core.oci import Tag
 from mirror.core.registry_state import RegistryState
-from mirror.p2p.cluster.grant_clients import ANY_IDENTITY, ANYBODY
+from mirror.p2p.cluster.grant_clients import ANY_IDENTITY, ANYBODY, for_image
 from mirror.pull.access.admissions import PULL_S, SAME_OUTAGE_S
 from mirror.pull.access.answers import FRESH_TOKEN_S
+from mirror.pull.access.check import FOREIGN_S
 from mirror.pull.access.clients import OWN_REALM, Shown
 from mirror.pull.access.guesses import GUESSES_MAX
 from mirror.pull.access.proof import Others
@@ -33,6 +35,8 @@ pytestmark = pytest.mark.simulated_time
 
 TAG = replace(MANIFEST, reference=Tag("v1"))
 KEEP = {"refused": Refused.KEEP}
+PODMAN = replace(MANIFEST, all_or_nothing=True)
+AS_BLOB = BLOB.by_digest(MANIFEST.digest)
 DENIED = RefusedError(403)
 MISSING = RefusedError(404)
 
@@ -147,6 +151,75 @@ async def test_sharing_a_tag_lookup_depends_on_the_repository_and_the_client(
     assert found == (may_share, is_guarded, is_admitted)
 
 
+@pytest.mark.parametrize(("who", "asks"), [("unchallenged", 1), ("ann", 0)])
+async def test_a_challenge_is_no_longer_repeated_once_a_client_needs_no_login(who, asks):
+    node = OneNode(error=CHALLENGE)
+    await node.admit("unchallenged")
+    node.error = None
+    await node.admit(who)
+    node.asked.clear()
+    await node.admit("unchallenged", BLOB)
+    assert len(node.asked) == asks
+
+
+async def test_the_challenge_of_a_public_repository_is_not_repeated():
+    node = OneNode("public", CHALLENGE)
+    await refuse(node, TAG, "tag")
+    node.grants.refuse(APP, [ANYBODY])
+    node.error = DENIED
+    assert await node.admit("unchallenged", BLOB) is DENIED
+
+
+@pytest.mark.parametrize(
+    ("request_", "is_download", "waits"), [(MANIFEST, True, True), (MANIFEST, False, False), (BLOB, True, False)]
+)
+async def test_only_the_download_of_a_manifest_waits_for_the_first_check(request_, is_download, waits):
+    node = OneNode("unknown")
+    node.public.await_first_answer = AsyncMock()
+    await node.admit("ann", request_, is_download=is_download)
+    assert node.public.await_first_answer.called == waits
+
+
+# Digests that the cluster holds only under other names.
+
+
+@pytest.mark.parametrize(
+    ("request_", "is_download", "known", "passes"),
+    [
+        (MANIFEST, False, "", False),
+        (MANIFEST, False, "not held", True),
+        (MANIFEST, False, "confirmed", True),
+        (MANIFEST, True, "", True),
+        (PODMAN, True, "", False),
+        (BLOB, False, "", True),
+    ],
+)
+async def test_only_the_registry_begins_the_pull_of_a_foreign_digest(request_, is_download, known, passes):
+    node = OneNode("public")
+    node.is_linked = False
+    node.is_held = known != "not held"
+    node.public.check_pull.return_value = known == "confirmed"
+    assert await node.passes_unasked("token", request_, is_download=is_download) == passes
+
+
+@pytest.mark.parametrize(
+    ("after_s", "is_download", "passes"), [(0, False, False), (0, True, True), (FOREIGN_S + 1, False, True)]
+)
+async def test_a_foreign_manifest_does_not_begin_its_pull_as_a_blob(after_s, is_download, passes):
+    node = OneNode("public", MISSING)
+    node.is_linked = False
+    await node.admit("token")
+    await asyncio.sleep(after_s)
+    assert await node.passes_unasked("token", AS_BLOB, is_download=is_download) == passes
+
+
+@pytest.mark.parametrize(("error", "rules"), [(DOWN, {}), (DENIED, KEEP)])
+async def test_no_grant_begins_the_pull_of_a_foreign_digest(error, rules):
+    node = OneNode(error=error, **rules)
+    node.is_linked = False
+    assert await node.admit("ann") is error
+
+
 # What an accepted request records.
 
 
@@ -208,6 +281,29 @@ async def test_a_public_manifest_that_a_login_has_downloaded_may_need_a_check(st
     node = OneNode(state)
     node.access.download_served(node.by(who, request_), is_download=True)
     assert called(node.public) == checks
+
+
+@pytest.mark.parametrize(("state", "checks"), [("public", ["check_if_new"]), ("private", [])])
+async def test_a_manifest_that_the_nodes_header_has_got_needs_a_check_only_if_all_nodes_serve_it(state, checks):
+    node = OneNode(state)
+    node.grants.allow(APP, node.add_headers(("X-Key", "secret")), loop_time())
+    node.access.download_served(MANIFEST, is_download=True)
+    assert called(node.public) == checks
+
+
+async def test_the_agents_own_downloads_cause_no_check():
+    node = OneNode("public")
+    node.access.download_refused(node.by("agent"), DENIED)
+    assert not called(node.public)
+
+
+@pytest.mark.parametrize(
+    ("request_", "is_download", "begins"), [(MANIFEST, False, True), (MANIFEST, True, False), (PODMAN, False, False)]
+)
+async def test_only_containerds_head_spares_the_following_manifests_a_check(request_, is_download, begins):
+    node = OneNode("unknown")
+    await node.admit("anonymous", request_, is_download=is_download)
+    assert node.public.pull_begins.called == begins
 
 
 async def test_a_resolved_tag_spares_the_manifests_of_its_pull_a_check():
@@ -335,8 +431,9 @@ async def test_a_deleted_image_stays_available_to_a_client_that_sees_the_reposit
 @pytest.mark.parametrize(
     ("request_", "refusal", "is_held"), [(BLOB, MISSING, True), (MANIFEST, MISSING, False), (MANIFEST, DENIED, True)]
 )
-async def test_no_other_refusal_is_taken_for_a_deleted_image(request_, refusal, is_held):
+async def test_no_other_refusal_is_taken_for_a_deleted_image_or_a_stopped_registry(request_, refusal, is_held):
     node = OneNode(error=refusal)
+    node.outages.is_gone = AsyncMock(return_value=True)
     node.is_held = is_held
     node.ask_hosts.return_value = Others.SERVED
     assert await node.admit("stranger", request_) is refusal
@@ -383,6 +480,7 @@ async def test_only_the_first_of_the_repeated_requests_counts_for_the_pull():
     node = OneNode(error=DOWN)
     assert await node.admit("ann") is True
     assert [each.trace is MANIFEST.trace for each in node.asked[:2]] == [True, False]
+    assert isinstance(node.asked[1].trace, RequestTrace)
 
 
 async def test_a_slow_registry_admits_nobody():
@@ -418,6 +516,16 @@ async def test_how_long_a_pull_that_a_grant_has_admitted_goes_on(who, after_s, r
     await node.admit("ann")
     await asyncio.sleep(after_s)
     assert await node.passes_unasked(who, request_, is_download=is_download) == passes
+
+
+async def test_the_open_image_of_a_mixed_repository_waits_for_an_outage_once():
+    node = OneNode("unknown", DOWN)
+    node.grants.allow(APP, for_image([ANYBODY], MANIFEST.digest), loop_time())
+    assert node.access.has_cover(APP)
+    assert await node.admit("anonymous") is True
+    assert await node.passes_unasked("anonymous", MANIFEST, is_download=True)
+    assert not await node.passes_unasked("anonymous", MANIFEST)
+    assert not await node.passes_unasked("anonymous", BLOB)
 
 
 async def test_a_stand_in_alone_admits_to_nothing():
