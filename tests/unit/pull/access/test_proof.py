@@ -128,6 +128,27 @@ def test_an_answer_proves(asker, status, known, answers, proof):
     assert (result, asked) == (proof, list(answers))
 
 
+@pytest.mark.parametrize(
+    ("status", "others", "flag", "proof"),
+    [
+        pytest.param(401, None, "refuses_node", DENIED, id="a 401 is no ban"),
+        pytest.param(403, REFUSED, "token_is_old", DENIED, id="a 403 is no expiry"),
+        pytest.param(404, SERVED, "needs_login", DELETED, id="only a check lacks a login"),
+        pytest.param(403, SERVED, "is_restricted", BLOCKED, id="only a check is limited to open tags"),
+        pytest.param(404, SERVED, "others_are_public", DELETED, id="a grant needs no private image"),
+    ],
+)
+def test_evidence_for_another_case_changes_nothing(status, others, flag, proof):
+    seen = Evidence(asker=PASSWORD, status=status, has_grant=True, is_linked=True, refuses_node=False, others=others)
+    assert prove(seen) == prove(replace(seen, **{flag: True})) == proof
+
+
+@pytest.mark.parametrize(("others", "proof"), [(SERVED, DENIED), (UNANSWERED, NOTHING)])
+def test_a_forbidden_image_beside_open_ones_is_not_taken_for_deleted(others, proof):
+    seen = Evidence(asker=CHECK, status=403, is_restricted=True, token_allows_pulls=True, refuses_node=False)
+    assert prove(replace(seen, others=others)) == proof
+
+
 def test_no_question_is_asked_twice_and_only_a_password_is_suspended():
     flags = ["has_grant", "has_any_grant", "is_linked", "at_token_server", "token_is_anonymous"]
     for asker, status, others, yes, *values in product(Asker, (401, 403, 404), Others, *[(False, True)] * 6):
