@@ -564,3 +564,13 @@ def test_logins_bypass_the_agent_at_a_server_that_failed_it_unless_grants_could_
         assert agent.private.test_again.called == (is_private and not has_cover)
 
     run(scene())
+
+
+def test_a_basic_challenge_is_answered_although_its_rule_has_just_been_removed():
+    async def scene():
+        secret = ClusterSecret(b"s" * 32)
+        before = Agent(keeps=True, secret=secret)
+        before.refusal = [BASIC]
+        return await Agent(secret=secret).log_in(await before.token_url(), ANONYMOUS)
+
+    assert run(scene()) == NO_LOGIN
