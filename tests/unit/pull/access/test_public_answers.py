@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -22,9 +21,10 @@ from mirror.pull.outages.waiting import loop_time
 from mirror.pull.policy import Refused
 from mirror.upstream.endpoints import Endpoint, Registries
 from tests.support.fake_edges import FakeGossip
+from tests.unit.pull.access.credentialed_node import wall_clock  # noqa: F401
 from tests.unit.pull.access.one_node import APP, BLOB, MANIFEST, OneNode
 
-pytestmark = [pytest.mark.simulated_time, pytest.mark.usefixtures("simulated_date")]
+pytestmark = [pytest.mark.simulated_time, pytest.mark.usefixtures("wall_clock")]
 
 DENIED = RefusedError(403)
 SERVED = Fact.ALLOWED, None
@@ -35,11 +35,6 @@ LOGGED_IN = replace(MANIFEST, authorization="Bearer login")
 NEW = replace(LOGGED_IN, reference=Digest.of(b"no node has this"))
 OTHER = replace(MANIFEST, reference=Digest.of(b"another manifest"))
 ANONYMOUS_TOKEN = "Bearer a." + base64.urlsafe_b64encode(b'{"sub": ""}').decode() + ".c"
-
-
-@pytest.fixture
-def simulated_date(monkeypatch):
-    monkeypatch.setattr(time, "time", lambda: 1.8e9 + loop_time())
 
 
 class Node:
