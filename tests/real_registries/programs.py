@@ -11,7 +11,8 @@ from typing import Final
 from tests.lab.cache import BUILD_TIMEOUT_S, FetchError, cached, place, run
 
 HARBOR_VERSION: Final = "2.15.2"
-DISTRIBUTION, DISTRIBUTION_VERSION = "github.com/distribution/distribution/v3", "v3.0.0"
+DISTRIBUTION: Final = "github.com/distribution/distribution/v3"
+DISTRIBUTION_VERSION, OLD_DISTRIBUTION_VERSION = "v3.2.0", "v3.0.0"
 ZOT, ZOT_VERSION, ZOT_TOOLCHAIN = "zotregistry.dev/zot/v2", "v2.1.23", "go1.27.3"
 
 UNOPTIMIZED: Final = "-gcflags=all=-N -l"
@@ -52,13 +53,18 @@ def postgres() -> Path:
     return found[-1].parent
 
 
-def distribution() -> Path:
+def distribution(version: str = DISTRIBUTION_VERSION) -> Path:
     """Return the path of Distribution's program, and build it if it is not cached. Raises `FetchError`."""
 
     def build(work: Path) -> Path:
-        return _build(work, f"{DISTRIBUTION}@{DISTRIBUTION_VERSION}", f"{DISTRIBUTION}/cmd/registry")
+        return _build(work, f"{DISTRIBUTION}@{version}", f"{DISTRIBUTION}/cmd/registry")
 
-    return cached(f"distribution-{DISTRIBUTION_VERSION}", build) / "registry"
+    return cached(f"distribution-{version}", build) / "registry"
+
+
+def old_distribution() -> Path:
+    """Like `distribution`, for an earlier version that fails in other ways."""
+    return distribution(OLD_DISTRIBUTION_VERSION)
 
 
 def zot() -> Path:
@@ -81,7 +87,7 @@ def _build(work: Path, module: str, *arguments: str, **variables: str) -> Path:
 
 if __name__ == "__main__":
     try:
-        for find in (harbor, postgres, distribution, zot):
+        for find in (harbor, postgres, distribution, old_distribution, zot):
             sys.stdout.write(f"{find()}\n")
     except FetchError as error:
         sys.exit(str(error))

@@ -197,10 +197,18 @@ class Distribution(Server):
     """Distribution as a pull-through cache. Its one part is `cache`."""
 
     title = "Distribution"
+    program = staticmethod(programs.distribution)
 
     async def _start(self, origin: Origin) -> None:
-        await self._add_distribution("cache", PORT, found(programs.distribution), proxy={"remoteurl": origin.url})
+        await self._add_distribution("cache", PORT, found(self.program), proxy={"remoteurl": origin.url})
         await self._add_nginx()
+
+
+class OldDistribution(Distribution):
+    """A version that hangs as long as its registry does, and answers 404 for what it can neither find nor fetch."""
+
+    title = "Distribution 3.0"
+    program = staticmethod(programs.old_distribution)
 
 
 class Zot(Server):

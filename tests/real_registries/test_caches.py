@@ -3,15 +3,17 @@
 import pytest
 
 from tests.real_registries.cluster import KEEP_DELETED
-from tests.real_registries.servers import Distribution, Zot
+from tests.real_registries.servers import Distribution, OldDistribution, Zot
 from tests.real_registries.sites import MIRROR, NAMED
 
 BOTH = (NAMED, MIRROR)
 HANGS = {"resets": "origin hangs", "drops": "origin hangs, firewall drops", "drops-all": "firewall drops the cache too"}
 SLOW_BYTES_PER_S, COPY_S = 300_000, 35
 """The copy outlasts the 24 seconds for which an agent waits for a hung server."""
+QUEUE_S = 150
+"""Distribution waits 15 seconds for a hung registry, for one request after the other, and the judge's may be last."""
 
-each_cache = pytest.mark.parametrize("kind", [Distribution, Zot], ids=lambda kind: kind.title)
+each_cache = pytest.mark.parametrize("kind", [Distribution, OldDistribution, Zot])
 
 
 @each_cache
@@ -34,14 +36,15 @@ async def test_a_cache_that_stops_or_hangs_is_an_outage(lab, sites, kind):
         await cluster.compare("cache stopped", lost=BOTH)
 
 
-async def test_an_empty_zot_without_its_registry_is_an_outage_because_it_answers_503(lab, sites):
-    cluster = await sites.cache(lab, Zot)
+@pytest.mark.parametrize("kind", [Distribution, Zot])
+async def test_an_empty_cache_without_its_registry_is_an_outage_if_it_answers_a_server_error(lab, sites, kind):
+    cluster = await sites.cache(lab, kind)
     async with cluster.server.without_volume(), cluster.origin.stopped("registry"):
         await cluster.compare("volume lost, origin stopped", lost=BOTH)
 
 
-async def test_an_empty_distribution_without_its_registry_needs_the_rule_if_it_is_in_the_name(lab, sites):
-    cluster = await sites.cache(lab, Distribution)
+async def test_an_empty_cache_that_answers_404_without_its_registry_needs_the_rule_if_it_is_in_the_name(lab, sites):
+    cluster = await sites.cache(lab, OldDistribution)
     async with cluster.server.without_volume(), cluster.origin.stopped("registry"):
         await cluster.compare("volume lost, origin stopped", lost=[MIRROR], refused=[NAMED], rule=KEEP_DELETED)
 
@@ -54,16 +57,24 @@ async def hang_origin(cluster, fault: str, **expected) -> None:
 
 
 @pytest.mark.parametrize("fault", HANGS)
-async def test_a_registry_that_hangs_behind_distribution_is_an_outage(lab, sites, fault):
-    cluster = await sites.cache(lab, Distribution)
+async def test_a_distribution_that_gives_up_on_its_hung_registry_serves_its_images(lab, sites, fault):
+    await hang_origin(await sites.cache(lab, Distribution), fault, timeout_s=QUEUE_S)
+
+
+@pytest.mark.parametrize("fault", HANGS)
+async def test_a_registry_that_hangs_behind_an_old_distribution_is_an_outage(lab, sites, fault):
+    cluster = await sites.cache(lab, OldDistribution)
     await hang_origin(cluster, fault, lost=BOTH)
     log = cluster.agents[1].process.log()  # the puller has more time than the judge, and could outwait the cache
     assert [each.name for each in cluster.setups if f"serving the last known image of {each.name}" not in log] == []
 
 
-async def test_a_slow_registry_gives_the_new_image_after_it_has_hung_behind_distribution(lab, sites):
-    cluster = await sites.cache(lab, Distribution, images=2)
-    await hang_origin(cluster, "resets", lost=BOTH, only=BOTH)
+@pytest.mark.parametrize(
+    ("kind", "expected"), [(Distribution, {"timeout_s": QUEUE_S}), (OldDistribution, {"lost": BOTH})]
+)
+async def test_a_slow_registry_gives_the_new_image_after_it_has_hung_behind_distribution(lab, sites, kind, expected):
+    cluster = await sites.cache(lab, kind, images=2)
+    await hang_origin(cluster, "resets", only=BOTH, **expected)
     moved = {f"{NAMED} 2": "lib/named-2:v1", f"{MIRROR} 2": "lib/mirrored-2:v1"}
     await cluster.move_tags_while_slow("origin slow after a hang", moved)
 
