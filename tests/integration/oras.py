@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.lab.cache import cached, conda_install, go_install, installed
 
-ORAS_VERSION = "1.2.3"
+ORAS_VERSION = "1.3.6"
 
 
 @cache

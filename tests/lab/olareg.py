@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from mirror.core.oci import Digest
 
 MODULE: Final = "github.com/olareg/olareg"
-VERSION: Final = "v0.1.2"
+VERSION: Final = "v0.3.0"
 START_TIMEOUT_S: Final = 20.0
 
 
